@@ -1,88 +1,10 @@
-//! The typed HTTP client for Hearth, and the `hearth` command-line tool.
+//! The `hearth` command-line tool.
 //!
-//! A [`client::Client`] holds several endpoints of one cluster. Any node can serve any request. The
-//! client guarantees the following:
-//!
-//! - It fails over to the next endpoint when one is down, and starts with the endpoint that last
-//!   worked.
-//! - A write is retried only if the first attempt cannot have been applied (no connection was
-//!   established, the request was never sent, or the server responded with `outcome: not_applied`
-//!   and `retryable: true`), or if it has an [`idempotency::IdempotencyKey`], which makes it apply
-//!   only once. Otherwise the client returns [`error::Error::OutcomeUnknown`] and the caller
-//!   decides.
-//! - Once a write may have been applied, a later rejection never reports it as not applied.
-//! - Retries on the same endpoint back off, and wait at least as long as the server's
-//!   `Retry-After`. Every call, including all its attempts, ends within the request timeout.
-//!   Response sizes are limited.
-//! - With `https://` endpoints, the node is authenticated before anything is sent: see [`tls`]. The
-//!   token is sent with every request and never appears in errors or logs.
-//! - A [`watch::Watch`] neither loses nor duplicates events, even when it switches endpoints.
-//!
-//! ```no_run
-//! # async fn example() -> Result<(), crate::error::Error> {
-//! use crate::client::Client;
-//! use crate::idempotency::IdempotencyKey;
-//! use crate::kv::{Condition, Consistency, Put};
-//! use crate::options::Options;
-//!
-//! let endpoints = ["127.0.0.1:8080", "127.0.0.1:8081"].iter().flat_map(|text| text.parse()).collect();
-//! let client = Client::new(endpoints, Options::default())?;
-//! let options = Put {
-//!     only_if: Some(Condition::Absent),
-//!     idempotency_key: Some(IdempotencyKey::random()),
-//!     ..Put::default()
-//! };
-//! let written = client.kv_put("greeting", "hello", &options).await?;
-//! let found = client.kv_get("greeting", Consistency::Linearizable).await?;
-//! assert_eq!(found.map(|value| value.revision), Some(written.revision));
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! Each API resource has its own module: [`kv`], [`list`], [`txn`], [`batch`], [`watch`], [`age`],
-//! [`compute`], [`cluster`], [`membership`], [`verification`], [`health`], [`backup`], [`logs`],
-//! [`diagnosis`], [`tokens`], [`sessions`], [`locks`]. The retry policy is in `retry.rs`, separate
-//! from the code that sends requests. The CLI commands are in [`commands`]. [`load`] is a load
-//! generator that bypasses the client, and [`check`] verifies consistency.
-//!
-//! Known limitations: only HTTP/1.1 is supported, a date in `Retry-After` is ignored, and a renewed
-//! client certificate requires a new client.
+//! [`usage`] parses the command line, [`commands`] runs the subcommand, and [`exit_report`] reports
+//! how it ended. [`support`] holds what several subcommands share.
 
-pub mod age;
-mod attempts;
-pub mod backup;
-pub mod batch;
-pub mod check;
-pub mod client;
-pub mod cluster;
 pub mod commands;
-pub mod compute;
-mod connection;
-pub mod diagnosis;
-pub mod endpoint;
-pub mod error;
-pub mod fence;
-pub mod health;
-pub mod idempotency;
-pub mod kv;
-pub mod list;
-pub mod load;
-pub mod locks;
-pub mod logs;
-pub mod membership;
-pub mod options;
-mod path;
-mod plaintext;
-mod retry;
-pub mod sessions;
-mod stream_opener;
+pub mod exit_report;
+pub mod support;
 mod sys;
-pub mod tls;
-pub mod tokens;
-pub mod txn;
-pub mod verification;
-pub mod watch;
-mod wire;
-
-#[cfg(test)]
-mod mock_server;
+pub mod usage;

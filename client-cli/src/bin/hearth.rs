@@ -3,9 +3,10 @@
 use std::process::ExitCode;
 
 use hearth_cli::commands;
-use hearth_cli::commands::exit_report::ExitReport;
-use hearth_cli::commands::output::Output;
-use hearth_cli::commands::{supervisor, usage};
+use hearth_cli::exit_report::ExitReport;
+use hearth_cli::support::output::Output;
+use hearth_cli::support::supervisor;
+use hearth_cli::usage;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {

@@ -2,8 +2,8 @@
 
 use clap_complete::Shell;
 
-use super::failure::Failure;
-use super::output::Output;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
 
 /// Prints a shell completion script to stdout.
 #[derive(Debug, clap::Args)]

@@ -1,8 +1,8 @@
 //! `hearth cpu`: sums of random numbers.
 
-use super::failure::Failure;
-use super::output::{Format, Output};
-use crate::client::Client;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
 
 /// Asks a node to add up 100,000 random numbers from 0 to 100, and prints the sum.
 #[derive(Debug, clap::Args)]

@@ -6,13 +6,13 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use super::failure::Failure;
-use super::output::{Colour, Format, Output};
-use super::text::printable;
-use crate::client::Client;
-use crate::endpoint::Endpoint;
-use crate::error::Error;
-use crate::health;
+use crate::support::failure::Failure;
+use crate::support::output::{Colour, Format, Output};
+use crate::support::text::printable;
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_client::health;
 
 /// Probes all endpoints concurrently. Fails if any is not ready or if they belong to different
 /// clusters.

@@ -1,8 +1,8 @@
 //! `hearth local-program`: runs a node's local program once.
 
-use super::failure::Failure;
-use super::output::Output;
-use crate::client::Client;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_client::client::Client;
 
 /// Runs a node's local program and prints its exit code, in either output format.
 #[derive(Debug, clap::Args)]

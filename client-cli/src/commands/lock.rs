@@ -2,11 +2,11 @@
 
 use std::ffi::OsString;
 
-use crate::client::Client;
-use crate::commands::failure::Failure;
-use crate::commands::locked_command::{HoldOptions, LockedCommand};
-use crate::commands::output::{Format, Output};
-use crate::locks::{Contender, LockRequest};
+use crate::support::failure::Failure;
+use crate::support::locked_command::{HoldOptions, LockedCommand};
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
+use hearth_client::locks::{Contender, LockRequest};
 
 /// Runs a command while holding a lock. Without a command, shows the lock's holders. Without a
 /// name, lists all held locks.
@@ -32,7 +32,7 @@ pub struct Lock {
     pub command: Vec<OsString>,
     /// Whether `--` was given, which clap does not report if nothing follows it.
     #[arg(skip)]
-    pub(super) has_separator: bool,
+    pub(crate) has_separator: bool,
 }
 
 impl Lock {

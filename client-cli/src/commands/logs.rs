@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::duration;
-use super::failure::Failure;
-use super::output::{Colour, Format, Output};
-use super::text::printable;
-use crate::client::Client;
-use crate::logs::{LogEvent, LogLine, LogsOptions};
+use crate::support::duration;
+use crate::support::failure::Failure;
+use crate::support::output::{Colour, Format, Output};
+use crate::support::text::printable;
+use hearth_client::client::Client;
+use hearth_client::logs::{LogEvent, LogLine, LogsOptions};
 
 /// Colours assigned to nodes. All are readable on both dark and light backgrounds.
 const NODE_COLOURS: [Colour; 7] = [
@@ -160,9 +160,9 @@ fn format_line(
 #[cfg(test)]
 mod tests {
     use super::{LogLine, format_line};
-    use crate::commands::output::colourize;
     use crate::commands::tests::{hearth, hearth_with_stderr};
-    use crate::mock_server::{MockServer, Reply, StreamEnd, problem};
+    use crate::support::output::colourize;
+    use hearth_client::mock_server::{MockServer, Reply, StreamEnd, problem};
 
     const LINES: &str = "\r\n\
         {\"timestamp\":\"2026-01-31T12:00:00.000001Z\",\"level\":\"INFO\",\"target\":\"hearth_node::node\",\"node\":\"n1\",\"message\":\"the \

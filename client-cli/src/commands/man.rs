@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::failure::Failure;
+use crate::support::failure::Failure;
 
 /// Writes man pages to a directory: one for `hearth` and one for each command.
 #[derive(Debug, clap::Args)]

@@ -1,46 +1,32 @@
-//! The commands of `hearth`, one per file.
+//! The subcommands of `hearth`, one per file.
 
 use std::time::Duration;
 
+use crate::support::connection::ConnectionArgs;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
 use clap::{CommandFactory, Parser, Subcommand};
-use connection::ConnectionArgs;
-use failure::Failure;
-use output::{Format, Output};
 
 pub mod age;
-pub mod arguments;
 pub mod backup;
 pub mod bench;
 pub mod check;
 pub mod cluster;
 pub mod completions;
-mod confirm;
-pub mod connection;
 pub mod context;
 pub mod cpu;
 pub mod diagnose;
-mod duration;
 pub mod elect;
-pub mod exit_report;
-pub mod failure;
 pub mod health;
-mod hearthd;
 pub mod kv;
 pub mod local_program;
 pub mod lock;
-mod locked_command;
 pub mod logs;
 pub mod man;
-pub mod output;
-mod private;
-mod scratch;
 pub mod security;
 pub mod session;
 pub mod status;
-pub mod supervisor;
-mod text;
 pub mod token;
-pub mod usage;
 
 /// Default timeout for membership changes, which may have to wait for a previous change and for a
 /// new leader. A change can still be applied after the client has timed out.
@@ -170,7 +156,7 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
 impl Command {
     /// Returns whether the command may modify the cluster, in which case a lost response leaves the
     /// outcome unknown.
-    fn is_write(&self) -> bool {
+    pub(crate) fn is_write(&self) -> bool {
         match self {
             Self::Cluster(command) => command.is_write(),
             Self::Kv(kv) => {
@@ -188,4 +174,4 @@ impl Command {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

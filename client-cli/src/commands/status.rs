@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::failure::Failure;
 use super::health::compare_clusters;
-use super::output::{Colour, Format, Output};
-use super::text::{format_size, printable};
-use crate::client::Client;
-use crate::cluster::{ClusterStatus, Member, Role, State};
+use crate::support::failure::Failure;
+use crate::support::output::{Colour, Format, Output};
+use crate::support::text::{format_size, printable};
+use hearth_client::client::Client;
+use hearth_client::cluster::{ClusterStatus, Member, Role, State};
 
 /// How long to wait for the cluster IDs of the other endpoints.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);

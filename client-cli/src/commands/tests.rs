@@ -5,15 +5,15 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser};
 
-use super::exit_report::ExitReport;
-use super::failure::Failure;
-use super::output::{Format, Output};
-use super::usage::parse;
 use super::{Cli, run};
-use crate::mock_server::{MockServer, Reply, closed_endpoint, json, text_reply};
+use crate::exit_report::ExitReport;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::usage::parse;
+use hearth_client::mock_server::{MockServer, Reply, closed_endpoint, json, text_reply};
 
 /// Runs `hearth ARGS` against `endpoints`. Returns stdout, stderr and the result.
-pub(super) async fn hearth_with_stderr(
+pub(crate) async fn hearth_with_stderr(
     endpoints: &str,
     args: &[&str],
 ) -> (String, String, Result<(), Failure>) {
@@ -24,12 +24,12 @@ pub(super) async fn hearth_with_stderr(
 }
 
 /// Returns the parser without its `HEARTH_*` variables, which may point to the user's own cluster.
-pub(super) fn without_environment() -> clap::Command {
+pub(crate) fn without_environment() -> clap::Command {
     Cli::command().mut_args(|arg| arg.env(None))
 }
 
 /// Runs a parsed command line. Returns stdout, stderr and the result.
-pub(super) async fn run_parsed(cli: Cli) -> (String, String, Result<(), Failure>) {
+pub(crate) async fn run_parsed(cli: Cli) -> (String, String, Result<(), Failure>) {
     let (mut written, mut notes) = (Vec::new(), Vec::new());
     let mut output = Output::to_writers(cli.output, &mut written, &mut notes);
     let result = run(cli, &mut output).await;
@@ -42,14 +42,14 @@ pub(super) async fn run_parsed(cli: Cli) -> (String, String, Result<(), Failure>
 }
 
 /// Runs `hearth ARGS` against `endpoints`. Returns stdout and the result.
-pub(super) async fn hearth(endpoints: &str, args: &[&str]) -> (String, Result<(), Failure>) {
+pub(crate) async fn hearth(endpoints: &str, args: &[&str]) -> (String, Result<(), Failure>) {
     let (written, _, result) = hearth_with_stderr(endpoints, args).await;
     (written, result)
 }
 
 /// Runs a command against a server that sends `reply`, asserts that it succeeds, and returns
 /// stdout.
-pub(super) async fn stdout_of(reply: Reply, args: &[&str]) -> String {
+pub(crate) async fn stdout_of(reply: Reply, args: &[&str]) -> String {
     let server = MockServer::start(vec![reply]).await;
     let (text, result) = hearth(&server.endpoint.to_string(), args).await;
     result.unwrap();
@@ -60,17 +60,17 @@ pub(super) async fn stdout_of(reply: Reply, args: &[&str]) -> String {
 ///
 /// `HEARTH_TRANSCRIPTS=write cargo test -p hearth-cli` regenerates the files.
 #[derive(Default)]
-pub(super) struct Transcript {
-    pub(super) text: String,
+pub(crate) struct Transcript {
+    pub(crate) text: String,
     /// Path of the contexts file.
-    pub(super) contexts: Option<PathBuf>,
+    pub(crate) contexts: Option<PathBuf>,
     /// Strings that differ between runs, and their placeholders.
-    pub(super) redactions: Vec<(String, &'static str)>,
+    pub(crate) redactions: Vec<(String, &'static str)>,
 }
 
 impl Transcript {
     /// Runs `hearth LINE` against a server that sends `replies`, and records the result.
-    pub(super) async fn add(&mut self, line: &str, replies: Vec<Reply>) {
+    pub(crate) async fn add(&mut self, line: &str, replies: Vec<Reply>) {
         let server = MockServer::start(replies).await;
         let endpoint = server.endpoint.to_string();
         let args = ["hearth"].into_iter().chain(line.split(' '));
@@ -124,7 +124,7 @@ impl Transcript {
     }
 
     /// Compares the transcript with `expected`, the contents of the file `path` in this directory.
-    pub(super) fn compare(self, path: &str, expected: &str) {
+    pub(crate) fn compare(self, path: &str, expected: &str) {
         let actual = self
             .text
             .lines()

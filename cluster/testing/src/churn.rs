@@ -10,9 +10,9 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::cluster::{ClusterStatus, Role};
-use hearth_cli::error::{Error, Outcome as WriteOutcome};
-use hearth_cli::membership::MembershipChange;
+use hearth_client::cluster::{ClusterStatus, Role};
+use hearth_client::error::{Error, Outcome as WriteOutcome};
+use hearth_client::membership::MembershipChange;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::Result;
-use hearth_cli::endpoint::Endpoint;
+use hearth_client::endpoint::Endpoint;
 
 use crate::{binary, process};
 

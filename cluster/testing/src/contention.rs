@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hearth_cli::client::Client;
-use hearth_cli::locks::{HeldLock, LockRequest};
-use hearth_cli::sessions::NewSession;
+use hearth_client::client::Client;
+use hearth_client::locks::{HeldLock, LockRequest};
+use hearth_client::sessions::NewSession;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::client::Client;
-use hearth_cli::cluster::{ClusterStatus, Role};
-use hearth_cli::endpoint::Endpoint;
-use hearth_cli::error::Error;
-use hearth_cli::membership::{ChangeMode, ChangeResult, MembershipChange};
-use hearth_cli::options::{Options, Token};
+use hearth_client::client::Client;
+use hearth_client::cluster::{ClusterStatus, Role};
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_client::membership::{ChangeMode, ChangeResult, MembershipChange};
+use hearth_client::options::{Options, Token};
 
 use crate::cluster::READY_TIMEOUT;
 use crate::{Cluster, Node, wait};

@@ -5,7 +5,7 @@
 //! writes (missing), duplicated writes (an age appears twice) and reordered writes (ages not
 //! ascending).
 //!
-//! Verification uses the checker of `hearth check`, [`hearth_cli::check`]. This module only
+//! Verification uses the checker of `hearth check`, [`hearth_workload::check`]. This module only
 //! translates a [`Ledger`] and the values read back into histories for the checker.
 
 use std::collections::BTreeMap;
@@ -14,8 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::check::{self, Key, Operation, Request, Response, search};
-use hearth_cli::load::Requester;
+use hearth_workload::check;
+use hearth_workload::check::{Key, Operation, Request, Response, search};
+use hearth_workload::load::Requester;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinSet;

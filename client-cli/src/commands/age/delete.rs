@@ -2,10 +2,10 @@
 
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::commands::arguments::{FenceArgs, IdempotencyArgs};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
+use crate::support::arguments::{FenceArgs, IdempotencyArgs};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
 
 /// Deletes all ages stored under a name. Succeeds even if there are none.
 #[derive(Debug, clap::Args)]

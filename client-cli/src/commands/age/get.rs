@@ -1,9 +1,9 @@
 //! `hearth age get`
 
-use crate::client::Client;
-use crate::commands::arguments::ConsistencyArgs;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
+use crate::support::arguments::ConsistencyArgs;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
 
 /// Lists the ages stored under a name, oldest entry first. The list is empty for an unknown name.
 #[derive(Debug, clap::Args)]

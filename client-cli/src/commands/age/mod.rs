@@ -1,8 +1,8 @@
 //! `hearth age`: lists of ages under a name.
 
-use super::failure::Failure;
-use super::output::Output;
-use crate::client::Client;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_client::client::Client;
 
 pub mod delete;
 pub mod get;

@@ -1,9 +1,9 @@
 //! `hearth age put`
 
-use crate::client::Client;
-use crate::commands::arguments::{FenceArgs, IdempotencyArgs};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
+use crate::support::arguments::{FenceArgs, IdempotencyArgs};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
 
 /// Appends an age to the list stored under a name.
 #[derive(Debug, clap::Args)]

@@ -9,9 +9,9 @@ use hearth_s3::listing::resolve_path;
 
 use super::s3_object;
 use super::summary::print_header;
-use crate::backup::{BackupVerifier, Header};
-use crate::commands::failure::Failure;
-use crate::commands::output::Output;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_client::backup::{BackupVerifier, Header};
 
 /// Reads a backup in full and verifies its checksum. Does not need a running cluster.
 #[derive(Debug, clap::Args)]

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use hearth_s3::{Location, is_url};
 
-use super::connection::ConnectionArgs;
-use super::failure::Failure;
-use super::output::Output;
+use crate::support::connection::ConnectionArgs;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
 
 pub mod inspect;
 pub mod restore;

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::commands::failure::Failure;
-use crate::commands::hearthd::exec_hearthd;
+use crate::support::failure::Failure;
+use crate::support::hearthd::exec_hearthd;
 
 /// Creates a local data directory for the only member of a new cluster. Other nodes can join once
 /// it is running.

@@ -10,12 +10,12 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::s3_object;
 use super::summary::print_header;
-use crate::backup::{BackupVerifier, Header};
-use crate::client::Client;
-use crate::commands::arguments::ConsistencyArgs;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::text::format_size;
+use crate::support::arguments::ConsistencyArgs;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::format_size;
+use hearth_client::backup::{BackupVerifier, Header};
+use hearth_client::client::Client;
 
 /// Writes the backup to a temporary file, verifies its checksum, and then renames it into place.
 ///

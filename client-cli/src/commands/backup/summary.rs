@@ -2,10 +2,10 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::backup::Header;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::text::{format_size, printable};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::{format_size, printable};
+use hearth_client::backup::Header;
 
 /// Prints the backup header, either one field per line or as JSON.
 pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {

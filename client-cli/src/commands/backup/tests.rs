@@ -6,12 +6,12 @@ use std::path::Path;
 
 use clap::Parser;
 
-use crate::backup::tests::sample;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
 use crate::commands::tests::hearth;
 use crate::commands::{Cli, run};
-use crate::mock_server::{MockServer, Reply};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::mock_server::sample_backup;
+use hearth_client::mock_server::{MockServer, Reply};
 
 const SUMMARY: &str = "\
 cluster: ab
@@ -32,7 +32,7 @@ async fn inspect_prints_summary_and_rejects_invalid_files() {
     let file = dir.path().join("b");
     let file = file.to_str().unwrap();
     let inspect = ["backup", "inspect", file];
-    fs::write(file, sample(1)).unwrap();
+    fs::write(file, sample_backup(1)).unwrap();
     assert_eq!(hearth("a:1", &inspect).await.0, SUMMARY);
     let (json, _) = hearth("a:1", &[&inspect[..], &["-o", "json"]].concat()).await;
     assert!(
@@ -40,7 +40,7 @@ async fn inspect_prints_summary_and_rejects_invalid_files() {
         "{json}"
     );
 
-    let good = sample(1);
+    let good = sample_backup(1);
     let mut flipped = good.clone();
     flipped[100] ^= 1;
     for (bytes, expected) in [
@@ -50,7 +50,7 @@ async fn inspect_prints_summary_and_rejects_invalid_files() {
             " is truncated: it ends after 90 bytes without a final checksum",
         ),
         (
-            &sample(3),
+            &sample_backup(3),
             " has backup format 3, but this version supports up to 1: use a newer version of \
              Hearth",
         ),
@@ -77,7 +77,7 @@ async fn save(body: &[u8], file: &Path, flags: &[&str]) -> (String, Result<(), F
 #[tokio::test]
 async fn save_overwrites_only_with_force_and_complete_backup() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, good) = (dir.path().join("b"), sample(1));
+    let (file, good) = (dir.path().join("b"), sample_backup(1));
     let (_, result) = save(&good[..90], &file, &[]).await;
     assert!(
         result
@@ -136,7 +136,7 @@ impl Write for Pipe {
 /// Other commands tolerate a closed pipe: `hearth kv list | head` succeeds.
 #[tokio::test]
 async fn save_to_closed_pipe_fails() {
-    let good = sample(1);
+    let good = sample_backup(1);
     for (bytes_max, is_complete) in [(good.len(), true), (good.len() - 1, false)] {
         let server =
             MockServer::start(vec![Reply::Response("200 OK", Vec::new(), good.clone())]).await;

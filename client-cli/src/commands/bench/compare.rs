@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use super::report::{Latency, Report, RequestStats};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
 
 /// Compares two runs saved with -o json. Shows each metric before and after, and their ratio.
 #[derive(Debug, clap::Args)]

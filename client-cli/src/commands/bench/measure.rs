@@ -13,14 +13,15 @@ use super::hdr_log::HdrLog;
 use super::report::{IntervalStats, Measurements, Report, Settings};
 use super::workload::{RequestSpec, Workload};
 use super::{LoadArgs, html};
-use crate::client::{Call, Client};
-use crate::commands::failure::Failure;
-use crate::commands::output::Output;
-use crate::commands::scratch::{self, reachable_endpoints};
-use crate::endpoint::Endpoint;
-use crate::error::Error;
-use crate::load::request::{KEY_PLACEHOLDER, Request};
-use crate::load::{LoadRunner, Pace, Plan, Samples, http1, request, send_per_key};
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use crate::support::scratch;
+use crate::support::scratch::reachable_endpoints;
+use hearth_client::client::{Call, Client};
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_workload::load::request::{KEY_PLACEHOLDER, Request};
+use hearth_workload::load::{LoadRunner, Pace, Plan, Samples, http1, request, send_per_key};
 
 /// Number of connections used to write the keys before a run and to remove them afterwards.
 const WRITERS: u32 = 64;

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
 
-use super::arguments::ConsistencyArgs;
-use super::connection::ConnectionArgs;
-use super::duration;
-use super::failure::Failure;
-use super::output::Output;
-use crate::load::request::KEYS_MAX;
+use crate::support::arguments::ConsistencyArgs;
+use crate::support::connection::ConnectionArgs;
+use crate::support::duration;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_workload::load::request::KEYS_MAX;
 
 mod compare;
 mod hdr_log;

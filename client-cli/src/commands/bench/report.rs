@@ -9,10 +9,10 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 use super::{DataArgs, LoadArgs};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::endpoint::Endpoint;
-use crate::load::Samples;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::endpoint::Endpoint;
+use hearth_workload::load::Samples;
 
 /// Utilization of the busiest thread above which the load generator is considered the bottleneck.
 const BUSY_MAX: f64 = 0.9;

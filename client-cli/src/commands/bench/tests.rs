@@ -2,12 +2,12 @@
 
 use super::report::Report;
 use crate::commands::tests::{hearth, hearth_with_stderr};
-use crate::mock_server::{MockServer, json, problem};
+use hearth_client::mock_server::{MockServer, json, problem};
 
 /// Runs a short benchmark against a mock server that sends the given replies.
 async fn run(
     args: &[&str],
-    scripted: Vec<crate::mock_server::Reply>,
+    scripted: Vec<hearth_client::mock_server::Reply>,
 ) -> (MockServer, String, String, bool) {
     let server = MockServer::start(scripted).await;
     let more = [

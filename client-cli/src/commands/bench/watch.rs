@@ -10,18 +10,19 @@ use tokio::time::timeout;
 
 use super::measure::{self, Observable};
 use super::report::{Report, Settings};
-use crate::check::record::client_per_endpoint;
-use crate::client::Client;
-use crate::commands::duration;
-use crate::commands::failure::Failure;
-use crate::commands::output::Output;
-use crate::commands::scratch::{self, reachable_endpoints, unique_prefix};
-use crate::endpoint::Endpoint;
-use crate::error::Error;
-use crate::idempotency::IdempotencyKey;
-use crate::kv::Put;
-use crate::load::{Pace, Recorder, Samples};
-use crate::watch::{Watch as Stream, WatchOptions};
+use crate::support::duration;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use crate::support::scratch;
+use crate::support::scratch::{reachable_endpoints, unique_prefix};
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_client::idempotency::IdempotencyKey;
+use hearth_client::kv::Put;
+use hearth_client::watch::{Watch as Stream, WatchOptions};
+use hearth_workload::check::record::client_per_endpoint;
+use hearth_workload::load::{Pace, Recorder, Samples};
 
 /// Maximum time to wait for each remaining event after the last write.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

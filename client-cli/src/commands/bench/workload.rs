@@ -4,16 +4,17 @@ use hyper::Method;
 use serde_json::json;
 
 use super::DataArgs;
-use crate::batch::{self, Operation};
-use crate::client::Call;
-use crate::commands::failure::Failure;
-use crate::commands::scratch::unique_prefix;
-use crate::error::Error;
-use crate::kv::Consistency;
-use crate::load::KeyDistribution;
-use crate::path::{Query, resource_path};
-use crate::retry::RequestKind;
-use crate::txn::{Op, Txn};
+use crate::support::failure::Failure;
+use crate::support::scratch::unique_prefix;
+use hearth_client::batch;
+use hearth_client::batch::Operation;
+use hearth_client::client::Call;
+use hearth_client::error::Error;
+use hearth_client::kv::Consistency;
+use hearth_client::path::{Query, resource_path};
+use hearth_client::retry::RequestKind;
+use hearth_client::txn::{Op, Txn};
+use hearth_workload::load::KeyDistribution;
 
 /// Builds the request for a key.
 type MakeCall = Box<dyn Fn(&str) -> Result<Call, Error>>;

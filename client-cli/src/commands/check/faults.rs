@@ -12,14 +12,14 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::client::{Call, Client};
-use crate::commands::failure::Failure;
-use crate::commands::hearthd::hearthd_path;
-use crate::endpoint::Endpoint;
-use crate::error::Error;
-use crate::options::Options;
-use crate::retry::RequestKind;
+use crate::support::failure::Failure;
+use crate::support::hearthd::hearthd_path;
 use crate::sys;
+use hearth_client::client::{Call, Client};
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_client::options::Options;
+use hearth_client::retry::RequestKind;
 
 const NODES: u16 = 3;
 /// Range searched for free ports. Lies below the ephemeral port range.

@@ -1,6 +1,6 @@
 //! `hearth check`: verifies a cluster's consistency guarantees under load.
 //!
-//! [`crate::check`] provides the workload and the checkers. This module adds the command itself, an
+//! [`hearth_workload::check`] provides the workload and the checkers. This module adds the command itself, an
 //! optional local cluster with fault injection (`faults`), and the report (`verdict`).
 
 use std::path::PathBuf;
@@ -12,16 +12,17 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::unix::SignalKind;
 use tokio::time::sleep;
 
-use super::arguments::ConsistencyArgs;
-use super::connection::ConnectionArgs;
-use super::duration;
-use super::failure::Failure;
-use super::output::Output;
-use super::scratch::{self, reachable_endpoints, unique_prefix};
-use crate::check::record::Record;
-use crate::check::{clients, lists};
-use crate::client::Client;
-use crate::endpoint::Endpoint;
+use crate::support::arguments::ConsistencyArgs;
+use crate::support::connection::ConnectionArgs;
+use crate::support::duration;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use crate::support::scratch;
+use crate::support::scratch::{reachable_endpoints, unique_prefix};
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_workload::check::record::Record;
+use hearth_workload::check::{clients, lists};
 
 mod faults;
 mod verdict;

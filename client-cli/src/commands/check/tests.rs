@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::faults::{Fault, FaultKind};
 use super::verdict::{CheckRun, Verdict};
-use crate::check::record::Record;
 use crate::commands::tests::hearth;
-use crate::mock_server::closed_endpoint;
+use hearth_client::mock_server::closed_endpoint;
+use hearth_workload::check::record::Record;
 
 #[tokio::test]
 async fn fails_without_cluster() {

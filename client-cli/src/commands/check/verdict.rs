@@ -11,11 +11,13 @@ use hdrhistogram::Histogram;
 use serde_json::json;
 
 use super::faults::{Fault, FaultKind};
-use crate::check::record::Record;
-use crate::check::{Change, Key, Operation, Request, Response, Violation, search, timeline};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::load::recorder::histogram;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_workload::check::record::Record;
+use hearth_workload::check::{
+    Change, Key, Operation, Request, Response, Violation, search, timeline,
+};
+use hearth_workload::load::recorder::histogram;
 
 /// Number of trailing entries in `CATEGORIES` that apply only with `--compute`.
 const COMPUTE_CATEGORIES: usize = 2;

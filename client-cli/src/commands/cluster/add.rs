@@ -4,12 +4,12 @@ use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_change};
 use super::start::{NewNode, cannot_reach_members, issue_command, start_command};
-use crate::client::Client;
-use crate::cluster::Role;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::endpoint::Endpoint;
-use crate::membership::{ChangeResult, MembershipChange, NewMember};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
+use hearth_client::cluster::Role;
+use hearth_client::endpoint::Endpoint;
+use hearth_client::membership::{ChangeResult, MembershipChange, NewMember};
 
 /// Reserves a member ID for a new node and prints the command that starts it.
 #[derive(Debug, clap::Args)]
@@ -138,7 +138,7 @@ pub(super) async fn add(
 #[cfg(test)]
 mod tests {
     use crate::commands::tests::hearth_with_stderr;
-    use crate::mock_server::{MockServer, json, problem};
+    use hearth_client::mock_server::{MockServer, json, problem};
 
     const CHANGED: &str = r#"{"change":"add n4","dry_run":false,"revision":7,
         "before":{"leader":"n1","quorum":1,"failures_left":0,"members":[]},

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::commands::failure::Failure;
-use crate::commands::hearthd::exec_hearthd;
+use crate::support::failure::Failure;
+use crate::support::hearthd::exec_hearthd;
 
 /// Permits an empty node with `bootstrap = "manual"` to create a new cluster, once.
 ///

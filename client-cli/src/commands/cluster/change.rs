@@ -4,12 +4,12 @@ use std::io::{self, Write};
 
 use clap::Args;
 
-use crate::client::Client;
-use crate::cluster::Role;
-use crate::commands::confirm::{confirm, require_terminal};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::membership::{ChangeMode, ChangeResult, Member, Membership, MembershipChange};
+use crate::support::confirm::{confirm, require_terminal};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
+use hearth_client::cluster::Role;
+use hearth_client::membership::{ChangeMode, ChangeResult, Member, Membership, MembershipChange};
 
 /// Options for confirming a membership change.
 #[derive(Debug, Default, Args)]

@@ -4,10 +4,10 @@
 //! change that the cluster rejects as risky is applied only with `--force` and the name of that
 //! specific risk.
 
-use super::connection::ConnectionArgs;
-use super::failure::Failure;
-use super::output::Output;
 use super::status::Status;
+use crate::support::connection::ConnectionArgs;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
 
 pub mod add;
 pub mod bootstrap;

@@ -1,10 +1,10 @@
 //! `hearth cluster promote`
 
 use super::change::{ConfirmArgs, apply_and_report};
-use crate::client::Client;
-use crate::commands::failure::Failure;
-use crate::commands::output::Output;
-use crate::membership::MembershipChange;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_client::client::Client;
+use hearth_client::membership::MembershipChange;
 
 /// Promotes a learner to a voter.
 #[derive(Debug, clap::Args)]

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::commands::failure::Failure;
-use crate::commands::hearthd::exec_hearthd;
+use crate::support::failure::Failure;
+use crate::support::hearthd::exec_hearthd;
 
 /// Turns a surviving node into the only member of a new cluster, after the permanent loss of a
 /// majority.

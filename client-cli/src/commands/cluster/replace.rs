@@ -3,10 +3,10 @@
 use super::add::add;
 use super::change::ConfirmArgs;
 use super::start::NewNode;
-use crate::client::Client;
-use crate::commands::failure::Failure;
-use crate::commands::output::Output;
-use crate::endpoint::Endpoint;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
 
 /// Reserves a member ID for a node that replaces an existing member, and prints the command that
 /// starts it.

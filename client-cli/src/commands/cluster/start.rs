@@ -1,7 +1,7 @@
 //! Builds the command line that starts a new member.
 
-use crate::cluster::{ClusterStatus, Member};
-use crate::endpoint::{Endpoint, is_loopback};
+use hearth_client::cluster::{ClusterStatus, Member};
+use hearth_client::endpoint::{Endpoint, is_loopback};
 
 /// The first client port tried for a new node when none is specified.
 const HTTP_PORT: u16 = 8080;

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 
 use super::change::{ConfirmArgs, apply_change};
-use crate::client::Client;
-use crate::cluster::{ClusterStatus, Role, State};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::membership::MembershipChange;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
+use hearth_client::cluster::{ClusterStatus, Role, State};
+use hearth_client::membership::MembershipChange;
 
 /// Transfers leadership to another voter.
 #[derive(Debug, clap::Args)]

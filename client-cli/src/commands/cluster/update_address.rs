@@ -1,11 +1,11 @@
 //! `hearth cluster update-address`
 
 use super::change::{ConfirmArgs, apply_and_report};
-use crate::client::Client;
-use crate::commands::failure::Failure;
-use crate::commands::output::Output;
-use crate::endpoint::Endpoint;
-use crate::membership::{MembershipChange, NewAddress};
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_client::membership::{MembershipChange, NewAddress};
 
 /// Updates the address of a member that cannot announce it itself.
 #[derive(Debug, clap::Args)]

@@ -3,12 +3,12 @@
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_and_report};
-use crate::client::Client;
-use crate::cluster::{ClusterStatus, Member};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::error::{Error, Outcome};
-use crate::membership::{ChangeMode, MembershipChange};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
+use hearth_client::cluster::{ClusterStatus, Member};
+use hearth_client::error::{Error, Outcome};
+use hearth_client::membership::{ChangeMode, MembershipChange};
 
 /// The risk that `--commit` accepts implicitly.
 const NO_DOWNGRADE: &str = "no-downgrade";

@@ -1,9 +1,9 @@
 //! `hearth cluster verify`: checks that all members hold the same data.
 
-use crate::client::Client;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Colour, Format, Output};
-use crate::verification::{Finding, MemberVerification, Verification};
+use crate::support::failure::Failure;
+use crate::support::output::{Colour, Format, Output};
+use hearth_client::client::Client;
+use hearth_client::verification::{Finding, MemberVerification, Verification};
 
 /// Makes every member hash its data at the same revision, and compares the hashes.
 ///
@@ -79,9 +79,9 @@ fn summary(verification: &Verification) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::failure::Failure;
     use crate::commands::tests::{hearth, stdout_of};
-    use crate::mock_server::{MockServer, json};
+    use crate::support::failure::Failure;
+    use hearth_client::mock_server::{MockServer, json};
 
     const DIFFERENT: &str = r#"{"equal":false,"complete":true,"revision":77,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},

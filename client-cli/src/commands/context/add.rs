@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use super::contexts_path;
-use super::file::{Context, Contexts};
-use crate::commands::arguments::name;
-use crate::commands::connection::ConnectionArgs;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::private::absolute;
+use crate::support::arguments::name;
+use crate::support::connection::ConnectionArgs;
+use crate::support::context_file::{Context, Contexts};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::private_files::absolute;
 
 /// Saves a cluster's endpoints and credentials as a named context.
 ///

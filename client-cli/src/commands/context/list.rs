@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::file::{Context, Contexts};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
+use crate::support::context_file::{Context, Contexts};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
 
 /// Lists all contexts. An asterisk marks the current one.
 #[derive(Debug, clap::Args)]

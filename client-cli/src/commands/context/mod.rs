@@ -2,12 +2,11 @@
 
 use std::path::PathBuf;
 
-use super::connection::ConnectionArgs;
-use super::failure::Failure;
-use super::output::Output;
+use crate::support::connection::ConnectionArgs;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
 
 pub mod add;
-pub mod file;
 pub mod list;
 pub mod remove;
 pub mod select;

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::file::Contexts;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
+use crate::support::context_file::Contexts;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
 
 /// Sets the current context, which is used when no other is specified.
 #[derive(Debug, clap::Args)]

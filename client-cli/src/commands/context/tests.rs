@@ -4,9 +4,9 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use super::file::Contexts;
 use crate::commands::tests::{Transcript, run_parsed, without_environment};
-use crate::commands::usage::parse;
+use crate::support::context_file::Contexts;
+use crate::usage::parse;
 
 #[tokio::test]
 async fn output_matches_transcript() {

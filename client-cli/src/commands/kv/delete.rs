@@ -3,13 +3,14 @@
 use clap::ArgGroup;
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::commands::arguments::{FenceArgs, IdempotencyArgs, if_match};
-use crate::commands::confirm::confirm;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::kv::{self, Condition};
-use crate::list::{List, PAGE_KEYS_MAX};
+use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
+use crate::support::confirm::confirm;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
+use hearth_client::kv;
+use hearth_client::kv::Condition;
+use hearth_client::list::{List, PAGE_KEYS_MAX};
 
 /// Deletes a key, or atomically deletes all keys with a prefix.
 #[derive(Debug, clap::Args)]

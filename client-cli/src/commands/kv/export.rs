@@ -1,10 +1,10 @@
 //! `hearth kv export`
 
 use super::list::List;
-use crate::client::Client;
-use crate::commands::arguments::ConsistencyArgs;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
+use crate::support::arguments::ConsistencyArgs;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
 
 /// Prints keys and values as JSON lines, for `hearth kv import`.
 #[derive(Debug, clap::Args)]

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 
-use crate::commands::text::{format_size, printable};
+use crate::support::text::{format_size, printable};
 
 /// Maximum number of characters of a value shown in a table.
 const TEXT_CHARS_MAX: usize = 60;

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::format::{ValueOutput, to_millis};
-use crate::client::Client;
-use crate::commands::arguments::ConsistencyArgs;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::kv::Value;
+use crate::support::arguments::ConsistencyArgs;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
+use hearth_client::kv::Value;
 
 /// Prints the exact bytes of a value. On a terminal, adds a missing final newline and does not
 /// print binary values.

@@ -12,14 +12,14 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::batch::{BODY_BYTES_MAX, BatchOpResult, OPERATIONS_MAX, Operation};
-use crate::client::Client;
-use crate::commands::arguments::FenceArgs;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::error::{Error, Problem};
-use crate::idempotency::IdempotencyKey;
-use crate::kv::Condition;
+use crate::support::arguments::FenceArgs;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::batch::{BODY_BYTES_MAX, BatchOpResult, OPERATIONS_MAX, Operation};
+use hearth_client::client::Client;
+use hearth_client::error::{Error, Problem};
+use hearth_client::idempotency::IdempotencyKey;
+use hearth_client::kv::Condition;
 
 /// Maximum line length. Fits a 1 MiB value with every byte escaped, plus the other fields.
 const LINE_BYTES_MAX: u64 = 8 << 20;
@@ -335,8 +335,8 @@ mod tests {
 
     use super::*;
     use crate::commands::Cli;
-    use crate::commands::exit_report::ExitReport;
-    use crate::error::Outcome;
+    use crate::exit_report::ExitReport;
+    use hearth_client::error::Outcome;
 
     #[test]
     fn reports_unknown_outcome_without_idempotency_key() {

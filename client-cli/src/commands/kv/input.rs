@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use crate::commands::failure::Failure;
+use crate::support::failure::Failure;
 
 /// Maximum input size. Exceeds every server limit, and only keeps a wrong file or endless stdin
 /// from exhausting memory. The server enforces the actual limits.

@@ -3,12 +3,13 @@
 use serde::Serialize;
 
 use super::format::{ValueOutput, preview, to_millis};
-use crate::client::Client;
-use crate::commands::arguments::ConsistencyArgs;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Columns, Format, Output};
-use crate::commands::text::{format_size, format_ttl};
-use crate::list::{self, Item, PAGE_KEYS_MAX};
+use crate::support::arguments::ConsistencyArgs;
+use crate::support::failure::Failure;
+use crate::support::output::{Columns, Format, Output};
+use crate::support::text::{format_size, format_ttl};
+use hearth_client::client::Client;
+use hearth_client::list;
+use hearth_client::list::{Item, PAGE_KEYS_MAX};
 
 /// Lists keys in byte order.
 #[derive(Debug, clap::Args)]

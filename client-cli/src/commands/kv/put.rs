@@ -7,13 +7,14 @@ use clap::ArgGroup;
 use serde::Serialize;
 
 use super::input::read_input;
-use crate::client::Client;
-use crate::commands::arguments::{FenceArgs, IdempotencyArgs, if_match};
-use crate::commands::duration;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::error::Error;
-use crate::kv::{self, Condition};
+use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
+use crate::support::duration;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
+use hearth_client::error::Error;
+use hearth_client::kv;
+use hearth_client::kv::Condition;
 
 /// Sets a key to a value.
 #[derive(Debug, clap::Args)]

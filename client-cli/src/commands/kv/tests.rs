@@ -1,8 +1,8 @@
 //! Tests for the requests and output of the `hearth kv` commands.
 
-use crate::commands::failure::Failure;
 use crate::commands::tests::{hearth, hearth_with_stderr, stdout_of};
-use crate::mock_server::{MockServer, Reply, StreamEnd, json, problem};
+use crate::support::failure::Failure;
+use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, problem};
 
 fn value(bytes: &[u8]) -> Reply {
     let headers = vec![

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use super::format::preview;
 use super::input::read_input;
-use crate::client::Client;
-use crate::commands::arguments::{FenceArgs, IdempotencyArgs};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::txn::{self, OpResult, TxnResult};
+use crate::support::arguments::{FenceArgs, IdempotencyArgs};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
+use hearth_client::txn;
+use hearth_client::txn::{OpResult, TxnResult};
 
 /// Applies several operations atomically: those in `then` if all conditions in `if` hold, otherwise
 /// those in `else`.

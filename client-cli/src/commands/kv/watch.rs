@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::format::{ValueOutput, preview, to_millis};
-use crate::client::Client;
-use crate::commands::duration;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Columns, Format, Output};
-use crate::commands::text::format_size;
-use crate::watch::{Change, Event, WatchOptions, WatchUpdate};
+use crate::support::duration;
+use crate::support::failure::Failure;
+use crate::support::output::{Columns, Format, Output};
+use crate::support::text::format_size;
+use hearth_client::client::Client;
+use hearth_client::watch::{Change, Event, WatchOptions, WatchUpdate};
 
 /// Streams every change to keys with a prefix, in revision order and exactly once. Stop it with
 /// Ctrl-C.

@@ -11,8 +11,8 @@ use rcgen::{
 
 use super::certificate::Certificate;
 use super::secret::random;
-use crate::commands::failure::Failure;
-use crate::tokens::Role;
+use crate::support::failure::Failure;
+use hearth_client::tokens::Role;
 
 /// Amount by which new certificates are backdated, so that machines with slow clocks accept them
 /// immediately.

@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
-use crate::commands::failure::Failure;
+use crate::support::failure::Failure;
 
 /// The fields of a certificate that are of interest to users.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,13 +8,14 @@ use serde::Serialize;
 use super::DIR;
 use super::authority::{Authority, Subject, Validity};
 use super::revoke::is_revoked;
-use crate::commands::arguments::name;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::text::shell_quote;
-use crate::commands::{duration, private};
-use crate::tls::format_timestamp;
-use crate::tokens::Role;
+use crate::support::arguments::name;
+use crate::support::arguments::role_parser;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::shell_quote;
+use crate::support::{duration, private_files};
+use hearth_client::tls::format_timestamp;
+use hearth_client::tokens::Role;
 
 /// Issues or renews a client certificate. Revoke it with `hearth security revoke`.
 #[derive(Debug, clap::Args)]
@@ -27,7 +28,7 @@ pub struct Client {
     #[arg(value_parser = client_name)]
     pub name: String,
     /// Role granted by the certificate
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = role_parser())]
     pub role: Role,
     /// Directory created by `hearth security init`
     #[arg(long, value_name = "DIR", default_value = DIR)]
@@ -58,7 +59,7 @@ fn client_name(text: &str) -> Result<String, String> {
 impl Client {
     /// Signs the certificate and writes it with its key.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
-        let (dir, name) = (private::absolute(&self.dir)?, self.name);
+        let (dir, name) = (private_files::absolute(&self.dir)?, self.name);
         if is_revoked(&dir, &name) {
             return Err(Failure::Failed(format!(
                 "certificates named {name} are revoked. Choose another name"

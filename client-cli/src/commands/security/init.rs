@@ -13,11 +13,11 @@ use super::node::{
     Authorities, Node, NodeAddresses, NodeLocation, Peers, configure, copy_shared_files,
 };
 use super::secret::{CertificateEntry, TOKEN_FILE_COMMENT, TokenFile, hex, random, secret, token};
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::text::shell_quote;
-use crate::commands::{duration, private};
-use crate::tokens::Role;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::shell_quote;
+use crate::support::{duration, private_files};
+use hearth_client::tokens::Role;
 
 /// Name of the initial token and client certificate.
 const ADMIN: &str = "admin";
@@ -85,7 +85,7 @@ impl Init {
             )));
         }
         check_install_dir(self.install_dir.as_deref())?;
-        let dir = private::absolute(&self.dir)?;
+        let dir = private_files::absolute(&self.dir)?;
         if dir.symlink_metadata().is_ok() {
             let path = dir.display();
             let message = format!(
@@ -95,9 +95,9 @@ impl Init {
             return Err(Failure::Failed(message));
         }
         if let Some(parent) = dir.parent() {
-            private::create_dirs(parent)?;
+            private_files::create_dirs(parent)?;
         }
-        private::create_dir(&dir)?;
+        private_files::create_dir(&dir)?;
         let result = self.generate(&dir);
         if result.is_err() {
             // Remove the incomplete directory created above. The original error matters more than a
@@ -142,12 +142,12 @@ impl Init {
             certificate,
         })
         .map_err(|error| Failure::Failed(format!("cannot serialize the token file: {error}")))?;
-        private::write(
+        private_files::write(
             &dir.join("tokens.toml"),
             &format!("{TOKEN_FILE_COMMENT}{tokens}"),
         )?;
-        private::write(&dir.join("admin.token"), &format!("{token}\n"))?;
-        private::write(&dir.join("peer.secret"), &format!("{}\n", secret()?))?;
+        private_files::write(&dir.join("admin.token"), &format!("{token}\n"))?;
+        private_files::write(&dir.join("peer.secret"), &format!("{}\n", secret()?))?;
 
         let mut members = Vec::new();
         for node in &self.nodes {

@@ -12,11 +12,11 @@ use super::node::{
     Authorities, Node, NodeAddresses, NodeLocation, Peers, configure, configured_install_dir,
     configured_nodes, copy_shared_files, is_configured,
 };
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::text::shell_quote;
-use crate::commands::{duration, private};
-use crate::tls::format_timestamp;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::shell_quote;
+use crate::support::{duration, private_files};
+use hearth_client::tls::format_timestamp;
 
 /// Generates the directory for a new node, or renews the certificates of an existing node.
 #[derive(Debug, clap::Args)]
@@ -56,7 +56,7 @@ impl Issue {
     /// Writes the node directories and prints the next steps.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         check_install_dir(self.install_dir.as_deref())?;
-        let dir = private::absolute(&self.dir)?;
+        let dir = private_files::absolute(&self.dir)?;
         let (authorities, validity) =
             (Authorities::read(&dir)?, Validity::from_now(self.valid_for));
         let mut known = configured_nodes(&dir)?;

@@ -6,8 +6,8 @@
 //! cluster, which no client should be able to do. The CA keys stay where they were generated, and
 //! each node gets only the files that it needs.
 
-use super::failure::Failure;
-use super::output::Output;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
 
 mod authority;
 mod certificate;

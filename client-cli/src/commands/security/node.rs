@@ -9,10 +9,10 @@ use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
 use super::authority::{Authority, IssuedCertificate, Subject, Validity};
-use crate::commands::arguments::name;
-use crate::commands::failure::Failure;
-use crate::commands::private;
-use crate::endpoint::is_loopback;
+use crate::support::arguments::name;
+use crate::support::failure::Failure;
+use crate::support::private_files;
+use hearth_client::endpoint::is_loopback;
 
 /// Ports of the first node on a machine.
 const HTTP_PORT: u16 = 8080;
@@ -165,7 +165,7 @@ impl Authorities {
         validity: Validity,
     ) -> Result<IssuedCertificate, Failure> {
         let node_dir = dir.join(&node.name);
-        private::create_dirs(&node_dir)?;
+        private_files::create_dirs(&node_dir)?;
         let Node { name, hosts } = node;
         let peer = self.peer.sign(Subject::Peer { node: name }, validity)?;
         let server = self
@@ -189,7 +189,7 @@ pub(super) fn copy_shared_files(name: &str, dir: &Path) -> Result<(), Failure> {
         let from = newest.unwrap_or_else(|| dir.join(file));
         let read_error =
             |error| Failure::Failed(format!("cannot read {}: {error}", from.display()));
-        private::write(
+        private_files::write(
             &dir.join(name).join(file),
             &fs::read_to_string(&from).map_err(read_error)?,
         )?;
@@ -212,8 +212,8 @@ pub(super) fn copies(file: &str, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
 impl IssuedCertificate {
     /// Writes `NAME.key` and `NAME.crt`.
     pub(super) fn write(&self, dir: &Path, name: &str) -> Result<(), Failure> {
-        private::write(&dir.join(format!("{name}.key")), &self.key)?;
-        private::write(&dir.join(format!("{name}.crt")), &self.certificate)
+        private_files::write(&dir.join(format!("{name}.key")), &self.key)?;
+        private_files::write(&dir.join(format!("{name}.crt")), &self.certificate)
     }
 }
 
@@ -296,7 +296,7 @@ pub(super) fn configure(
     location: &NodeLocation,
 ) -> Result<(), Failure> {
     let text = render_config(addresses, peers, location)?;
-    private::write(&dir.join(&addresses.name).join(CONFIG_FILE), &text)
+    private_files::write(&dir.join(&addresses.name).join(CONFIG_FILE), &text)
 }
 
 fn render_config(

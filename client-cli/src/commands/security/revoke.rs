@@ -9,10 +9,10 @@ use toml::{Table, Value};
 use super::DIR;
 use super::node::copies;
 use super::secret::TOKEN_FILE_COMMENT;
-use crate::commands::arguments::name;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::private;
+use crate::support::arguments::name;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::private_files;
 
 /// Revokes the file token and all client certificates with this name, by updating every tokens.toml
 /// in the directory.
@@ -39,7 +39,7 @@ struct RevokeOutput<'a> {
 impl Revoke {
     /// Updates the token files, and lists them.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
-        let (dir, name) = (private::absolute(&self.dir)?, self.name.as_str());
+        let (dir, name) = (private_files::absolute(&self.dir)?, self.name.as_str());
         let files = copies("tokens.toml", &dir)?;
         let mut tables = files
             .iter()
@@ -59,7 +59,7 @@ impl Revoke {
             )));
         }
         for (file, table) in files.iter().zip(tables) {
-            private::write(file, &format!("{TOKEN_FILE_COMMENT}{table}"))?;
+            private_files::write(file, &format!("{TOKEN_FILE_COMMENT}{table}"))?;
         }
         if output.format == Format::Json {
             return output.json(&RevokeOutput { name, files });

@@ -6,8 +6,8 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 
-use crate::commands::failure::Failure;
-use crate::tokens::Role;
+use crate::support::failure::Failure;
+use hearth_client::tokens::Role;
 
 /// A node's local token file (`security.tokens`).
 #[derive(Debug, Serialize, Deserialize)]

@@ -10,10 +10,10 @@ use serde::Serialize;
 use super::DIR;
 use super::certificate::Certificate;
 use super::revoke::is_revoked;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::text::shell_quote;
-use crate::tls::format_timestamp;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::shell_quote;
+use hearth_client::tls::format_timestamp;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Certificates with fewer days left than this should be renewed.

@@ -17,11 +17,11 @@ use super::authority::{Authority, Subject, Validity};
 use super::certificate::Certificate;
 use super::node::Node;
 use super::secret::{TokenFile, hash};
-use crate::commands::failure::Failure;
 use crate::commands::tests::{Transcript, run_parsed, without_environment};
-use crate::commands::usage::parse;
-use crate::mock_server::{MockServer, json};
-use crate::tokens::Role;
+use crate::support::failure::Failure;
+use crate::usage::parse;
+use hearth_client::mock_server::{MockServer, json};
+use hearth_client::tokens::Role;
 
 /// Runs `hearth security LINE --dir DIR`. Returns the output and the result.
 async fn security(line: &str, dir: &Path) -> (String, Result<(), Failure>) {

@@ -1,8 +1,8 @@
 //! `hearth session end`
 
-use crate::client::Client;
-use crate::commands::failure::Failure;
-use crate::commands::output::Output;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_client::client::Client;
 
 /// Closes a session, deleting its keys and releasing its locks. Its client finds out at the next
 /// renewal.

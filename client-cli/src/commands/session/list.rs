@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::client::Client;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::text::format_ttl;
-use crate::sessions::SessionInfo;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::format_ttl;
+use hearth_client::client::Client;
+use hearth_client::sessions::SessionInfo;
 
 /// Lists all sessions, oldest first.
 #[derive(Debug, clap::Args)]

@@ -1,8 +1,8 @@
 //! `hearth session`: lists and closes client sessions.
 
-use super::failure::Failure;
-use super::output::Output;
-use crate::client::Client;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_client::client::Client;
 
 pub mod end;
 pub mod list;

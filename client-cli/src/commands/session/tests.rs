@@ -2,7 +2,7 @@
 //! commands under real locks.
 
 use crate::commands::tests::Transcript;
-use crate::mock_server::{Reply, json, problem, text_reply};
+use hearth_client::mock_server::{Reply, json, problem, text_reply};
 
 const LOCK: &str = r#"{"name":"nightly","permits":1,"holders":[{"session":12,"token":14}],
     "waiting":[{"session":13,"token":15,"value":"10.0.0.7:9000"}]}"#;

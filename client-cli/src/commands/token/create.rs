@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::commands::arguments::name;
-use crate::commands::duration;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::text::format_ttl;
-use crate::tokens::{NewToken, Role, TokenInfo};
+use crate::support::arguments::name;
+use crate::support::arguments::role_parser;
+use crate::support::duration;
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::format_ttl;
+use hearth_client::client::Client;
+use hearth_client::tokens::{NewToken, Role, TokenInfo};
 
 /// Creates a token. Only the token is printed to stdout, so that it can be redirected to a file.
 #[derive(Debug, clap::Args)]
@@ -22,7 +23,7 @@ pub struct Create {
     #[arg(value_parser = name)]
     pub name: String,
     /// Role granted by the token
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = role_parser())]
     pub role: Role,
     /// Restrict the token to keys and names with this prefix; may be repeated [default: no
     /// restriction]

@@ -1,10 +1,10 @@
 //! `hearth token list`
 
-use crate::client::Client;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
-use crate::commands::text::format_ttl;
-use crate::tokens::{TokenInfo, TokenSource};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::format_ttl;
+use hearth_client::client::Client;
+use hearth_client::tokens::{TokenInfo, TokenSource};
 
 /// Lists the cluster's tokens and those in the responding node's token file.
 #[derive(Debug, clap::Args)]

@@ -1,8 +1,8 @@
 //! `hearth token`: manages API tokens.
 
-use super::failure::Failure;
-use super::output::Output;
-use crate::client::Client;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use hearth_client::client::Client;
 
 pub mod create;
 pub mod list;

@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::commands::failure::Failure;
-use crate::commands::output::{Format, Output};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use hearth_client::client::Client;
 
 /// Revokes a token. All nodes reject it within a second.
 #[derive(Debug, clap::Args)]

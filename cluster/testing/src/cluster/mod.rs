@@ -11,7 +11,7 @@ use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hearth_cli::endpoint::Endpoint;
+use hearth_client::endpoint::Endpoint;
 use rustix::process::Signal;
 use tempfile::TempDir;
 

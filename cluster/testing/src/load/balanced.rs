@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::load::Requester;
-use hearth_cli::load::http1::{self, Connection};
+use hearth_workload::load::Requester;
+use hearth_workload::load::http1;
+use hearth_workload::load::http1::Connection;
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, READY_TIMEOUT};

@@ -1,6 +1,6 @@
 //! Load generation for tests and benchmarks.
 //!
-//! A [`Load`] runs clients in the request loop of `hearth bench`, [`hearth_cli::load::drive`]. To
+//! A [`Load`] runs clients in the request loop of `hearth bench`, [`hearth_workload::load::drive`]. To
 //! add a kind of load, implement [`Requester`], which defines what one client sends and when.
 
 pub mod balanced;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::load::{KeyDistribution, Pace, Plan, Recorder, Requester, Samples, drive};
+use hearth_workload::load::{KeyDistribution, Pace, Plan, Recorder, Requester, Samples, drive};
 use tokio::task::JoinSet;
 
 use crate::seed;

@@ -24,12 +24,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use hearth_cli::check::clients;
-use hearth_cli::check::record::{HISTORY_LOST, Record};
-use hearth_cli::client::Client;
-use hearth_cli::kv::Consistency;
-use hearth_cli::membership::MembershipChange;
-use hearth_cli::options::{Options as ClientOptions, Token};
+use hearth_client::client::Client;
+use hearth_client::kv::Consistency;
+use hearth_client::membership::MembershipChange;
+use hearth_client::options::{Options as ClientOptions, Token};
+use hearth_workload::check::clients;
+use hearth_workload::check::record::{HISTORY_LOST, Record};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
@@ -258,7 +258,7 @@ impl Nemesis {
                 "{} consistency violations; the first: {}\n{}",
                 violations.len(),
                 first.description,
-                hearth_cli::check::timeline::text(&offending)
+                hearth_workload::check::timeline::text(&offending)
             );
         }
         let state = self.cluster.wait_equal().await?;

@@ -2,7 +2,7 @@
 //! violations and clean up their keys.
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::endpoint::Endpoint;
+use hearth_client::endpoint::Endpoint;
 use hearth_testing::{Cluster, Options, cli, seed, wait};
 use serde_json::Value;
 

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use hearth_cli::commands::failure::Failure;
-use hearth_cli::commands::output::Output;
 use hearth_cli::commands::{self, Cli};
-use hearth_cli::endpoint::Endpoint;
+use hearth_cli::support::failure::Failure;
+use hearth_cli::support::output::Output;
+use hearth_client::endpoint::Endpoint;
 use hearth_testing::{Cluster, Options, wait};
 use serde_json::Value;
 

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use hearth_cli::client::Client;
-use hearth_cli::locks::{HeldLock, LockRequest};
-use hearth_cli::options::Options as ClientOptions;
-use hearth_cli::sessions::{NewSession, Session};
+use hearth_client::client::Client;
+use hearth_client::locks::{HeldLock, LockRequest};
+use hearth_client::options::Options as ClientOptions;
+use hearth_client::sessions::{NewSession, Session};
 use hearth_testing::contention::{TTL, check_holds, contend};
 use hearth_testing::{Cluster, Options, binary, cli, wait};
 use hyper::Method;

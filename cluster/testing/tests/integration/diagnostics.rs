@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::client::Client;
-use hearth_cli::logs::{LogEvent, LogLine, Logs, LogsOptions};
-use hearth_cli::options::Options as ClientOptions;
+use hearth_client::client::Client;
+use hearth_client::logs::{LogEvent, LogLine, Logs, LogsOptions};
+use hearth_client::options::Options as ClientOptions;
 use hearth_testing::{Cluster, Options, wait};
 use hyper::Method;
 use serde_json::Value;

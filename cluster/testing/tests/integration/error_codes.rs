@@ -5,7 +5,7 @@ use serde_json::Value;
 
 /// The table that the client uses to decide which requests to retry. The client's own tests cover
 /// every entry.
-const CLIENT_CODES: &str = include_str!("../../../../client-cli/src/retry/codes.json");
+const CLIENT_CODES: &str = include_str!("../../../../client-cli/client/src/retry/codes.json");
 
 #[tokio::test]
 async fn client_error_codes_match_openapi_document() {

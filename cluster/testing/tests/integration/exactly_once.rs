@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::client::Client;
-use hearth_cli::idempotency::IdempotencyKey;
-use hearth_cli::kv::Consistency;
-use hearth_cli::options::Options as ClientOptions;
+use hearth_client::client::Client;
+use hearth_client::idempotency::IdempotencyKey;
+use hearth_client::kv::Consistency;
+use hearth_client::options::Options as ClientOptions;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Outcome, raw};
 use hearth_testing::{Cluster, Options, seed, wait};

@@ -13,6 +13,8 @@ type Imports = BTreeMap<String, BTreeSet<String>>;
 fn modules_have_no_import_cycles() {
     for crate_dir in [
         "client-cli",
+        "client-cli/client",
+        "client-cli/workload",
         "cluster/testing",
         "monitoring",
         "node",

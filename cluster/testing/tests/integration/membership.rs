@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use futures_util::{StreamExt, stream};
-use hearth_cli::cluster::Role;
-use hearth_cli::error::Error;
-use hearth_cli::membership::{MembershipChange, NewMember};
+use hearth_client::cluster::Role;
+use hearth_client::error::Error;
+use hearth_client::membership::{MembershipChange, NewMember};
 use hearth_testing::churn::Churn;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::{Links, STABLE_LEADER_FLAGS};
@@ -169,7 +169,7 @@ async fn replaces_dead_voter_with_new_or_same_name() {
     let before = status_from_leader(&cluster).await.unwrap();
     join(&mut cluster, &["n4"], &["--replace", "n4"]).await;
     cluster.retire(3).unwrap();
-    let id = |status: &hearth_cli::cluster::ClusterStatus| {
+    let id = |status: &hearth_client::cluster::ClusterStatus| {
         status
             .members
             .iter()

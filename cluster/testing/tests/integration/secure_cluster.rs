@@ -9,19 +9,19 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use hearth_cli::client::Client;
-use hearth_cli::endpoint::Endpoint;
-use hearth_cli::idempotency::IdempotencyKey;
-use hearth_cli::kv::{Consistency, Put};
-use hearth_cli::load::http1::Connection;
-use hearth_cli::options::{Options, Token};
-use hearth_cli::tls::Tls;
-use hearth_cli::tokens::{NewToken, Role};
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_client::idempotency::IdempotencyKey;
+use hearth_client::kv::{Consistency, Put};
+use hearth_client::options::{Options, Token};
+use hearth_client::tls::Tls;
+use hearth_client::tokens::{NewToken, Role};
 use hearth_testing::address::own_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::process::Process;
 use hearth_testing::{binary, cli, credentials, wait};
+use hearth_workload::load::http1::Connection;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 

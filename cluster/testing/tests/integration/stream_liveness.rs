@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearth_cli::client::Client;
-use hearth_cli::options::{Options, Token};
-use hearth_cli::watch::{WatchOptions, WatchUpdate};
+use hearth_client::client::Client;
+use hearth_client::options::{Options, Token};
+use hearth_client::watch::{WatchOptions, WatchUpdate};
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::{Cluster, membership};
 use serde_json::json;

@@ -9,10 +9,10 @@ use std::process::{ExitStatus, Output};
 use std::ptr::null_mut;
 use std::time::Duration;
 
-use hearth_cli::batch::Operation;
-use hearth_cli::client::Client;
-use hearth_cli::locks::LockRequest;
-use hearth_cli::sessions::NewSession;
+use hearth_client::batch::Operation;
+use hearth_client::client::Client;
+use hearth_client::locks::LockRequest;
+use hearth_client::sessions::NewSession;
 use hearth_testing::{Cluster, Options, address, binary, process, wait};
 use rustix::process::{
     Pid, Signal, ioctl_tiocsctty, kill_process, kill_process_group, setsid, test_kill_process,
@@ -46,7 +46,7 @@ impl Fixture {
         })
         .await
         .unwrap();
-        let options = hearth_cli::options::Options {
+        let options = hearth_client::options::Options {
             request_timeout: WAIT_TIMEOUT,
             ..Default::default()
         };

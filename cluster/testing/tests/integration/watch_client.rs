@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hearth_cli::client::Client;
-use hearth_cli::endpoint::Endpoint;
-use hearth_cli::error::Error;
-use hearth_cli::idempotency::IdempotencyKey;
-use hearth_cli::kv::{Delete, Put};
-use hearth_cli::options::Options as ClientOptions;
-use hearth_cli::txn::{Op, Txn};
-use hearth_cli::watch::{Change, Event, WatchOptions, WatchUpdate};
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_client::idempotency::IdempotencyKey;
+use hearth_client::kv::{Delete, Put};
+use hearth_client::options::Options as ClientOptions;
+use hearth_client::txn::{Op, Txn};
+use hearth_client::watch::{Change, Event, WatchOptions, WatchUpdate};
 use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::watch::{Receiver, Sender, channel};
 use tokio::task::{JoinHandle, JoinSet};

@@ -15,7 +15,7 @@
 //! ```
 //!
 //! The first and last lines have the same form in every format version, so any release can check
-//! that a file is intact. `hearth` does so without this crate (`client-cli/src/backup.rs`).
+//! that a file is intact. `hearth` does so without this crate (`client-cli/client/src/backup.rs`).
 //!
 //! **Contents.** Keys with their revisions and TTLs, age lists, and the cached responses for
 //! idempotency keys. The membership is not included, because a restored cluster is a new cluster.

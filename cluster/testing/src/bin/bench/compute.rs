@@ -24,11 +24,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
-use hearth_cli::load::Requester;
-use hearth_cli::load::http1::{get, put};
-use hearth_cli::load::request::{PreparedRequester, Request};
 use hearth_testing::load::{Load, Window};
 use hearth_testing::{Cluster, binary, wait};
+use hearth_workload::load::Requester;
+use hearth_workload::load::http1::{get, put};
+use hearth_workload::load::request::{PreparedRequester, Request};
 use tempfile::NamedTempFile;
 
 use crate::output::median;

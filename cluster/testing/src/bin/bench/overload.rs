@@ -25,10 +25,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use hearth_cli::load::Requester;
-use hearth_cli::load::http1::{self, Connection};
 use hearth_testing::load::{Load, Window};
 use hearth_testing::{Cluster, process};
+use hearth_workload::load::Requester;
+use hearth_workload::load::http1;
+use hearth_workload::load::http1::Connection;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::output::median;

@@ -8,12 +8,12 @@ use std::{fmt, io};
 
 use anyhow::{Error, Result};
 use clap::ValueEnum;
-use hearth_cli::batch;
-use hearth_cli::load::http1::Connection;
-use hearth_cli::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
-use hearth_cli::load::{Requester, send_per_key};
+use hearth_client::batch;
 use hearth_testing::load::{Load, Window};
 use hearth_testing::seed;
+use hearth_workload::load::http1::Connection;
+use hearth_workload::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
+use hearth_workload::load::{Requester, send_per_key};
 use rand::RngExt;
 use serde_json::Value;
 

@@ -14,11 +14,11 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::load::request::PreparedRequester;
-use hearth_cli::load::{Recorder, Requester};
 use hearth_testing::Cluster;
 use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::load::{Load, Window};
+use hearth_workload::load::request::PreparedRequester;
+use hearth_workload::load::{Recorder, Requester};
 
 use crate::output::{self, mib};
 use crate::requests::{self, KEY_BYTES, Operation};

@@ -13,11 +13,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use hearth_cli::load::Requester;
-use hearth_cli::load::http1::Connection;
-use hearth_cli::load::request::{PreparedRequester, Request};
 use hearth_testing::load::Load;
 use hearth_testing::wait;
+use hearth_workload::load::Requester;
+use hearth_workload::load::http1::Connection;
+use hearth_workload::load::request::{PreparedRequester, Request};
 use serde_json::json;
 use tokio::task::JoinSet;
 

@@ -4,16 +4,16 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Error, Result, ensure};
-use hearth_cli::batch;
-use hearth_cli::client::Client;
-use hearth_cli::kv::Consistency;
-use hearth_cli::load::http1;
-use hearth_cli::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
-use hearth_cli::options::Options;
+use hearth_client::batch;
+use hearth_client::client::Client;
+use hearth_client::kv::Consistency;
+use hearth_client::options::Options;
 use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::load::Load;
 use hearth_testing::streams::Watchers;
 use hearth_testing::{Cluster, wait};
+use hearth_workload::load::http1;
+use hearth_workload::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
 
 use super::Costs;
 use crate::requests::{self, BATCH_PUTS, Operation};

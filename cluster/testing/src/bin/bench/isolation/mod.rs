@@ -23,12 +23,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_cli::load::http1::Connection;
-use hearth_cli::load::request::{self, KEY_PLACEHOLDER};
-use hearth_cli::load::{KeyDistribution, LoadRunner, Pace, Plan, Requester};
 use hearth_testing::http::{Client, metric_sum};
 use hearth_testing::load::Window;
 use hearth_testing::{Cluster, credentials, seed};
+use hearth_workload::load::http1::Connection;
+use hearth_workload::load::request;
+use hearth_workload::load::request::KEY_PLACEHOLDER;
+use hearth_workload::load::{KeyDistribution, LoadRunner, Pace, Plan, Requester};
 use tokio::task::JoinSet;
 
 use self::api::{Api, Request, TIMEOUT};

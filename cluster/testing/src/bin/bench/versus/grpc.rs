@@ -13,7 +13,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
-use hearth_cli::load::request::{KEY_PLACEHOLDER, Template};
+use hearth_workload::load::request::{KEY_PLACEHOLDER, Template};
 use http::{HeaderMap, Request, StatusCode, Version};
 use prost::Message;
 use tokio::net::TcpStream;

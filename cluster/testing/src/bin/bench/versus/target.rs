@@ -6,13 +6,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use hearth_cli::load::request::PreparedRequester;
-use hearth_cli::load::{Requester, http1};
 use hearth_testing::address::own_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::etcd::EtcdCluster;
 use hearth_testing::process::{Process, log_tail};
 use hearth_testing::{Cluster, credentials, wait};
+use hearth_workload::load::request::PreparedRequester;
+use hearth_workload::load::{Requester, http1};
 use tokio_rustls::TlsConnector;
 
 use super::grpc;

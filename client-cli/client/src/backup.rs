@@ -1,0 +1,279 @@
+//! Downloads backups (`GET /v1/backup`) and verifies their integrity.
+//!
+//! A backup starts with two lines of text, the format version and a JSON [`Header`]. Its last line
+//! is a checksum of everything before it. This framing is the same in every format version, so
+//! [`BackupVerifier`] can verify a file without parsing its body. Only `hearthd` reads the body.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::attempts::Attempts;
+use crate::client::{AttemptError, Call, Client};
+use crate::connection::StreamingBody;
+use crate::error::Error;
+use crate::kv::Consistency;
+use crate::path::Query;
+use crate::retry::{RequestKind, RetryDecision};
+
+const MAGIC: &str = "hearth-backup ";
+/// The newest supported backup format.
+const FORMAT: u32 = 1;
+/// Upper bound on the combined size of the first two lines.
+const HEADER_BYTES_MAX: usize = 8192;
+/// The start of the checksum line, including the preceding newline. It is followed by 32 hex digits
+/// and a newline.
+const CHECKSUM_PREFIX: &str = "\nxxh3 ";
+const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 33;
+/// A download fails if no data arrives for this long. The node throttles backups with frequent but
+/// short pauses.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The metadata at the start of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    /// The version of Hearth that wrote the backup.
+    pub hearth: String,
+    /// The cluster ID, in hexadecimal.
+    pub cluster_id: String,
+    /// The node that wrote the backup.
+    pub node: String,
+    /// Log index of the last entry included.
+    pub revision: u64,
+    /// The term of that entry.
+    pub term: u64,
+    /// The cluster clock when the backup started, in milliseconds since the Unix epoch.
+    pub clock_ms: u64,
+    /// Number of keys.
+    pub keys: u64,
+    /// Number of age lists.
+    pub names: u64,
+    /// Number of cached responses in the idempotency table.
+    pub answers: u64,
+    /// Total size of keys, values, content types, names and ages, in bytes.
+    pub data_bytes: u64,
+    /// The state hash that every node had at this revision, in hexadecimal.
+    pub state_hash: String,
+}
+
+/// The reason why a file is not a usable backup.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidBackup {
+    /// The file is not a backup.
+    #[error("is not a Hearth backup")]
+    NotABackup,
+    /// The end of the file is missing.
+    #[error("is truncated: it ends after {bytes} bytes without a final checksum")]
+    Truncated {
+        /// The size of the file in bytes.
+        bytes: u64,
+    },
+    /// The checksum does not match the contents.
+    #[error("is damaged: its checksum does not match")]
+    Damaged,
+    /// The backup is intact, but was written in a newer format.
+    #[error(
+        "has backup format {found}, but this version supports up to {FORMAT}: use a newer version \
+         of Hearth"
+    )]
+    UnsupportedFormat {
+        /// The format version of the backup.
+        found: u32,
+    },
+}
+
+/// A streaming backup verifier that uses little memory.
+#[derive(Default)]
+pub struct BackupVerifier {
+    /// The first bytes.
+    head: Vec<u8>,
+    /// The most recent bytes, which may turn out to be the checksum line.
+    tail: Vec<u8>,
+    /// Hash of everything before `tail`.
+    hasher: Xxh3,
+    bytes: u64,
+}
+
+impl BackupVerifier {
+    /// Processes the next chunk.
+    pub fn update(&mut self, chunk: &[u8]) {
+        self.bytes += chunk.len() as u64;
+        self.head.extend(
+            chunk
+                .iter()
+                .take(HEADER_BYTES_MAX.saturating_sub(self.head.len())),
+        );
+        self.tail.extend_from_slice(chunk);
+        let before = self.tail.len().saturating_sub(CHECKSUM_LINE_BYTES);
+        self.hasher.update(&self.tail[..before]);
+        self.tail.drain(..before);
+    }
+
+    /// Returns the number of bytes processed.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the header, once it has been received completely.
+    pub fn header(&self) -> Option<Header> {
+        serde_json::from_str(self.header_lines()?.1).ok()
+    }
+
+    /// Verifies the backup after its last chunk, and returns its header.
+    ///
+    /// # Errors
+    /// The data is not a backup, is truncated or damaged, or has an unsupported format.
+    pub fn finish(self) -> Result<Header, InvalidBackup> {
+        if !self.tail.starts_with(CHECKSUM_PREFIX.as_bytes()) {
+            let has_magic = self.head.starts_with(MAGIC.as_bytes());
+            return Err(if has_magic {
+                InvalidBackup::Truncated { bytes: self.bytes }
+            } else {
+                InvalidBackup::NotABackup
+            });
+        }
+        if self.tail != format!("{CHECKSUM_PREFIX}{:032x}\n", self.hasher.digest128()).into_bytes()
+        {
+            return Err(InvalidBackup::Damaged);
+        }
+        match self
+            .header_lines()
+            .and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok())
+        {
+            Some(found) if found > FORMAT => Err(InvalidBackup::UnsupportedFormat { found }),
+            _ => self.header().ok_or(InvalidBackup::NotABackup),
+        }
+    }
+
+    /// Returns the first two lines.
+    fn header_lines(&self) -> Option<(&str, &str)> {
+        let mut lines = self
+            .head
+            .split(|byte| *byte == b'\n')
+            .map(std::str::from_utf8);
+        let both = (lines.next()?.ok()?, lines.next()?.ok()?);
+        // The second line is complete only if a newline follows it.
+        lines.next().map(|_| both)
+    }
+}
+
+/// A backup download in progress.
+pub struct Download(StreamingBody);
+
+impl Download {
+    /// Returns the next chunk, or `None` at the end of the stream. Use [`BackupVerifier`] to detect
+    /// a premature end.
+    ///
+    /// # Errors
+    /// Returns a description of the failure if the connection breaks or times out.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
+        self.0.next(IDLE_TIMEOUT).await
+    }
+}
+
+impl Client {
+    /// Starts downloading a backup from one of the endpoints. The request timeout applies only
+    /// until the download starts.
+    ///
+    /// # Errors
+    /// No endpoint provides a backup.
+    pub async fn backup(&self, consistency: Consistency) -> Result<Download, Error> {
+        let call = Call::get(
+            RequestKind::Read,
+            consistency.add_to_query(Query::new("/v1/backup")).finish(),
+        );
+        let deadline = tokio::time::Instant::now() + self.options().request_timeout;
+        let mut attempts = Attempts::default();
+        let mut endpoints: Vec<_> = self.endpoints().collect();
+        endpoints.rotate_left(self.preferred());
+        for (attempted, endpoint) in endpoints.iter().enumerate() {
+            let until = call.kind.deadline_for_attempt(
+                tokio::time::Instant::now(),
+                deadline,
+                endpoints.len() - attempted,
+            );
+            let failed = match self.open(endpoint, &call, until).await {
+                Ok((_, body)) => return Ok(Download(body)),
+                Err(failed) => failed,
+            };
+            let next = failed.next(call.kind);
+            match failed {
+                AttemptError::NotANode(error) => return Err(error),
+                AttemptError::Rejected(problem) if next == RetryDecision::Stop => {
+                    return Err(Error::Api(problem));
+                }
+                AttemptError::Rejected(problem) => attempts.record_rejection(endpoint, problem),
+                AttemptError::NotSent(reason) => attempts.record_not_sent(endpoint, reason),
+                AttemptError::Lost(reason) => {
+                    attempts.record_lost_response(endpoint, reason, false)
+                }
+            }
+        }
+        Err(attempts.into_error(None))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BackupVerifier, Header, InvalidBackup};
+    use crate::mock_server::sample_backup;
+
+    fn check(bytes: &[u8], chunk_bytes: usize) -> Result<Header, InvalidBackup> {
+        let mut check = BackupVerifier::default();
+        bytes
+            .chunks(chunk_bytes)
+            .for_each(|part| check.update(part));
+        assert_eq!(check.bytes(), bytes.len() as u64);
+        check.finish()
+    }
+
+    #[test]
+    fn accepts_intact_backup_with_any_chunk_size() {
+        for chunk_bytes in [1, 7, 40, 1000] {
+            let header = check(&sample_backup(1), chunk_bytes).unwrap();
+            assert_eq!(
+                (header.node.as_str(), header.revision, header.keys),
+                ("n2", 9, 2)
+            );
+        }
+    }
+
+    #[test]
+    fn detects_every_bit_flip_and_truncation() {
+        let good = sample_backup(1);
+        for at in 0..good.len() {
+            assert!(check(&good[..at], 64).is_err(), "truncated at {at}");
+            for bit in 0..8 {
+                let mut damaged = good.clone();
+                damaged[at] ^= 1 << bit;
+                assert!(check(&damaged, 64).is_err(), "bit {bit} flipped at {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn classifies_invalid_backups() {
+        let good = sample_backup(1);
+        let mut flipped = good.clone();
+        flipped[good.len() / 2] ^= 1;
+        for (bytes, expected) in [
+            (&b""[..], InvalidBackup::NotABackup),
+            (b"PK\x03\x04", InvalidBackup::NotABackup),
+            (
+                &good[..good.len() - 3],
+                InvalidBackup::Truncated {
+                    bytes: good.len() as u64 - 3,
+                },
+            ),
+            (&flipped, InvalidBackup::Damaged),
+            (
+                &sample_backup(2),
+                InvalidBackup::UnsupportedFormat { found: 2 },
+            ),
+        ] {
+            assert_eq!(check(bytes, 64), Err(expected));
+        }
+    }
+}

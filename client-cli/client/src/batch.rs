@@ -1,0 +1,516 @@
+//! Batches of independent operations in one request: `POST /v1/batch`.
+//!
+//! A request costs much more than the write that it carries, so use batches for bulk writes. A
+//! batch is not atomic. For all-or-nothing semantics, use [`txn`](crate::txn).
+//!
+//! ```no_run
+//! # async fn example(client: crate::client::Client) -> Result<(), crate::error::Error> {
+//! use crate::batch::Operation;
+//! use crate::idempotency::IdempotencyKey;
+//!
+//! let operations = [Operation::put("a", "1"), Operation::add("visits", 1), Operation::get("b")];
+//! for result in client.batch(&operations, Some(&IdempotencyKey::random())).await? {
+//!     println!("{result:?}");
+//! }
+//! # Ok(())
+//! # }
+//! ```
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use hyper::header::HeaderValue;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::client::{Call, Client, IDEMPOTENCY_KEY_AGE, RETRY_WINDOW};
+use crate::connection::HttpResponse;
+use crate::error::{Error, Outcome};
+use crate::idempotency::IdempotencyKey;
+use crate::kv::Condition;
+use crate::retry::{self, RequestKind};
+use crate::wire::{Base64, format_ms};
+
+/// Maximum number of operations in a batch.
+pub const OPERATIONS_MAX: usize = 1000;
+/// Maximum size of a JSON or CBOR request body, in bytes.
+pub const BODY_BYTES_MAX: usize = 4 << 20;
+
+/// An operation in a batch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Operation(OperationBody);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "op", rename_all = "lowercase")]
+enum OperationBody {
+    Put {
+        key: String,
+        value: Base64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        content_type: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ttl: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
+        #[serde(flatten)]
+        only_if: WireCondition,
+    },
+    Delete {
+        key: String,
+        #[serde(flatten)]
+        only_if: WireCondition,
+    },
+    Add {
+        key: String,
+        by: i64,
+        #[serde(flatten)]
+        only_if: WireCondition,
+    },
+    Age {
+        name: String,
+        age: u8,
+    },
+    Get {
+        key: String,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+struct WireCondition {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exists: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u64>,
+}
+
+/// The result of one operation in a batch.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(untagged)]
+pub enum BatchOpResult {
+    /// The operation failed, or its outcome is unknown.
+    Failed {
+        /// The HTTP status that the operation would have returned as a separate request.
+        status: u16,
+        /// The stable error code.
+        code: String,
+        /// A human-readable description of the error.
+        detail: String,
+        /// Whether the same operation may succeed later.
+        retryable: bool,
+        /// Whether the operation may have been applied.
+        outcome: Outcome,
+    },
+    /// A key was read.
+    Read {
+        /// The revision that last modified the key.
+        revision: u64,
+        /// The revision that created the key.
+        created_revision: u64,
+        /// The media type stored with the key.
+        content_type: Option<String>,
+        /// Time until the key expires, or `None` if it has no TTL.
+        #[serde(rename = "expires_in_ms", with = "crate::wire::ms")]
+        expires_in: Option<Duration>,
+        /// The value.
+        #[serde(with = "crate::wire::base64")]
+        value: Bytes,
+    },
+    /// A write was applied.
+    Written {
+        /// The revision of the write.
+        revision: u64,
+        /// The new value, for an add.
+        result: Option<i64>,
+        /// Whether the write had already been applied under the same idempotency key.
+        replayed: bool,
+    },
+}
+
+#[derive(Serialize)]
+struct Request<'a> {
+    operations: &'a [Operation],
+}
+
+#[derive(Deserialize)]
+struct BatchResponse {
+    results: Vec<BatchOpResult>,
+}
+
+impl Operation {
+    /// Sets a key unconditionally.
+    pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> Self {
+        let (key, value) = (key.into(), Base64(value.into()));
+        Self(OperationBody::Put {
+            key,
+            value,
+            content_type: None,
+            ttl: None,
+            session: None,
+            only_if: WireCondition::default(),
+        })
+    }
+
+    /// Deletes a key.
+    pub fn delete(key: impl Into<String>) -> Self {
+        Self(OperationBody::Delete {
+            key: key.into(),
+            only_if: WireCondition::default(),
+        })
+    }
+
+    /// Adds `by` to the integer value of a key.
+    pub fn add(key: impl Into<String>, by: i64) -> Self {
+        Self(OperationBody::Add {
+            key: key.into(),
+            by,
+            only_if: WireCondition::default(),
+        })
+    }
+
+    /// Appends an age to a list.
+    pub fn age(name: impl Into<String>, age: u8) -> Self {
+        Self(OperationBody::Age {
+            name: name.into(),
+            age,
+        })
+    }
+
+    /// Reads a key.
+    pub fn get(key: impl Into<String>) -> Self {
+        Self(OperationBody::Get { key: key.into() })
+    }
+
+    /// Applies the operation only if the key satisfies `condition`. Has no effect on age appends
+    /// and reads.
+    #[must_use]
+    pub fn only_if(mut self, condition: Condition) -> Self {
+        if let OperationBody::Put { only_if, .. }
+        | OperationBody::Delete { only_if, .. }
+        | OperationBody::Add { only_if, .. } = &mut self.0
+        {
+            *only_if = match condition {
+                Condition::Absent => WireCondition {
+                    exists: Some(false),
+                    revision: None,
+                },
+                Condition::Exists => WireCondition {
+                    exists: Some(true),
+                    revision: None,
+                },
+                Condition::Revision(revision) => WireCondition {
+                    exists: None,
+                    revision: Some(revision),
+                },
+            };
+        }
+        self
+    }
+
+    /// Sets the TTL of a put. Has no effect on other operations.
+    #[must_use]
+    pub fn ttl(mut self, time: Duration) -> Self {
+        if let OperationBody::Put { ttl, .. } = &mut self.0 {
+            *ttl = Some(format_ms(time));
+        }
+        self
+    }
+
+    /// Attaches the key of a put to a session, so that it is deleted when the session ends. The
+    /// server rejects a put that also has a TTL. Has no effect on other operations.
+    #[must_use]
+    pub fn session(mut self, id: u64) -> Self {
+        if let OperationBody::Put { session, .. } = &mut self.0 {
+            *session = Some(id);
+        }
+        self
+    }
+
+    /// Sets the media type of a put. Has no effect on other operations.
+    #[must_use]
+    pub fn content_type(mut self, media_type: impl Into<String>) -> Self {
+        if let OperationBody::Put { content_type, .. } = &mut self.0 {
+            *content_type = Some(media_type.into());
+        }
+        self
+    }
+}
+
+impl BatchOpResult {
+    /// Combines this result with the result of a retry.
+    fn merge_retry(self, retried: Self) -> Self {
+        let is_unknown = matches!(
+            &self,
+            Self::Failed {
+                outcome: Outcome::Unknown,
+                ..
+            }
+        );
+        match (self.is_inconclusive(), is_unknown) {
+            (false, _) => self,
+            (true, true) => retried.with_unknown_outcome(),
+            (true, false) => retried,
+        }
+    }
+
+    /// Marks a retryable failure as having an unknown outcome. Used when an earlier response was
+    /// lost, because that attempt may have been applied.
+    fn with_unknown_outcome(self) -> Self {
+        match self {
+            Self::Failed {
+                status,
+                code,
+                detail,
+                retryable: true,
+                ..
+            } => Self::Failed {
+                status,
+                code,
+                detail,
+                retryable: true,
+                outcome: Outcome::Unknown,
+            },
+            other => other,
+        }
+    }
+
+    /// Returns whether a retry with the same idempotency key could produce a different result.
+    pub fn is_inconclusive(&self) -> bool {
+        matches!(self, Self::Failed { retryable, outcome, .. } if *retryable || *outcome == Outcome::Unknown)
+    }
+}
+
+impl Client {
+    /// Executes up to [`OPERATIONS_MAX`] operations and returns their results in order. Operations
+    /// on the same key are applied in order.
+    ///
+    /// With an idempotency key, the request is retried until no operation can still succeed or the
+    /// timeout elapses. Each operation is applied at most once.
+    ///
+    /// # Errors
+    /// The whole request is rejected, or its outcome is unknown.
+    pub async fn batch(
+        &self,
+        operations: &[Operation],
+        idempotency_key: Option<&IdempotencyKey>,
+    ) -> Result<Vec<BatchOpResult>, Error> {
+        let started = Instant::now();
+        let deadline = started + self.options().request_timeout.min(RETRY_WINDOW);
+        let mut known: Option<Vec<BatchOpResult>> = None;
+        // Whether a response was lost, in which case its writes may have been applied.
+        let mut is_lost = false;
+        for failures in 1.. {
+            let call = self.with_fences(request(operations, idempotency_key, false)?)?;
+            let mut call = Call {
+                kind: if idempotency_key.is_some() {
+                    RequestKind::Batch
+                } else {
+                    RequestKind::Write
+                },
+                ..call
+            };
+            if failures > 1 {
+                // Round up to whole seconds.
+                call.headers.insert(
+                    IDEMPOTENCY_KEY_AGE,
+                    HeaderValue::from(started.elapsed().as_secs() + 1),
+                );
+            }
+            let attempt = self
+                .call_until(call, deadline)
+                .await
+                .and_then(|response| parse_results(&response, operations.len()));
+            let pause = retry::backoff_delay(failures, rand::random());
+            let is_last = idempotency_key.is_none() || Instant::now() + pause >= deadline;
+            match attempt {
+                Ok(results) => {
+                    let results = results.into_iter().map(|result| {
+                        if is_lost {
+                            result.with_unknown_outcome()
+                        } else {
+                            result
+                        }
+                    });
+                    let results: Vec<BatchOpResult> = match known {
+                        Some(known) => known
+                            .into_iter()
+                            .zip(results)
+                            .map(|(before, retried)| before.merge_retry(retried))
+                            .collect(),
+                        None => results.collect(),
+                    };
+                    if is_last || !results.iter().any(BatchOpResult::is_inconclusive) {
+                        return Ok(results);
+                    }
+                    known = Some(results);
+                }
+                Err(error) => {
+                    let is_unknown = error.outcome() == Outcome::Unknown;
+                    if is_last || !is_unknown {
+                        // Prefer the per-operation results of an earlier response to this error.
+                        return known.ok_or(error);
+                    }
+                    is_lost = true;
+                    self.prefer((self.preferred() + 1) % self.endpoints().len());
+                }
+            }
+            sleep(pause).await;
+        }
+        Ok(known.unwrap_or_default())
+    }
+}
+
+/// Encodes `operations` as an `application/cbor` request body.
+///
+/// # Errors
+/// [`Error::Usage`] if encoding fails.
+pub fn to_cbor(operations: &[Operation]) -> Result<Vec<u8>, Error> {
+    cbor4ii::serde::to_vec(Vec::new(), &Request { operations })
+        .map_err(|error| Error::Usage(format!("cannot encode the batch as CBOR: {error}")))
+}
+
+/// Builds the request for `operations`, using JSON if `is_json` is set and CBOR otherwise.
+pub fn request(
+    operations: &[Operation],
+    idempotency_key: Option<&IdempotencyKey>,
+    is_json: bool,
+) -> Result<Call, Error> {
+    let call = Call::write(Method::POST, "/v1/batch", idempotency_key);
+    if is_json {
+        call.json(&Request { operations })
+    } else {
+        call.cbor(to_cbor(operations)?)
+    }
+}
+
+fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<BatchOpResult>, Error> {
+    let BatchResponse { results } = response.json()?;
+    match results.len() == operations {
+        true => Ok(results),
+        false => Err(response.unexpected(format!(
+            "{} results for {operations} operations",
+            results.len()
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mock_server::{MockServer, Reply};
+
+    #[test]
+    fn serializes_operations_as_json() {
+        let operations = [
+            Operation::put("a", "x")
+                .ttl(Duration::from_secs(1))
+                .only_if(Condition::Absent),
+            Operation::delete("a").only_if(Condition::Revision(7)),
+            Operation::add("n", -1),
+            Operation::age("Ada", 36),
+            Operation::get("a"),
+        ];
+        assert_eq!(
+            serde_json::to_string(&Request {
+                operations: &operations
+            })
+            .unwrap(),
+            r#"{"operations":[{"op":"put","key":"a","value":"eA==","ttl":"1000ms","exists":false},{"op":"delete","key":"a","revision":7},{"op":"add","key":"n","by":-1},{"op":"age","name":"Ada","age":36},{"op":"get","key":"a"}]}"#
+        );
+    }
+
+    #[tokio::test]
+    async fn sends_and_receives_cbor() {
+        let json =
+            serde_json::json!({"results": [{"status": 200, "revision": 5, "replayed": false}]});
+        let cbor = cbor4ii::serde::to_vec(Vec::new(), &json).unwrap();
+        let headers = vec!["content-type: application/cbor".to_owned()];
+        let server = MockServer::start(vec![Reply::Response("200 OK", headers, cbor)]).await;
+        let client = server.client();
+        let operations = [Operation::put("a", vec![0, 255])];
+        let written = [BatchOpResult::Written {
+            revision: 5,
+            result: None,
+            replayed: false,
+        }];
+        assert_eq!(client.batch(&operations, None).await.unwrap(), written);
+        let requests = server.requests();
+        let binary = requests[0].body.windows(2).any(|pair| pair == [0, 255]);
+        assert!(
+            binary
+                && requests[0]
+                    .headers
+                    .contains(&"content-type: application/cbor".to_owned())
+        );
+    }
+
+    #[test]
+    fn retry_preserves_conclusive_results() {
+        let failed = |retryable, outcome| BatchOpResult::Failed {
+            status: 503,
+            code: String::new(),
+            detail: String::new(),
+            retryable,
+            outcome,
+        };
+        let written = BatchOpResult::Written {
+            revision: 5,
+            result: None,
+            replayed: false,
+        };
+        let (retryable_failure, unknown) = (
+            failed(true, Outcome::NotApplied),
+            failed(true, Outcome::Unknown),
+        );
+        let rejected = failed(false, Outcome::NotApplied);
+        for (before, now, expected) in [
+            (&written, &retryable_failure, &written),
+            (&rejected, &written, &rejected),
+            (&retryable_failure, &written, &written),
+            (&retryable_failure, &retryable_failure, &retryable_failure),
+            (&unknown, &retryable_failure, &unknown),
+            (&unknown, &rejected, &rejected),
+        ] {
+            assert_eq!(
+                before.clone().merge_retry(now.clone()),
+                *expected,
+                "{before:?}, then {now:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn deserializes_each_result_variant() {
+        let response = r#"{"results":[
+            {"status":201,"revision":5,"replayed":false},
+            {"status":200,"revision":6,"result":-1,"replayed":true},
+            {"status":200,"revision":5,"created_revision":5,"content_type":null,"expires_in_ms":900,"value":"eA=="},
+            {"status":503,"code":"no_leader","detail":"d","retryable":true,"outcome":"not_applied"}
+        ]}"#;
+        let BatchResponse { results } = serde_json::from_str(response).unwrap();
+        assert_eq!(
+            results[0],
+            BatchOpResult::Written {
+                revision: 5,
+                result: None,
+                replayed: false
+            }
+        );
+        assert_eq!(
+            results[1],
+            BatchOpResult::Written {
+                revision: 6,
+                result: Some(-1),
+                replayed: true
+            }
+        );
+        assert!(matches!(&results[2], BatchOpResult::Read { value, .. } if value == "x"));
+        assert_eq!(
+            results
+                .iter()
+                .map(BatchOpResult::is_inconclusive)
+                .collect::<Vec<_>>(),
+            [false, false, false, true]
+        );
+    }
+}

@@ -1,0 +1,595 @@
+//! The HTTP client: endpoint selection, timeouts, retries and failover.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{
+    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue, USER_AGENT,
+};
+use hyper::{HeaderMap, Method, Request};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_rustls::TlsConnector;
+
+use crate::attempts::Attempts;
+use crate::connection::{
+    ConnectionPool, HttpResponse, StreamResponse, StreamingBody, TransportError,
+};
+use crate::endpoint::Endpoint;
+use crate::error::{EndpointFailure, Error, Outcome, Problem};
+use crate::fence::Fence;
+use crate::idempotency::IdempotencyKey;
+use crate::options::{Options, Token};
+use crate::retry::{EndpointBackoff, FailureKind, RequestKind, RetryDecision};
+
+/// CBOR media type (RFC 8949). Carries the same fields as JSON, with binary data unencoded.
+const CBOR: &str = "application/cbor";
+const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Header with the number of seconds since the write was first sent with its idempotency key. A
+/// node that caches responses for a shorter time does not apply the write.
+pub(crate) const IDEMPOTENCY_KEY_AGE: HeaderName = HeaderName::from_static("idempotency-key-age");
+/// Maximum time for which a write is retried after an attempt with an unknown outcome. This is half
+/// of the cluster's default retention time for idempotency keys.
+pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
+/// Timeout of a liveness probe sent while a request is in flight, and the delay before each probe.
+/// A running node responds to the probe immediately, even if the request is blocked.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An HTTP client for a cluster. Cheap to clone; clones share their connections.
+#[derive(Clone)]
+pub struct Client {
+    shared: Arc<Shared>,
+    /// Sent with every write of keys or ages.
+    fences: Vec<Fence>,
+}
+
+struct Shared {
+    /// One connection pool per endpoint, in the order given. Never empty.
+    endpoints: Vec<Arc<ConnectionPool>>,
+    /// Index of the endpoint that responded last. The next call starts there.
+    preferred: AtomicUsize,
+    /// The `Authorization` header value, marked sensitive.
+    authorization: Option<HeaderValue>,
+    /// TLS connector shared by all `https://` endpoints. Created for the first one.
+    connector: OnceLock<TlsConnector>,
+    options: Options,
+}
+
+/// A request that is not yet bound to an endpoint.
+pub struct Call {
+    /// Determines the retry policy.
+    pub kind: RequestKind,
+    /// The HTTP method.
+    pub method: Method,
+    /// Percent-encoded path and query, sent verbatim.
+    pub path: String,
+    /// Headers sent in addition to the default ones.
+    pub headers: HeaderMap,
+    /// Idempotency key. Sent with the request and included in errors.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// The request body.
+    pub body: Bytes,
+}
+
+impl Client {
+    /// Creates a client for the cluster at `endpoints`. Connects on first use.
+    ///
+    /// Returns [`Error::Usage`] if `endpoints` is empty, if the token is not a valid header value,
+    /// or if an endpoint uses `https://` and a file in [`Options::tls`] cannot be loaded.
+    pub fn new(endpoints: Vec<Endpoint>, options: Options) -> Result<Self, Error> {
+        if endpoints.is_empty() {
+            return Err(Error::Usage("at least one endpoint is required".to_owned()));
+        }
+        let mut shared = Shared {
+            endpoints: Vec::new(),
+            preferred: AtomicUsize::new(0),
+            authorization: options
+                .token
+                .as_ref()
+                .map(Token::authorization)
+                .transpose()?,
+            connector: OnceLock::new(),
+            options,
+        };
+        let connections = endpoints
+            .into_iter()
+            .map(|endpoint| shared.new_connections(endpoint));
+        shared.endpoints = connections.collect::<Result<_, _>>()?;
+        Ok(Self {
+            shared: Arc::new(shared),
+            fences: Vec::new(),
+        })
+    }
+
+    /// Returns a client whose writes of keys and ages, including transactions and batches, fail
+    /// with `lock_lost` unless the lock in `fence` is still held. It shares this client's
+    /// connections and keeps its fences.
+    #[must_use]
+    pub fn fenced(&self, fence: Fence) -> Self {
+        let mut client = self.clone();
+        client.fences.push(fence);
+        client
+    }
+
+    /// Adds this client's fences to a write of keys or ages.
+    pub(crate) fn with_fences(&self, call: Call) -> Result<Call, Error> {
+        self.fences
+            .iter()
+            .try_fold(call, |call, fence| call.header(IF_FENCE, fence.as_str()))
+    }
+
+    /// Returns the endpoints in the order given.
+    pub fn endpoints(&self) -> impl ExactSizeIterator<Item = &Endpoint> + Clone {
+        self.shared
+            .endpoints
+            .iter()
+            .map(|connections| &connections.endpoint)
+    }
+
+    /// Returns the options that the client was created with.
+    pub fn options(&self) -> &Options {
+        &self.shared.options
+    }
+
+    /// Returns the index of the endpoint to try first.
+    pub(crate) fn preferred(&self) -> usize {
+        self.shared.preferred.load(Ordering::Relaxed)
+    }
+
+    /// Makes the endpoint at `index` the first to be tried.
+    pub(crate) fn prefer(&self, index: usize) {
+        self.shared.preferred.store(index, Ordering::Relaxed);
+    }
+
+    /// Sends the call to each endpoint in turn, retrying until it succeeds, a retry would be
+    /// incorrect, or the request timeout expires.
+    pub async fn call(&self, call: Call) -> Result<HttpResponse, Error> {
+        self.call_until(call, Instant::now() + self.options().request_timeout)
+            .await
+    }
+
+    /// Like `call`, but with an explicit deadline.
+    pub(crate) async fn call_until(
+        &self,
+        mut call: Call,
+        deadline: Instant,
+    ) -> Result<HttpResponse, Error> {
+        let (shared, key) = (&*self.shared, call.idempotency_key.clone());
+        let key = key.as_ref();
+        let started = Instant::now();
+        let mut retry_until = deadline;
+        let mut backoff = EndpointBackoff::new(shared.endpoints.len(), self.preferred(), started);
+        let mut attempts = Attempts::default();
+        while let Some((index, at)) = backoff.next() {
+            let Some(connections) = shared.endpoints.get(index) else {
+                break;
+            };
+            let hopeless = backoff.all_tried() && !attempts.is_retry_worthwhile();
+            if at >= retry_until || hopeless && at >= started + shared.options.unreachable_timeout {
+                break;
+            }
+            sleep_until(at).await;
+            if key.is_some() && attempts.is_unknown() {
+                // Rounded up.
+                call.headers.insert(
+                    IDEMPOTENCY_KEY_AGE,
+                    HeaderValue::from(started.elapsed().as_secs() + 1),
+                );
+            }
+            let sent = Instant::now();
+            let until = call
+                .kind
+                .deadline_for_attempt(sent, deadline, shared.endpoints.len());
+            let failure = match self.attempt(connections, &call, until).await {
+                Ok(response) => {
+                    self.prefer(index);
+                    return Ok(response);
+                }
+                Err(failure) => failure,
+            };
+            let next = failure.next(call.kind);
+            match failure {
+                AttemptError::NotANode(error) => return Err(error),
+                AttemptError::Rejected(problem) if next == RetryDecision::Stop => {
+                    return Err(attempts.into_rejection_error(problem, key));
+                }
+                AttemptError::Rejected(problem) => {
+                    attempts.record_rejection(&connections.endpoint, problem)
+                }
+                AttemptError::NotSent(reason) => {
+                    attempts.record_not_sent(&connections.endpoint, reason)
+                }
+                AttemptError::Lost(reason) => {
+                    attempts.record_lost_response(
+                        &connections.endpoint,
+                        reason,
+                        call.kind.is_write(),
+                    );
+                }
+            }
+            let now = Instant::now();
+            retry_until = retry_until.min(call.kind.latest_retry_time(deadline, now - sent));
+            match next {
+                RetryDecision::Stop => break,
+                RetryDecision::Failover => backoff.exclude(index),
+                RetryDecision::Retry(after) => {
+                    backoff.schedule_retry(index, now, after, rand::random())
+                }
+            }
+            if attempts.is_unknown() {
+                // Measured from the first unknown outcome, because idempotency keys expire on the
+                // cluster.
+                retry_until = retry_until.min(now + RETRY_WINDOW);
+            }
+        }
+        Err(attempts.into_error(key))
+    }
+
+    /// Sends a write without a body, using a random idempotency key that is not exposed in errors.
+    pub(crate) async fn write_once(
+        &self,
+        method: Method,
+        path: String,
+    ) -> Result<HttpResponse, Error> {
+        let call = Call::write(method, path, Some(&IdempotencyKey::random()));
+        self.call(call).await.map_err(|error| match error {
+            Error::OutcomeUnknown {
+                endpoint, reason, ..
+            } => Error::OutcomeUnknown {
+                endpoint,
+                reason,
+                idempotency_key: None,
+            },
+            other => other,
+        })
+    }
+
+    /// Sends the call to `endpoint` only, which need not be one of the client's endpoints. Returns
+    /// the response whatever its status.
+    pub async fn send_to(&self, endpoint: &Endpoint, call: &Call) -> Result<HttpResponse, Error> {
+        let shared = &*self.shared;
+        let deadline = Instant::now() + shared.options.request_timeout;
+        let connections = self.connections(endpoint)?;
+        let request = self.request(endpoint, call)?;
+        connections
+            .exchange(request, deadline, &shared.options)
+            .await
+            .map_err(|failed| {
+                let (TransportError::NotSent(reason)
+                | TransportError::Sent(reason)
+                | TransportError::TooLarge(_, reason)) = failed;
+                Error::Unreachable {
+                    tried: vec![EndpointFailure {
+                        endpoint: endpoint.clone(),
+                        reason,
+                    }],
+                }
+            })
+    }
+
+    /// Sends the call to `endpoint` once and returns a streaming response. `until` is the deadline
+    /// for the response headers.
+    pub(crate) async fn open(
+        &self,
+        endpoint: &Endpoint,
+        call: &Call,
+        until: Instant,
+    ) -> Result<(HeaderMap, StreamingBody), AttemptError> {
+        let connections = self.connections(endpoint).map_err(AttemptError::NotANode)?;
+        let request = self
+            .request(endpoint, call)
+            .map_err(AttemptError::NotANode)?;
+        let opening = connections.open(request, until, &self.shared.options);
+        match self
+            .with_liveness_probe(&connections, call.kind, opening)
+            .await?
+        {
+            StreamResponse::Stream(headers, body) => Ok((headers, body)),
+            StreamResponse::Complete(response) => {
+                Err(AttemptError::from_response(response, call.kind))
+            }
+        }
+    }
+
+    /// Returns the connection pool for `endpoint`, or a new pool if it is not one of the client's
+    /// endpoints.
+    fn connections(&self, endpoint: &Endpoint) -> Result<Arc<ConnectionPool>, Error> {
+        let existing = self
+            .shared
+            .endpoints
+            .iter()
+            .find(|connections| connections.endpoint == *endpoint);
+        existing.map_or_else(
+            || self.shared.new_connections(endpoint.clone()),
+            |existing| Ok(Arc::clone(existing)),
+        )
+    }
+
+    /// Serializes the request for `endpoint`, for callers that write to the connection themselves.
+    pub fn encode_request(&self, endpoint: &Endpoint, call: &Call) -> Result<Vec<u8>, Error> {
+        let request = self.request(endpoint, call)?;
+        let mut bytes = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri()).into_bytes();
+        for (name, value) in request.headers() {
+            bytes.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+        }
+        bytes.extend_from_slice(b"\r\n");
+        bytes.extend_from_slice(&call.body);
+        Ok(bytes)
+    }
+
+    /// Returns the TLS connector for `endpoint`, or `None` if the endpoint does not use TLS.
+    pub fn connector(&self, endpoint: &Endpoint) -> Result<Option<TlsConnector>, Error> {
+        endpoint
+            .is_tls()
+            .then(|| self.shared.connector().cloned())
+            .transpose()
+    }
+
+    /// Sends the call to one endpoint, without retrying.
+    async fn attempt(
+        &self,
+        connections: &ConnectionPool,
+        call: &Call,
+        until: Instant,
+    ) -> Result<HttpResponse, AttemptError> {
+        let request = self
+            .request(&connections.endpoint, call)
+            .map_err(AttemptError::NotANode)?;
+        let exchange = connections.exchange(request, until, &self.shared.options);
+        let response = self
+            .with_liveness_probe(connections, call.kind, exchange)
+            .await?;
+        if response.status.is_success() {
+            Ok(response)
+        } else {
+            Err(AttemptError::from_response(response, call.kind))
+        }
+    }
+
+    /// Awaits a request. If failover to another endpoint is possible, also probes the node and
+    /// gives up early once it is unresponsive.
+    async fn with_liveness_probe<T>(
+        &self,
+        connections: &ConnectionPool,
+        kind: RequestKind,
+        request: impl Future<Output = Result<T, TransportError>>,
+    ) -> Result<T, TransportError> {
+        // Boxed to keep the enclosing futures small.
+        let request = Box::pin(request);
+        if self.shared.endpoints.len() <= 1 || !kind.may_abandon_attempt() {
+            return request.await;
+        }
+        tokio::select! {
+            biased;
+            result = request => result,
+            () = Box::pin(self.wait_until_unresponsive(connections)) => {
+                Err(TransportError::Sent("the node stopped responding to liveness probes".to_owned()))
+            }
+        }
+    }
+
+    /// Completes when the node fails a liveness probe.
+    async fn wait_until_unresponsive(&self, connections: &ConnectionPool) {
+        let options = &self.shared.options;
+        loop {
+            // Wait at least the connect timeout, so that a request that cannot connect fails first
+            // and is reported as not sent.
+            sleep(LIVENESS_TIMEOUT.max(options.connect_timeout)).await;
+            let Ok(request) = self.request(
+                &connections.endpoint,
+                &Call::get(RequestKind::Read, "/livez"),
+            ) else {
+                return std::future::pending().await;
+            };
+            if connections
+                .exchange(request, Instant::now() + LIVENESS_TIMEOUT, options)
+                .await
+                .is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Builds the HTTP request for `endpoint`.
+    fn request(&self, endpoint: &Endpoint, call: &Call) -> Result<Request<Full<Bytes>>, Error> {
+        let mut builder = Request::builder()
+            .method(call.method.clone())
+            .uri(&call.path)
+            .header(HOST, endpoint.authority())
+            .header(USER_AGENT, concat!("hearth/", env!("CARGO_PKG_VERSION")));
+        if let Some(authorization) = &self.shared.authorization {
+            builder = builder.header(AUTHORIZATION, authorization);
+        }
+        if let Some(traceparent) = &self.shared.options.traceparent {
+            builder = builder.header("traceparent", traceparent);
+        }
+        if let Some(key) = &call.idempotency_key {
+            builder = builder.header(IDEMPOTENCY_KEY, key.as_str());
+        }
+        // hyper omits `Content-Length` for an empty body, and some proxies then wait for a body.
+        if call.method == Method::PUT || call.method == Method::POST {
+            builder = builder.header(CONTENT_LENGTH, call.body.len());
+        }
+        for (name, value) in &call.headers {
+            builder = builder.header(name, value);
+        }
+        builder
+            .body(Full::new(call.body.clone()))
+            .map_err(|error| Error::Usage(format!("cannot build the request: {error}")))
+    }
+}
+
+impl Shared {
+    /// Creates a connection pool for `endpoint` without connecting. Returns [`Error::Usage`] if a
+    /// TLS file cannot be loaded.
+    fn new_connections(&self, endpoint: Endpoint) -> Result<Arc<ConnectionPool>, Error> {
+        let connector = if endpoint.is_tls() {
+            Some(self.connector()?.clone())
+        } else {
+            None
+        };
+        Ok(Arc::new(ConnectionPool::new(endpoint, connector)))
+    }
+
+    fn connector(&self) -> Result<&TlsConnector, Error> {
+        if let Some(connector) = self.connector.get() {
+            return Ok(connector);
+        }
+        let created = self.options.tls.connector()?;
+        Ok(self.connector.get_or_init(|| created))
+    }
+}
+
+/// The failure of one attempt on one endpoint.
+pub(crate) enum AttemptError {
+    /// No part of the request was sent. Contains the reason.
+    NotSent(String),
+    /// The request was sent, but its outcome is unknown.
+    Lost(String),
+    /// The node rejected the request.
+    Rejected(Box<Problem>),
+    /// The response did not come from a Hearth node, or the request is invalid.
+    NotANode(Error),
+}
+
+impl AttemptError {
+    /// Classifies an unsuccessful response.
+    fn from_response(response: HttpResponse, kind: RequestKind) -> Self {
+        let status = response.status.as_u16();
+        match Problem::parse(status, &response.headers, &response.body) {
+            Some(mut problem) => {
+                if !kind.is_write() {
+                    // A read has nothing to apply, whatever the server reports.
+                    problem.outcome = Outcome::NotApplied;
+                }
+                Self::Rejected(Box::new(problem))
+            }
+            // The response came from a proxy, which may have forwarded the request before failing.
+            None if status >= 500 => {
+                Self::Lost(format!("received status {status} without error details"))
+            }
+            None => {
+                let detail = response
+                    .short_text()
+                    .map(|line| format!(": {line}"))
+                    .unwrap_or_default();
+                Self::NotANode(response.unexpected(format!("status {status}{detail}")))
+            }
+        }
+    }
+
+    /// Returns the retry decision for this failure.
+    pub(crate) fn next(&self, kind: RequestKind) -> RetryDecision {
+        match self {
+            Self::NotSent(_) => kind.retry_decision(&FailureKind::NotSent),
+            Self::Lost(_) => kind.retry_decision(&FailureKind::Lost),
+            Self::Rejected(problem) => kind.retry_decision(&FailureKind::Rejected(problem)),
+            Self::NotANode(_) => RetryDecision::Stop,
+        }
+    }
+}
+
+impl From<TransportError> for AttemptError {
+    fn from(failed: TransportError) -> Self {
+        match failed {
+            TransportError::NotSent(reason) => Self::NotSent(reason),
+            TransportError::Sent(reason) => Self::Lost(reason),
+            TransportError::TooLarge(endpoint, reason) => {
+                Self::NotANode(Error::Protocol { endpoint, reason })
+            }
+        }
+    }
+}
+
+impl Call {
+    /// Creates a read-only request.
+    pub fn get(kind: RequestKind, path: impl Into<String>) -> Self {
+        Self {
+            kind,
+            method: Method::GET,
+            path: path.into(),
+            headers: HeaderMap::new(),
+            idempotency_key: None,
+            body: Bytes::new(),
+        }
+    }
+
+    /// Creates a write request with an empty body.
+    pub fn write(method: Method, path: impl Into<String>, key: Option<&IdempotencyKey>) -> Self {
+        let kind = if key.is_some() {
+            RequestKind::IdempotentWrite
+        } else {
+            RequestKind::Write
+        };
+        Self {
+            method,
+            idempotency_key: key.cloned(),
+            ..Self::get(kind, path)
+        }
+    }
+
+    /// Adds a header. Returns [`Error::Usage`] if `value` is not a valid header value.
+    pub fn header(mut self, name: HeaderName, value: &str) -> Result<Self, Error> {
+        let header_value = HeaderValue::from_str(value)
+            .map_err(|_| Error::Usage(format!("{name}: {value:?} is not a valid header value")))?;
+        self.headers.append(name, header_value);
+        Ok(self)
+    }
+
+    /// Sets the body to `body`, encoded as JSON.
+    pub fn json(mut self, body: &impl Serialize) -> Result<Self, Error> {
+        let bytes = serde_json::to_vec(body)
+            .map_err(|error| Error::Usage(format!("cannot encode the request as JSON: {error}")))?;
+        self.body = bytes.into();
+        self.header(CONTENT_TYPE, "application/json")
+    }
+
+    /// Sets a CBOR-encoded body and requests a CBOR response.
+    pub(crate) fn cbor(mut self, body: Vec<u8>) -> Result<Self, Error> {
+        self.body = body.into();
+        self.header(CONTENT_TYPE, CBOR)?.header(ACCEPT, CBOR)
+    }
+}
+
+impl HttpResponse {
+    /// Decodes the body as JSON, or as CBOR if the content type says so. Returns
+    /// [`Error::Protocol`] if decoding fails.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        let is_cbor = self
+            .headers
+            .get(CONTENT_TYPE)
+            .is_some_and(|content_type| content_type == CBOR);
+        let decoded = match is_cbor {
+            true => cbor4ii::serde::from_slice(&self.body).map_err(|error| error.to_string()),
+            false => serde_json::from_slice(&self.body).map_err(|error| error.to_string()),
+        };
+        decoded.map_err(|error| self.unexpected(format!("invalid response body: {error}")))
+    }
+
+    /// Returns the body if it is one short line of plain text. A port that serves something else
+    /// may use it to point to the right one.
+    fn short_text(&self) -> Option<&str> {
+        const BYTES_MAX: usize = 200;
+        let text = std::str::from_utf8(&self.body).ok()?.trim_end();
+        let is_text = self.content_type().starts_with("text/plain");
+        (is_text && !text.is_empty() && text.len() <= BYTES_MAX && !text.contains(char::is_control))
+            .then_some(text)
+    }
+
+    /// Builds an [`Error::Protocol`] for this response.
+    pub fn unexpected(&self, reason: String) -> Error {
+        Error::Protocol {
+            endpoint: self.endpoint.clone(),
+            reason,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,323 @@
+//! Client errors, grouped by how the caller can react to them.
+
+use std::fmt;
+use std::time::Duration;
+
+use hyper::HeaderMap;
+use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, RETRY_AFTER};
+use serde::Deserialize;
+
+use crate::endpoint::Endpoint;
+use crate::idempotency::IdempotencyKey;
+
+const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
+const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
+/// Error code for a lock that is held by another session.
+pub const LOCK_TAKEN: &str = "lock_taken";
+
+/// An error from a client call.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The server returned an error response.
+    #[error("{0}")]
+    Api(Box<Problem>),
+    /// No endpoint was reachable, and nothing was applied.
+    ///
+    /// A watch also returns this error when it cannot reconnect to any endpoint.
+    #[error("no endpoint is reachable: {}", EndpointFailure::format_list(tried))]
+    Unreachable {
+        /// The endpoints that were tried, in order, and why each failed.
+        tried: Vec<EndpointFailure>,
+    },
+    /// A write was sent, but no response confirmed whether it was applied.
+    #[error("the outcome is unknown: the request was sent to {endpoint}, then {reason}")]
+    OutcomeUnknown {
+        /// The endpoint that the write was sent to.
+        endpoint: Endpoint,
+        /// The reason there was no definitive response.
+        reason: String,
+        /// The write's idempotency key, if any. Retrying with the same key is safe.
+        idempotency_key: Option<IdempotencyKey>,
+    },
+    /// No reachable node still has the history needed to resume a watch. Events were missed, and
+    /// the watch must be restarted.
+    #[error("events were missed: {}", .problem.detail)]
+    Compacted {
+        /// The oldest revision after which a watch can resume, if a node reported it.
+        oldest: Option<u64>,
+        /// The error returned by the last node.
+        problem: Box<Problem>,
+    },
+    /// An invalid response. The endpoint is not a Hearth node, or runs an incompatible version.
+    #[error("unexpected response from {endpoint}: {reason}")]
+    Protocol {
+        /// The endpoint that sent the response.
+        endpoint: Endpoint,
+        /// The problem with the response.
+        reason: String,
+    },
+    /// The call's arguments are invalid. Nothing was sent.
+    #[error("{0}")]
+    Usage(String),
+}
+
+/// Whether a failed write may have been applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// The write was definitely not applied.
+    NotApplied,
+    /// The write may have been applied, or may be applied later.
+    Unknown,
+}
+
+/// A failed attempt to reach an endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndpointFailure {
+    /// The endpoint.
+    pub endpoint: Endpoint,
+    /// The cause, as a phrase without a full stop, such as `connection refused`.
+    pub reason: String,
+}
+
+/// An error response from the server: an RFC 9457 problem document.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    /// The HTTP status.
+    pub status: u16,
+    /// A short summary of the error type.
+    pub title: String,
+    /// Details of this occurrence, including the relevant names and limits. May be empty.
+    pub detail: String,
+    /// A stable error code for matching, such as `key_not_found` or `no_leader`.
+    pub code: String,
+    /// Whether the same request may succeed later or on another node.
+    pub retryable: bool,
+    /// Whether a write may have been applied.
+    pub outcome: Outcome,
+    /// The request ID to search for in the node's log. Empty if the server sent none.
+    pub request_id: String,
+    /// The delay that the server requests before a retry.
+    pub retry_after: Option<Duration>,
+    /// For `precondition_failed`, the key's current revision, or `None` if the key does not exist.
+    pub current_revision: Option<u64>,
+    /// For `compacted`, the oldest revision after which a watch can resume on the responding node.
+    pub oldest_revision: Option<u64>,
+    /// For `risky_change`, the name with which to accept the risk.
+    pub risk: Option<String>,
+}
+
+/// A problem document on the wire. Every field is optional, because a proxy may have generated it.
+#[derive(Deserialize)]
+struct Document {
+    status: Option<u16>,
+    title: Option<String>,
+    detail: Option<String>,
+    code: Option<String>,
+    retryable: Option<bool>,
+    outcome: Option<Outcome>,
+    request_id: Option<String>,
+}
+
+impl Error {
+    /// Returns whether the write that failed with this error may have been applied. An invalid
+    /// response counts as unknown.
+    pub fn outcome(&self) -> Outcome {
+        match self {
+            Self::Api(problem) => problem.outcome,
+            Self::Unreachable { .. } | Self::Usage(_) | Self::Compacted { .. } => {
+                Outcome::NotApplied
+            }
+            Self::OutcomeUnknown { .. } | Self::Protocol { .. } => Outcome::Unknown,
+        }
+    }
+
+    /// Returns whether the server responded with this error code.
+    pub fn has_code(&self, code: &str) -> bool {
+        matches!(self, Self::Api(problem) if problem.code == code)
+    }
+}
+
+impl Problem {
+    /// Parses an `application/problem+json` body, or returns `None` if it is not one. Missing
+    /// fields default to the response's status, not retryable, and an unknown outcome for a 5xx.
+    pub fn parse(status: u16, headers: &HeaderMap, body: &[u8]) -> Option<Self> {
+        let header = |name: HeaderName| {
+            headers
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default()
+        };
+        let media_type = header(CONTENT_TYPE)
+            .split(';')
+            .next()
+            .unwrap_or_default()
+            .trim();
+        if !media_type.eq_ignore_ascii_case("application/problem+json") {
+            return None;
+        }
+        let document: Document = serde_json::from_slice(body).ok()?;
+        Some(Self {
+            status: document.status.unwrap_or(status),
+            title: document.title.unwrap_or_else(|| format!("status {status}")),
+            detail: document.detail.unwrap_or_default(),
+            code: document.code.unwrap_or_default(),
+            retryable: document.retryable.unwrap_or(false),
+            outcome: document.outcome.unwrap_or(if status < 500 {
+                Outcome::NotApplied
+            } else {
+                Outcome::Unknown
+            }),
+            request_id: document.request_id.unwrap_or_default(),
+            // HTTP also allows a date here, but nodes never send one.
+            retry_after: header(RETRY_AFTER).parse().ok().map(Duration::from_secs),
+            current_revision: header(ETAG).trim_matches('"').parse().ok(),
+            oldest_revision: header(HEARTH_OLDEST_REVISION).parse().ok(),
+            risk: Some(header(HEARTH_RISK).to_owned()).filter(|risk| !risk.is_empty()),
+        })
+    }
+
+    /// Returns whether this rejection also determines the outcome of all earlier attempts with the
+    /// same idempotency key. That is the case if it depends only on the request, or if it is the
+    /// response cached under the key. Rejections that depend on the node's state or on the
+    /// principal do not.
+    pub(crate) fn is_definitive(&self) -> bool {
+        match self.status {
+            400 | 412 | 413 | 414 | 415 | 422 | 431 => true,
+            404 => ["key_not_found", "session_not_found"].contains(&self.code.as_str()),
+            // Other conflicts depend on the current cluster membership.
+            409 => [
+                "not_an_integer",
+                "integer_overflow",
+                "session_full",
+                LOCK_TAKEN,
+            ]
+            .contains(&self.code.as_str()),
+            _ => false,
+        }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.title)?;
+        if !self.detail.is_empty() && self.detail != self.title {
+            write!(f, ": {}", self.detail)?;
+        }
+        write!(f, " (status {}", self.status)?;
+        if !self.code.is_empty() {
+            write!(f, ", {}", self.code)?;
+        }
+        if !self.request_id.is_empty() {
+            write!(f, ", request {}", self.request_id)?;
+        }
+        f.write_str(")")
+    }
+}
+
+impl EndpointFailure {
+    /// Formats all failures on one line.
+    fn format_list(tried: &[Self]) -> String {
+        let items: Vec<String> = tried.iter().map(Self::to_string).collect();
+        items.join(", ")
+    }
+}
+
+impl fmt::Display for EndpointFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.endpoint, self.reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use hyper::HeaderMap;
+    use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, HeaderValue, RETRY_AFTER};
+
+    use super::{HEARTH_OLDEST_REVISION, HEARTH_RISK, Outcome, Problem};
+
+    const PROBLEM: &str = "application/problem+json";
+
+    fn headers(pairs: &[(HeaderName, &str)]) -> HeaderMap {
+        pairs
+            .iter()
+            .map(|(name, text)| (name.clone(), HeaderValue::from_str(text).unwrap()))
+            .collect()
+    }
+
+    #[test]
+    fn parses_problems_with_defaults_for_missing_fields() {
+        let full =
+            br#"{"type":"about:blank","title":"No leader","status":503,"detail":"no leader within 5 s",
+            "code":"no_leader","retryable":true,"outcome":"not_applied","request_id":"r1","extra":1}"#;
+        let fields = [
+            (CONTENT_TYPE, "application/problem+json; charset=utf-8"),
+            (RETRY_AFTER, "2"),
+            (ETAG, "\"7\""),
+            (HEARTH_OLDEST_REVISION, "5"),
+            (HEARTH_RISK, "quorum"),
+        ];
+        let problem = Problem::parse(503, &headers(&fields), full).unwrap();
+        assert_eq!(
+            problem,
+            Problem {
+                status: 503,
+                title: "No leader".into(),
+                detail: "no leader within 5 s".into(),
+                code: "no_leader".into(),
+                retryable: true,
+                outcome: Outcome::NotApplied,
+                request_id: "r1".into(),
+                retry_after: Some(Duration::from_secs(2)),
+                current_revision: Some(7),
+                oldest_revision: Some(5),
+                risk: Some("quorum".into()),
+            }
+        );
+        assert_eq!(
+            problem.to_string(),
+            "No leader: no leader within 5 s (status 503, no_leader, request r1)"
+        );
+
+        for (status, outcome) in [(404, Outcome::NotApplied), (502, Outcome::Unknown)] {
+            let fields = headers(&[
+                (CONTENT_TYPE, PROBLEM),
+                (RETRY_AFTER, "Tue, 24 Nov 2026 12:00:00 GMT"),
+            ]);
+            let problem = Problem::parse(status, &fields, b"{}").unwrap();
+            assert_eq!(
+                (problem.retry_after, problem.current_revision),
+                (None, None)
+            );
+            assert_eq!(
+                (problem.status, problem.retryable, problem.outcome),
+                (status, false, outcome)
+            );
+            assert_eq!(
+                problem.to_string(),
+                format!("status {status} (status {status})")
+            );
+        }
+    }
+
+    #[test]
+    fn ignores_bodies_that_are_not_problem_documents() {
+        for (content_type, body) in [
+            ("text/html", "<h1>502</h1>"),
+            ("application/json", r#"{"title":"x"}"#),
+            (PROBLEM, "not json"),
+            (PROBLEM, r#"{"status":"503"}"#),
+            (PROBLEM, r#"{"outcome":"perhaps"}"#),
+            ("", ""),
+        ] {
+            let fields = headers(&[(CONTENT_TYPE, content_type)]);
+            assert_eq!(
+                Problem::parse(500, &fields, body.as_bytes()),
+                None,
+                "{body}"
+            );
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Key-value operations: `/v1/kv/{key}`.
+//!
+//! A key is 1..=1024 bytes of UTF-8 and may contain slashes. A value is up to 1 MiB of arbitrary
+//! bytes. A key's revision is the log index of its last write, so revisions only increase.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, IF_MATCH, IF_NONE_MATCH};
+use serde::{Deserialize, Serialize};
+
+use crate::client::{Call, Client};
+use crate::connection::HttpResponse;
+use crate::error::Error;
+use crate::idempotency::IdempotencyKey;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
+use crate::wire::{format_ms, parse_ms};
+
+const HEARTH_EXPIRES_IN: HeaderName = HeaderName::from_static("hearth-expires-in");
+const HEARTH_IDEMPOTENT_REPLAY: HeaderName = HeaderName::from_static("hearth-idempotent-replay");
+const HEARTH_REVISION: HeaderName = HeaderName::from_static("hearth-revision");
+
+/// The consistency level of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Consistency {
+    /// Includes every write that was acknowledged before the read started.
+    #[default]
+    Linearizable,
+    /// Reads the node's local state if that provably includes every write acknowledged more than
+    /// this long ago. Otherwise falls back to a linearizable read.
+    MaxStaleness(Duration),
+    /// Reads the node's local state immediately. The result may be stale.
+    Local,
+}
+
+/// A precondition for a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    /// The key does not exist.
+    Absent,
+    /// The key exists.
+    Exists,
+    /// The key exists and has this revision.
+    Revision(u64),
+}
+
+/// Options for a put. By default the write is unconditional, has no TTL, and is not retried after
+/// an unknown outcome.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Put {
+    /// The media type to store with the value.
+    pub content_type: Option<String>,
+    /// The key's TTL, from 1 ms to 100 years, rounded up to milliseconds. `None` means no expiry
+    /// and removes any previous TTL.
+    pub ttl: Option<Duration>,
+    /// A precondition. If it does not hold, the write fails with 412 `precondition_failed`.
+    pub only_if: Option<Condition>,
+    /// Makes the write safe to retry.
+    pub idempotency_key: Option<IdempotencyKey>,
+}
+
+/// Options for a delete. By default the delete is unconditional and is not retried after an unknown
+/// outcome.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Delete {
+    /// A precondition. If it does not hold, the delete fails with 412 `precondition_failed`.
+    pub only_if: Option<Condition>,
+    /// Makes the delete safe to retry.
+    pub idempotency_key: Option<IdempotencyKey>,
+}
+
+/// The value of a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Value {
+    /// The stored bytes.
+    pub bytes: Bytes,
+    /// The stored media type, or `None` if the server sent none.
+    pub content_type: Option<String>,
+    /// The revision of the key's last write.
+    pub revision: u64,
+    /// Time until the key expires, or `None` if it has no TTL.
+    pub expires_in: Option<Duration>,
+}
+
+/// The result of a successful put.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PutResult {
+    /// The revision of the write.
+    pub revision: u64,
+    /// Whether the key did not exist before.
+    pub created: bool,
+    /// Whether this is a cached response to an earlier request with the same idempotency key.
+    #[serde(skip)]
+    pub replayed: bool,
+}
+
+/// The result of deleting keys by prefix.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletePrefixResult {
+    /// Number of keys deleted.
+    pub deleted: u64,
+    /// The store's revision after the delete.
+    pub revision: u64,
+}
+
+impl Client {
+    /// Returns the value of `key`, or `None` if the key does not exist.
+    pub async fn kv_get(
+        &self,
+        key: &str,
+        consistency: Consistency,
+    ) -> Result<Option<Value>, Error> {
+        let path = consistency
+            .add_to_query(Query::new(resource_path("/v1/kv", "key", key)?))
+            .finish();
+        match self.call(Call::get(RequestKind::Read, path)).await {
+            Ok(response) => Ok(Some(Value {
+                revision: etag(&response)?,
+                content_type: Some(response.content_type().to_owned())
+                    .filter(|text| !text.is_empty()),
+                expires_in: parse_ms(response.header(&HEARTH_EXPIRES_IN)),
+                bytes: response.body,
+            })),
+            Err(error) if error.has_code("key_not_found") => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sets `key` to `bytes`.
+    ///
+    /// If the precondition fails, returns [`Error::Api`] with the code `precondition_failed` and
+    /// the key's [`current_revision`](crate::error::Problem::current_revision).
+    pub async fn kv_put(
+        &self,
+        key: &str,
+        bytes: impl Into<Bytes>,
+        options: &Put,
+    ) -> Result<PutResult, Error> {
+        let mut path = Query::new(resource_path("/v1/kv", "key", key)?);
+        if let Some(ttl) = options.ttl {
+            path = path.with("ttl", &format_ms(ttl));
+        }
+        let mut call = Call::write(Method::PUT, path.finish(), options.idempotency_key.as_ref());
+        call = with_precondition(call, options.only_if)?;
+        if let Some(content_type) = &options.content_type {
+            call = call.header(CONTENT_TYPE, content_type)?;
+        }
+        call.body = bytes.into();
+        let response = self.call(self.with_fences(call)?).await?;
+        Ok(PutResult {
+            replayed: response.is_replay(),
+            ..response.json()?
+        })
+    }
+
+    /// Deletes `key`. Returns `false` if the key did not exist.
+    ///
+    /// If the precondition fails, returns [`Error::Api`] with the code `precondition_failed` and
+    /// the key's [`current_revision`](crate::error::Problem::current_revision).
+    pub async fn kv_delete(&self, key: &str, options: &Delete) -> Result<bool, Error> {
+        let path = resource_path("/v1/kv", "key", key)?;
+        let call = Call::write(Method::DELETE, path, options.idempotency_key.as_ref());
+        match self
+            .call(self.with_fences(with_precondition(call, options.only_if)?)?)
+            .await
+        {
+            Ok(_) => Ok(true),
+            Err(error) if error.has_code("key_not_found") => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Atomically deletes all keys with `prefix`. Fails with 413 `prefix_too_large` if there are
+    /// more than the server's limit. Returns [`Error::Usage`] for an empty `prefix`, which would
+    /// match all keys.
+    pub async fn kv_delete_prefix(
+        &self,
+        prefix: &str,
+        idempotency_key: Option<&IdempotencyKey>,
+    ) -> Result<DeletePrefixResult, Error> {
+        if prefix.is_empty() {
+            return Err(Error::Usage("the prefix must not be empty".to_owned()));
+        }
+        let path = Query::new("/v1/kv").with("prefix", prefix).finish();
+        self.call(self.with_fences(Call::write(Method::DELETE, path, idempotency_key))?)
+            .await?
+            .json()
+    }
+}
+
+impl Consistency {
+    /// Adds the query parameter for this level, unless it is the server's default.
+    pub fn add_to_query(self, query: Query) -> Query {
+        match self {
+            Self::Linearizable => query,
+            Self::MaxStaleness(time) => query.with("max_staleness", &format_ms(time)),
+            Self::Local => query.with("consistency", "local"),
+        }
+    }
+}
+
+impl HttpResponse {
+    /// Returns whether this is a cached response to an earlier request with the same idempotency
+    /// key.
+    pub(crate) fn is_replay(&self) -> bool {
+        self.header(&HEARTH_IDEMPOTENT_REPLAY) == "true"
+    }
+}
+
+/// Returns the store revision reported in the response headers, if any.
+pub fn store_revision(headers: &hyper::HeaderMap) -> Option<u64> {
+    headers.get(HEARTH_REVISION)?.to_str().ok()?.parse().ok()
+}
+
+fn with_precondition(call: Call, condition: Option<Condition>) -> Result<Call, Error> {
+    match condition {
+        None => Ok(call),
+        Some(Condition::Absent) => call.header(IF_NONE_MATCH, "*"),
+        Some(Condition::Exists) => call.header(IF_MATCH, "*"),
+        Some(Condition::Revision(revision)) => call.header(IF_MATCH, &format!("\"{revision}\"")),
+    }
+}
+
+/// Parses the revision from the `ETag` header.
+fn etag(response: &HttpResponse) -> Result<u64, Error> {
+    let etag = response.header(&ETAG);
+    etag.trim_matches('"')
+        .parse()
+        .map_err(|_| response.unexpected(format!("the ETag is not a revision: {etag:?}")))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,262 @@
+//! A mock HTTP server for unit tests that sends scripted replies and records requests.
+
+#![allow(clippy::unwrap_used, reason = "tests report failure by panicking")]
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+use rustls::ServerConfig;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::client::Client;
+use crate::endpoint::Endpoint;
+use crate::options::Options;
+
+/// A scripted reply to one request.
+#[derive(Clone)]
+pub enum Reply {
+    /// A complete response: status line, extra header lines and body.
+    Response(&'static str, Vec<String>, Vec<u8>),
+    /// Status 200 with a body of unknown length, sent in chunks. The connection then closes or
+    /// stays open and idle.
+    Stream(Vec<String>, StreamEnd),
+    /// Closes the connection after reading the request.
+    Close,
+    /// Never responds.
+    Hang,
+}
+
+/// Behaviour of a stream after its last chunk.
+#[derive(Clone, Copy)]
+pub enum StreamEnd {
+    /// Closes the connection.
+    Close,
+    /// Keeps the connection open and idle.
+    Hang,
+}
+
+/// A request received by the server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordedRequest {
+    /// Zero-based index of the connection on which the request arrived.
+    pub connection: usize,
+    /// Method and path, such as `GET /path`.
+    pub line: String,
+    /// Header lines, with lowercase names.
+    pub headers: Vec<String>,
+    /// The request body.
+    pub body: Vec<u8>,
+}
+
+/// A running mock server. It stops when the test's runtime shuts down.
+pub struct MockServer {
+    /// The address on which the server listens.
+    pub endpoint: Endpoint,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
+}
+
+impl MockServer {
+    /// Starts a server that sends `replies` in order and then responds with status 500.
+    pub async fn start(replies: Vec<Reply>) -> Self {
+        Self::start_on("127.0.0.1:0", replies).await
+    }
+
+    /// Like [`MockServer::start`], but listens on `address`.
+    pub async fn start_on(address: &str, replies: Vec<Reply>) -> Self {
+        Self::listen(address, None, replies).await
+    }
+
+    /// Starts a server that accepts TLS connections.
+    pub async fn start_tls(config: ServerConfig, replies: Vec<Reply>) -> Self {
+        Self::listen("127.0.0.1:0", Some(Arc::new(config).into()), replies).await
+    }
+
+    async fn listen(address: &str, acceptor: Option<TlsAcceptor>, replies: Vec<Reply>) -> Self {
+        let listener = TcpListener::bind(address).await.unwrap();
+        let scheme = if acceptor.is_some() { "https" } else { "http" };
+        let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap())
+            .parse()
+            .unwrap();
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let replies = Arc::new(Mutex::new(VecDeque::from(replies)));
+        let log = requests.clone();
+        tokio::spawn(async move {
+            for connection in 0.. {
+                let (stream, _) = listener.accept().await.unwrap();
+                let (acceptor, replies, log) = (acceptor.clone(), replies.clone(), log.clone());
+                tokio::spawn(async move {
+                    match acceptor {
+                        None => serve(stream, connection, replies, log).await,
+                        // If the handshake fails, the client has already been notified.
+                        Some(acceptor) => {
+                            if let Ok(stream) = acceptor.accept(stream).await {
+                                serve(stream, connection, replies, log).await;
+                            }
+                        }
+                    }
+                });
+            }
+        });
+        Self { endpoint, requests }
+    }
+
+    /// Returns the requests received so far.
+    pub fn requests(&self) -> Vec<RecordedRequest> {
+        self.requests.lock().unwrap().clone()
+    }
+
+    /// Returns the request lines received so far.
+    pub fn lines(&self) -> Vec<String> {
+        self.requests()
+            .into_iter()
+            .map(|request| request.line)
+            .collect()
+    }
+
+    /// Returns a client whose only endpoint is this server.
+    pub fn client(&self) -> Client {
+        Client::new(vec![self.endpoint.clone()], Options::default()).unwrap()
+    }
+}
+
+/// Returns an endpoint on which nothing is listening.
+pub async fn closed_endpoint() -> Endpoint {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    // Closing the server side first leaves the port in TIME_WAIT. The kernel then does not assign
+    // it to a concurrent test, but it can still be bound explicitly.
+    let mut client = tokio::net::TcpStream::connect(address).await.unwrap();
+    drop(listener.accept().await.unwrap());
+    assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+    address.into()
+}
+
+/// Returns a `200 OK` reply with a JSON body.
+pub fn json(body: &str) -> Reply {
+    text_reply("200 OK", "application/json", body)
+}
+
+/// Returns a reply containing a problem document.
+pub fn problem(status: &'static str, code: &str, retryable: bool, outcome: &str) -> Reply {
+    let body = format!(r#"{{"title":"Title","code":"{code}","detail":"why","#)
+        + &format!(r#""retryable":{retryable},"outcome":"{outcome}","request_id":"r1"}}"#);
+    text_reply(status, "application/problem+json", &body)
+}
+
+/// Returns a retryable problem reply with a `Retry-After` of `seconds`.
+pub fn problem_with_retry_after(status: &'static str, code: &str, seconds: u64) -> Reply {
+    match problem(status, code, true, "not_applied") {
+        Reply::Response(status, mut headers, body) => {
+            headers.push(format!("Retry-After: {seconds}"));
+            Reply::Response(status, headers, body)
+        }
+        other => other,
+    }
+}
+
+/// Returns a reply with the given status line, media type and body.
+pub fn text_reply(status: &'static str, content_type: &str, body: &str) -> Reply {
+    Reply::Response(
+        status,
+        vec![format!("Content-Type: {content_type}")],
+        body.as_bytes().to_vec(),
+    )
+}
+
+/// Returns a small backup with the given format version.
+pub fn sample_backup(format: u32) -> Vec<u8> {
+    let header = concat!(
+        r#"{"hearth":"0.1.0","cluster_id":"ab","node":"n2","revision":9,"term":3,"#,
+        r#""clock_ms":1700000000000,"keys":2,"names":1,"answers":0,"data_bytes":2048,"#,
+        r#""state_hash":"cd","later":1}"#
+    );
+    let mut bytes = format!("hearth-backup {format}\n{header}\nitems\n\0\n").into_bytes();
+    bytes.extend(format!("\nxxh3 {:032x}\n", xxh3_128(&bytes)).into_bytes());
+    bytes
+}
+
+async fn serve(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    connection: usize,
+    replies: Arc<Mutex<VecDeque<Reply>>>,
+    log: Arc<Mutex<Vec<RecordedRequest>>>,
+) {
+    let mut stream = BufReader::new(stream);
+    while let Some(request) = read_request(&mut stream, connection).await {
+        log.lock().unwrap().push(request);
+        let reply = replies.lock().unwrap().pop_front();
+        match reply.unwrap_or_else(|| text_reply("500 Oops", "text/plain", "")) {
+            Reply::Close => return,
+            Reply::Hang => std::future::pending().await,
+            Reply::Stream(parts, stream_end) => {
+                stream
+                    .write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n")
+                    .await
+                    .unwrap();
+                for part in parts {
+                    // The client may have disconnected.
+                    let _ = stream.write_all(part.as_bytes()).await;
+                }
+                match stream_end {
+                    StreamEnd::Close => return,
+                    StreamEnd::Hang => std::future::pending().await,
+                }
+            }
+            Reply::Response(status, headers, body) => {
+                let mut head = format!("HTTP/1.1 {status}\r\n");
+                if !status.starts_with("204") {
+                    head.push_str(&format!("Content-Length: {}\r\n", body.len()));
+                }
+                let should_close = headers.iter().any(|header| header == "Connection: close");
+                for header in headers {
+                    head.push_str(&format!("{header}\r\n"));
+                }
+                head.push_str("\r\n");
+                stream
+                    .write_all(&[head.into_bytes(), body].concat())
+                    .await
+                    .unwrap();
+                stream.flush().await.unwrap();
+                if should_close {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+async fn read_request(
+    stream: &mut BufReader<impl AsyncRead + Unpin>,
+    connection: usize,
+) -> Option<RecordedRequest> {
+    let line = read_line(stream).await?;
+    let line = line.strip_suffix(" HTTP/1.1").unwrap().to_owned();
+    let mut headers = Vec::new();
+    while let Some((name, value)) = read_line(stream).await?.split_once(": ") {
+        headers.push(format!("{}: {value}", name.to_ascii_lowercase()));
+    }
+    let length = headers
+        .iter()
+        .find_map(|header| header.strip_prefix("content-length: "));
+    let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
+    stream.read_exact(&mut body).await.ok()?;
+    Some(RecordedRequest {
+        connection,
+        line,
+        headers,
+        body,
+    })
+}
+
+async fn read_line(stream: &mut BufReader<impl AsyncRead + Unpin>) -> Option<String> {
+    let mut line = String::new();
+    stream
+        .read_line(&mut line)
+        .await
+        .ok()
+        .filter(|read| *read > 0)?;
+    Some(line.trim_end().to_owned())
+}

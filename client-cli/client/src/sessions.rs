@@ -1,0 +1,347 @@
+//! Sessions: `/v1/sessions`. A session stays alive as long as it is renewed. When it expires or is
+//! closed, its keys are deleted and its locks are released.
+//!
+//! [`Client::keep_session`] renews a session in the background. The guaranteed lifetime is measured
+//! from the time a renewal was *sent*: the cluster keeps the session alive for a full TTL from that
+//! point, even across leader changes. The client uses the local monotonic clock, which stops while
+//! the machine is suspended. Writes that must be safe in that case too need the lock's fencing
+//! token (see [`locks`](crate::locks)).
+
+use std::time::Duration;
+
+use hyper::Method;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
+
+use crate::client::{Call, Client};
+use crate::error::Error;
+use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
+use crate::wire::format_ms;
+
+const SESSIONS: &str = "/v1/sessions";
+/// Maximum number of initial renewals spent on finding a node that responds promptly.
+const INITIAL_RENEWALS_MAX: usize = 3;
+/// Delay before a failed renewal is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Parameters for opening a session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewSession {
+    /// Time without a renewal after which the session expires, from 1 s to 1 day.
+    pub ttl: Duration,
+    /// Human-readable name of the client, at most 256 bytes.
+    pub name: String,
+}
+
+#[derive(Deserialize)]
+struct OpenSessionResponse {
+    session: u64,
+}
+
+/// Information about a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionInfo {
+    /// Session ID, used to refer to the session in other requests.
+    #[serde(rename = "session")]
+    pub id: u64,
+    /// TTL in milliseconds.
+    pub ttl_ms: u64,
+    /// Name supplied by the client.
+    pub name: String,
+    /// Name of the token that opened the session. Empty if authentication is disabled.
+    pub owner: String,
+    /// Number of keys attached to the session.
+    pub keys: u64,
+    /// Names of the locks that the session holds or is waiting for.
+    pub locks: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    items: Vec<SessionInfo>,
+    next: Option<u64>,
+}
+
+impl Client {
+    /// Opens a session and returns its ID. The session expires unless it is renewed.
+    pub async fn open_session(&self, new: &NewSession) -> Result<u64, Error> {
+        let path = Query::new(SESSIONS)
+            .with("ttl", &format_ms(new.ttl))
+            .with("name", &new.name)
+            .finish();
+        Ok(self
+            .write_once(Method::POST, path)
+            .await?
+            .json::<OpenSessionResponse>()?
+            .session)
+    }
+
+    /// Renews a session for a full TTL, measured from the time the request is sent. Returns `false`
+    /// if the session no longer exists. Gives up at `deadline`.
+    pub async fn renew_session(&self, id: u64, deadline: Instant) -> Result<bool, Error> {
+        let path = format!("{SESSIONS}/{id}/keepalive");
+        // A renewal is as safe to retry as a read.
+        let call = Call {
+            method: Method::POST,
+            ..Call::get(RequestKind::Read, path)
+        };
+        match self.call_until(call, deadline).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.has_code("session_not_found") => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Closes a session, deleting its keys and releasing its locks. Returns `false` if the session
+    /// no longer exists.
+    pub async fn close_session(&self, id: u64) -> Result<bool, Error> {
+        let path = resource_path(SESSIONS, "session", &id.to_string())?;
+        match self.write_once(Method::DELETE, path).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.has_code("session_not_found") => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns all sessions, oldest first.
+    pub async fn sessions(&self) -> Result<Vec<SessionInfo>, Error> {
+        let (mut all, mut after) = (Vec::new(), 0);
+        loop {
+            let path = Query::new(SESSIONS)
+                .with("after", &after.to_string())
+                .with("limit", "1000")
+                .finish();
+            let page: Page = self
+                .call(Call::get(RequestKind::Read, path))
+                .await?
+                .json()?;
+            all.extend(page.items);
+            match page.next {
+                Some(next) => after = next,
+                None => return Ok(all),
+            }
+        }
+    }
+
+    /// Opens a session and renews it in the background until the returned handle is dropped.
+    pub async fn keep_session(&self, new: &NewSession) -> Result<Session, Error> {
+        let sent = Instant::now();
+        let id = self.open_session(new).await?;
+        let grace_period = default_grace_period(new.ttl);
+        // A slow endpoint may have used up much of the session's guaranteed lifetime.
+        if sent.elapsed() >= renewal_interval(new.ttl, grace_period)
+            && let Some(session) = self.resume_session(id, new.ttl, grace_period).await?
+        {
+            return Ok(session);
+        }
+        Ok(Session::start(self, id, sent, new.ttl, grace_period))
+    }
+
+    /// Renews an existing session immediately and keeps renewing it in the background. Returns
+    /// `None` if it no longer exists. The session is considered lost `grace_period` before its
+    /// earliest possible expiry.
+    pub async fn resume_session(
+        &self,
+        id: u64,
+        ttl: Duration,
+        grace_period: Duration,
+    ) -> Result<Option<Session>, Error> {
+        let mut sent = Instant::now();
+        for _ in 0..INITIAL_RENEWALS_MAX {
+            sent = Instant::now();
+            if !self
+                .renew_session(id, sent + self.options().request_timeout)
+                .await?
+            {
+                return Ok(None);
+            }
+            if sent.elapsed() < renewal_interval(ttl, grace_period) {
+                break;
+            }
+        }
+        Ok(Some(Session::start(self, id, sent, ttl, grace_period)))
+    }
+}
+
+/// Returns the default grace period: the time before its earliest expiry at which an unrenewed
+/// session is considered lost.
+pub fn default_grace_period(ttl: Duration) -> Duration {
+    ttl / 4
+}
+
+/// Returns a third of the TTL for the default grace period, and proportionally less for a longer
+/// one.
+fn renewal_interval(ttl: Duration, grace_period: Duration) -> Duration {
+    (ttl - grace_period) * 4 / 9
+}
+
+/// The client's view of a session's liveness.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum SessionState {
+    /// The session is alive until at least this time.
+    Alive(Instant),
+    /// The session no longer exists, or may expire before it can be renewed. No other session can
+    /// acquire its locks before `valid_until`.
+    Lost {
+        reason: String,
+        valid_until: Instant,
+    },
+}
+
+impl SessionState {
+    fn expiry(&self) -> Instant {
+        let (Self::Alive(valid_until) | Self::Lost { valid_until, .. }) = self;
+        *valid_until
+    }
+}
+
+/// A session that is renewed in the background. If the handle is dropped, the session expires after
+/// its TTL. Call [`Session::close`] to close it immediately.
+pub struct Session {
+    client: Client,
+    id: u64,
+    state: watch::Receiver<SessionState>,
+    task: JoinHandle<()>,
+}
+
+impl Session {
+    fn start(
+        client: &Client,
+        id: u64,
+        renewed: Instant,
+        ttl: Duration,
+        grace_period: Duration,
+    ) -> Self {
+        let (sender, state) = watch::channel(SessionState::Alive(renewed + ttl));
+        let task = tokio::spawn(renew(client.clone(), id, ttl, grace_period, sender));
+        Self {
+            client: client.clone(),
+            id,
+            state,
+            task,
+        }
+    }
+
+    /// Returns the earliest time at which the cluster may expire the session.
+    pub fn expiry(&self) -> Instant {
+        self.state.borrow().expiry()
+    }
+
+    /// Waits until the expiry differs from `known`, and returns it.
+    pub async fn expiry_changed(&self, known: Instant) -> Instant {
+        if self
+            .state
+            .clone()
+            .wait_for(|state| state.expiry() != known)
+            .await
+            .is_err()
+        {
+            // The session is lost, so its expiry is final.
+            return std::future::pending().await;
+        }
+        self.expiry()
+    }
+
+    /// Returns the session ID.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the client that opened the session.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Waits until the session is lost, either because it no longer exists or because no renewal
+    /// has succeeded for three quarters of its TTL.
+    ///
+    /// Returns the reason and the time until which no other session can acquire its locks. Any work
+    /// that depends on the session must stop by then.
+    pub async fn lost(&self) -> (String, Instant) {
+        let mut state = self.state.clone();
+        match state
+            .wait_for(|state| matches!(state, SessionState::Lost { .. }))
+            .await
+            .as_deref()
+        {
+            Ok(SessionState::Lost {
+                reason,
+                valid_until,
+            }) => (reason.clone(), *valid_until),
+            // The renewal task normally reports the loss before it exits.
+            _ => (
+                "the session is no longer being renewed".to_owned(),
+                Instant::now(),
+            ),
+        }
+    }
+
+    /// Closes the session, deleting its keys and releasing its locks.
+    pub async fn close(self) -> Result<(), Error> {
+        self.task.abort();
+        self.client.close_session(self.id).await.map(|_| ())
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn renew(
+    client: Client,
+    id: u64,
+    ttl: Duration,
+    grace_period: Duration,
+    state: watch::Sender<SessionState>,
+) {
+    let SessionState::Alive(mut valid_until) = *state.borrow() else {
+        return;
+    };
+    let mark_lost = |reason: String, valid_until| {
+        state.send_replace(SessionState::Lost {
+            reason,
+            valid_until,
+        })
+    };
+    let interval = renewal_interval(ttl, grace_period);
+    let mut next_renewal = valid_until - ttl + interval;
+    let mut last_error = None;
+    loop {
+        let deadline = valid_until - grace_period;
+        sleep_until(next_renewal.min(deadline)).await;
+        let sent = Instant::now();
+        if sent >= deadline {
+            let reason = last_error
+                .map_or("this process was suspended".to_owned(), |error: Error| {
+                    error.to_string()
+                });
+            mark_lost(
+                format!("the session was not renewed in time: {reason}"),
+                valid_until,
+            );
+            return;
+        }
+        match client.renew_session(id, deadline).await {
+            Ok(true) => {
+                (valid_until, next_renewal, last_error) = (sent + ttl, sent + interval, None);
+                state.send_replace(SessionState::Alive(valid_until));
+            }
+            Ok(false) => {
+                mark_lost(
+                    "the session expired or was closed".to_owned(),
+                    Instant::now(),
+                );
+                return;
+            }
+            Err(error) => {
+                last_error = Some(error);
+                next_renewal = Instant::now() + RETRY_DELAY;
+            }
+        }
+    }
+}

@@ -1,0 +1,334 @@
+//! Reports how a command ended: an error line and a hint on stderr, and the exit code. With
+//! `-o json`, the error is a single line of JSON.
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use serde::Serialize;
+
+use crate::commands::Cli;
+use crate::support::failure::{EXIT_NO_LOCK, Failure};
+use crate::support::output::{Colour, Format, colourize, colours_enabled};
+use hearth_client::error::{Error, Outcome};
+
+/// Exit code when the key does not exist.
+const EXIT_NO_KEY: u8 = 3;
+/// Exit code when a write may or may not have been applied.
+const EXIT_UNKNOWN: u8 = 4;
+
+/// Turns the result of a command into an error message and an exit code.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ExitReport {
+    format: Format,
+    /// Whether the command is a write. Only a write can have an unknown outcome.
+    is_write: bool,
+}
+
+/// JSON output for a failure.
+#[derive(Default, Serialize)]
+struct ErrorOutput<'a> {
+    code: &'a str,
+    message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hint: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outcome: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    idempotency_key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    request_id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retryable: Option<bool>,
+}
+
+impl ExitReport {
+    /// Creates the report settings for a command line.
+    pub fn new(cli: &Cli) -> Self {
+        Self {
+            format: cli.output,
+            is_write: cli.command.is_write(),
+        }
+    }
+
+    /// Prints the failure, if any, to stderr and returns the exit code.
+    pub fn exit_code(self, result: Result<(), Failure>) -> ExitCode {
+        let Err(failure) = result else {
+            return ExitCode::SUCCESS;
+        };
+        if failure.is_broken_pipe() {
+            return ExitCode::SUCCESS;
+        }
+        if !matches!(failure, Failure::Reported | Failure::Exit(_)) {
+            print_error(&self.text(&failure));
+        }
+        self.code(&failure).into()
+    }
+
+    /// Formats a failure for stderr.
+    pub(crate) fn text(self, failure: &Failure) -> String {
+        match self.format {
+            Format::Json => self.json(failure),
+            Format::Table => format_error(&failure.to_string(), failure.hint().as_deref()),
+        }
+    }
+
+    pub(crate) fn code(self, failure: &Failure) -> u8 {
+        match failure {
+            Failure::Usage(_) | Failure::Client(Error::Usage(_)) => 2,
+            Failure::KeyNotFound(_) => EXIT_NO_KEY,
+            Failure::LockTaken(_) | Failure::LockLost(_) => EXIT_NO_LOCK,
+            Failure::Exit(status) => *status,
+            _ if self.outcome(failure) == Some(Outcome::Unknown) => EXIT_UNKNOWN,
+            _ => 1,
+        }
+    }
+
+    /// Returns the outcome of a failed write, or `None` if it does not apply.
+    fn outcome(self, failure: &Failure) -> Option<Outcome> {
+        match failure {
+            Failure::Client(error) if self.is_write => Some(error.outcome()),
+            Failure::KeyNotFound(_) | Failure::KeyExists { .. } if self.is_write => {
+                Some(Outcome::NotApplied)
+            }
+            _ => None,
+        }
+    }
+
+    fn json(self, failure: &Failure) -> String {
+        let problem = match failure {
+            Failure::Client(Error::Api(problem) | Error::Compacted { problem, .. }) => {
+                Some(problem)
+            }
+            _ => None,
+        };
+        let key = match failure {
+            Failure::Client(Error::OutcomeUnknown {
+                idempotency_key, ..
+            }) => idempotency_key.as_ref(),
+            _ => None,
+        };
+        let output = ErrorOutput {
+            code: failure.code(),
+            message: failure.to_string(),
+            hint: failure.hint(),
+            outcome: self.outcome(failure).map(|outcome| match outcome {
+                Outcome::NotApplied => "not_applied",
+                Outcome::Unknown => "unknown",
+            }),
+            idempotency_key: key.map(ToString::to_string),
+            status: problem.map(|problem| problem.status),
+            request_id: problem
+                .map(|problem| problem.request_id.as_str())
+                .filter(|id| !id.is_empty()),
+            retryable: problem.map(|problem| problem.retryable),
+        };
+        json_line(&output)
+    }
+}
+
+/// Prints a command-line usage error in the same format as a command failure.
+pub(crate) fn print_usage_error(format: Format, error: &str, hint: &str) {
+    match format {
+        Format::Table => print_error(&format_error(error, Some(hint))),
+        Format::Json => {
+            let (message, hint) = (error.to_owned(), Some(hint.to_owned()));
+            print_error(&json_line(&ErrorOutput {
+                code: "usage",
+                message,
+                hint,
+                ..ErrorOutput::default()
+            }));
+        }
+    }
+}
+
+fn json_line(value: &impl Serialize) -> String {
+    // Serializing strings and numbers cannot fail.
+    serde_json::to_string(value).unwrap_or_default() + "\n"
+}
+
+fn print_error(text: &str) {
+    let mut stderr = io::stderr().lock();
+    let text = match text.strip_prefix(NAME) {
+        Some(rest) if colours_enabled(&stderr) => colourize(Colour::Red, NAME) + rest,
+        _ => text.to_owned(),
+    };
+    // If stderr is closed, there is nowhere to report the error.
+    let _ = stderr.write_all(text.as_bytes());
+}
+
+const NAME: &str = "hearth:";
+
+/// Formats an error and its hint. Replaces control characters, so that text from a server or the
+/// user stays on one line and cannot inject terminal escape sequences.
+fn format_error(error: &str, hint: Option<&str>) -> String {
+    let error: String = error
+        .chars()
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect();
+    match hint {
+        Some(hint) => format!("{NAME} {error}\n  hint: {hint}\n"),
+        None => format!("{NAME} {error}\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ExitReport, Failure, format_error};
+    use crate::support::output::Format;
+    use hearth_client::error::{EndpointFailure, Error, Outcome, Problem};
+
+    fn problem(status: u16, code: &str, retryable: bool, outcome: Outcome) -> Failure {
+        Failure::Client(Error::Api(Box::new(Problem {
+            status,
+            title: "Title".into(),
+            detail: "two\nlines".into(),
+            code: code.into(),
+            retryable,
+            outcome,
+            request_id: "r7".into(),
+            retry_after: None,
+            current_revision: None,
+            oldest_revision: None,
+            risk: None,
+        })))
+    }
+
+    #[test]
+    fn formats_failure_as_one_line_with_hint() {
+        let endpoint = || "127.0.0.1:8080".parse().unwrap();
+        for (failure, expected) in [
+            (
+                Failure::Client(Error::Unreachable {
+                    tried: vec![
+                        EndpointFailure {
+                            endpoint: endpoint(),
+                            reason: "connection refused".into(),
+                        },
+                        EndpointFailure {
+                            endpoint: "[::1]:8081".parse().unwrap(),
+                            reason: "the request timed out".into(),
+                        },
+                    ],
+                }),
+                "hearth: no endpoint is reachable: 127.0.0.1:8080 (connection refused), \
+                 [::1]:8081 (the request timed out)\n  hint: start a cluster with `hearthd dev`, \
+                 or specify its nodes with --endpoints\n",
+            ),
+            (
+                Failure::Client(Error::OutcomeUnknown {
+                    endpoint: endpoint(),
+                    reason: "the request timed out".into(),
+                    idempotency_key: None,
+                }),
+                "hearth: the outcome is unknown: the request was sent to 127.0.0.1:8080, then the \
+                 request timed out\n  hint: the write may have been applied: check before \
+                 retrying\n",
+            ),
+            (
+                Failure::Client(Error::OutcomeUnknown {
+                    endpoint: endpoint(),
+                    reason: "the request timed out".into(),
+                    idempotency_key: Some("k1".parse().unwrap()),
+                }),
+                "hearth: the outcome is unknown: the request was sent to 127.0.0.1:8080, then the \
+                 request timed out\n  hint: retry with --idempotency-key k1 to apply the write \
+                 exactly once\n",
+            ),
+            (
+                problem(503, "no_leader", true, Outcome::NotApplied),
+                "hearth: Title: two lines (status 503, no_leader, request r7)\n  hint: try again \
+                 in a moment\n",
+            ),
+            (
+                problem(401, "unauthorized", false, Outcome::NotApplied),
+                "hearth: Title: two lines (status 401, unauthorized, request r7)\n  hint: pass a \
+                 token with --token-file, or set HEARTH_TOKEN\n",
+            ),
+            (
+                problem(413, "value_too_large", false, Outcome::NotApplied),
+                "hearth: Title: two lines (status 413, value_too_large, request r7)\n",
+            ),
+            (
+                Failure::Usage("no value".into()),
+                "hearth: no value\n  hint: see --help\n",
+            ),
+            (
+                Failure::KeyNotFound("a\u{1b}".into()),
+                "hearth: key \"a\\u{1b}\" not found\n",
+            ),
+        ] {
+            assert_eq!(
+                format_error(&failure.to_string(), failure.hint().as_deref()),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn json_output_has_code_and_write_outcome() {
+        let unknown = |idempotency_key| {
+            let (endpoint, reason) = ("a:1".parse().unwrap(), "the request timed out".into());
+            Failure::Client(Error::OutcomeUnknown {
+                endpoint,
+                reason,
+                idempotency_key,
+            })
+        };
+        let protocol = || {
+            let (endpoint, reason) = ("a:1".parse().unwrap(), "invalid JSON".into());
+            Failure::Client(Error::Protocol { endpoint, reason })
+        };
+        for (failure, is_write, code, expected) in [
+            (
+                unknown(Some("k1".parse().unwrap())),
+                true,
+                4,
+                r#"{"code":"outcome_unknown","message":"the outcome is unknown: the request was sent to a:1, then the request timed out","hint":"retry with --idempotency-key k1 to apply the write exactly once","outcome":"unknown","idempotency_key":"k1"}"#,
+            ),
+            (
+                problem(503, "no_leader", true, Outcome::NotApplied),
+                true,
+                1,
+                r#"{"code":"no_leader","message":"Title: two\nlines (status 503, no_leader, request r7)","hint":"try again in a moment","outcome":"not_applied","status":503,"request_id":"r7","retryable":true}"#,
+            ),
+            (protocol(), true, 4, ""),
+            (protocol(), false, 1, ""),
+            (problem(502, "", false, Outcome::Unknown), false, 1, ""),
+            (
+                Failure::KeyNotFound("k".into()),
+                false,
+                3,
+                r#"{"code":"key_not_found","message":"key \"k\" not found"}"#,
+            ),
+            (
+                Failure::KeyExists {
+                    key: "k".into(),
+                    revision: Some(6),
+                },
+                true,
+                1,
+                r#"{"code":"precondition_failed","message":"key \"k\" already exists (revision 6)","outcome":"not_applied"}"#,
+            ),
+            (
+                Failure::Usage("no".into()),
+                true,
+                2,
+                r#"{"code":"usage","message":"no","hint":"see --help"}"#,
+            ),
+        ] {
+            let report = ExitReport {
+                format: Format::Json,
+                is_write,
+            };
+            assert_eq!(report.code(&failure), code, "{failure:?}");
+            let json = report.json(&failure);
+            assert!(
+                expected.is_empty() || json == format!("{expected}\n"),
+                "{json}"
+            );
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! Connection options. In order of precedence: flags, environment variables, the context, defaults.
+//!
+//! A context selected with `--context` also overrides environment variables, because naming a
+//! cluster selects all of its settings.
+
+use std::fs::File;
+use std::io::Read;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args};
+use hyper::header::HeaderValue;
+
+use super::duration;
+use super::failure::Failure;
+use super::output::Output;
+use crate::support::context_file::{Context, Contexts};
+use hearth_client::client::Client;
+use hearth_client::endpoint::{Endpoint, is_loopback};
+use hearth_client::options::{Options, Token};
+use hearth_client::tls::{Identity, Tls};
+
+/// Client ports of the `hearthd dev` nodes.
+const DEFAULT_PORTS: [u16; 3] = [8080, 8081, 8082];
+/// Maximum size of a token file. Prevents an unrelated file from being sent in a header by mistake.
+const TOKEN_BYTES_MAX: u64 = 4096;
+
+/// Options for connecting to the cluster.
+#[derive(Debug, Default, Args)]
+pub struct ConnectionArgs {
+    /// Node endpoints, each host:port or https://host:port. The client fails over to the next one
+    /// if a node is down [default: the context's endpoints, or
+    /// 127.0.0.1:8080,127.0.0.1:8081,127.0.0.1:8082]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "HEARTH_ENDPOINTS",
+        value_delimiter = ',',
+        value_name = "HOST:PORT,…"
+    )]
+    pub endpoints: Vec<Endpoint>,
+    /// Context to use, as created by `hearth context add` [default: the context selected by
+    /// `hearth context use`]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "HEARTH_CONTEXT",
+        value_name = "NAME"
+    )]
+    pub context: Option<String>,
+    /// PEM file with the CA certificate used to verify https:// endpoints [default: the system's
+    /// trusted CAs]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "HEARTH_CA",
+        value_name = "FILE"
+    )]
+    pub ca: Option<PathBuf>,
+    /// PEM file with a client certificate to authenticate with, instead of a token
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "HEARTH_CERT",
+        value_name = "FILE"
+    )]
+    pub cert: Option<PathBuf>,
+    /// PEM file with the private key of the client certificate
+    // Needs a distinct ID because several subcommands have their own `key` argument.
+    #[arg(
+        id = "client_key",
+        long = "key",
+        global = true,
+        help_heading = "Connection",
+        env = "HEARTH_KEY",
+        value_name = "FILE"
+    )]
+    pub key: Option<PathBuf>,
+    /// File containing the API token
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "HEARTH_TOKEN_FILE",
+        value_name = "FILE"
+    )]
+    pub token_file: Option<PathBuf>,
+    /// API token. Prefer HEARTH_TOKEN or --token-file, because other local users can see
+    /// command-line arguments
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "HEARTH_TOKEN",
+        hide_env_values = true
+    )]
+    pub token: Option<Token>,
+    /// Total timeout for a request across all endpoints, e.g. 500ms, 10s or 2m [default: 10s; 30s
+    /// for membership changes]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "HEARTH_TIMEOUT",
+        value_name = "DURATION",
+        value_parser = duration::parse
+    )]
+    pub timeout: Option<Duration>,
+    /// W3C trace context for all requests, as passed down by a traced parent process
+    #[arg(long, global = true, env = "TRACEPARENT", hide = true)]
+    pub traceparent: Option<HeaderValue>,
+    /// Whether the token was passed as a flag, where other local users can see it.
+    #[arg(skip)]
+    pub token_from_flag: bool,
+    /// Path of the contexts file, or `None` to ignore contexts, as for a caller that supplies its
+    /// own endpoints.
+    #[arg(skip)]
+    pub contexts: Option<PathBuf>,
+}
+
+impl ConnectionArgs {
+    /// Gives flags precedence over environment variables, even when they set the same thing through
+    /// different options.
+    pub(crate) fn prefer_flags(&mut self, matches: &ArgMatches) {
+        let is_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+        self.token_from_flag = is_flag("token");
+        if is_flag("token_file") && !self.token_from_flag {
+            self.token = None;
+        }
+        if !is_flag("context") {
+            return;
+        }
+        if !is_flag("endpoints") {
+            self.endpoints.clear();
+        }
+        if !self.token_from_flag {
+            self.token = None;
+        }
+        let Self {
+            ca,
+            cert,
+            key,
+            token_file,
+            ..
+        } = self;
+        for (file, id) in [
+            (ca, "ca"),
+            (cert, "cert"),
+            (key, "client_key"),
+            (token_file, "token_file"),
+        ] {
+            file.take_if(|_| !is_flag(id));
+        }
+    }
+
+    /// Creates a client from these options, and warns about insecure settings.
+    ///
+    /// Returns [`Failure::Usage`] if the context does not exist or a file cannot be loaded.
+    pub fn client(mut self, output: &mut Output<'_>) -> Result<Client, Failure> {
+        if self.token_from_flag {
+            output.note(
+                "--token is visible to other users on this machine: use HEARTH_TOKEN or \
+                 --token-file instead",
+            );
+        }
+        // Do not apply the current context to explicit endpoints, which must not receive its token.
+        if (self.endpoints.is_empty() || self.context.is_some())
+            && let Some(context) = self.selected_context()?
+        {
+            self.apply_context(context);
+        }
+        let token = match (
+            self.token.take().filter(|token| !token.is_empty()),
+            &self.token_file,
+        ) {
+            (None, Some(file)) => Some(read_token(file, output)?),
+            (token, _) => token,
+        };
+        let defaults = Options::default();
+        let request_timeout = self.timeout.unwrap_or(defaults.request_timeout);
+        let options = Options {
+            connect_timeout: defaults.connect_timeout.min(request_timeout),
+            request_timeout,
+            token,
+            traceparent: self.traceparent.take(),
+            tls: self.tls()?,
+            ..defaults
+        };
+        if self.endpoints.is_empty() {
+            let local = |port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port)));
+            self.endpoints = DEFAULT_PORTS.map(local).into();
+        }
+        let is_exposed = |endpoint: &&Endpoint| !endpoint.is_tls() && !is_loopback(endpoint.host());
+        if let Some(endpoint) = self
+            .endpoints
+            .iter()
+            .find(is_exposed)
+            .filter(|_| options.token.is_some())
+        {
+            output.note(&format!(
+                "the token is sent to {endpoint} unencrypted: use https://{endpoint} instead"
+            ));
+        }
+        Ok(Client::new(self.endpoints, options)?)
+    }
+
+    /// Returns the named context, or else the current one, if any.
+    fn selected_context(&self) -> Result<Option<Context>, Failure> {
+        match (&self.contexts, &self.context) {
+            (None, None) => Ok(None),
+            (None, Some(name)) => Err(Failure::Usage(format!("context {name:?} not found"))),
+            (Some(file), name) => Contexts::read(file)?.take(name.as_deref()),
+        }
+    }
+
+    /// Fills in unset options from the context.
+    fn apply_context(&mut self, context: Context) {
+        if self.endpoints.is_empty() {
+            self.endpoints = context.endpoints;
+        }
+        self.ca = self.ca.take().or(context.ca);
+        let Self {
+            cert,
+            key,
+            token,
+            token_file,
+            ..
+        } = self;
+        // Any explicit credential replaces all of the context's credentials.
+        if cert.is_none() && key.is_none() && token.is_none() && token_file.is_none() {
+            (*cert, *key, *token_file) = (context.cert, context.key, context.token_file);
+        }
+    }
+
+    fn tls(&self) -> Result<Tls, Failure> {
+        let identity = match (self.cert.clone(), self.key.clone()) {
+            (Some(cert), Some(key)) => Some(Identity { cert, key }),
+            (None, None) => None,
+            (Some(_), None) => return Err(Failure::Usage("--cert requires --key FILE".to_owned())),
+            (None, Some(_)) => {
+                return Err(Failure::Usage("--key requires --cert FILE".to_owned()));
+            }
+        };
+        Ok(Tls {
+            ca: self.ca.clone(),
+            identity,
+        })
+    }
+}
+
+/// Reads a token from a file. Warns if other users can read the file.
+fn read_token(path: &Path, output: &mut Output<'_>) -> Result<Token, Failure> {
+    let file = path.display();
+    let read_error = |error| Failure::Usage(format!("cannot read token file {file}: {error}"));
+    let opened = File::open(path).map_err(read_error)?;
+    let metadata = opened.metadata().map_err(read_error)?;
+    // The mode of a pipe, such as one created by the shell's `<(…)`, is irrelevant.
+    if metadata.is_file() && metadata.permissions().mode() & 0o077 != 0 {
+        output.note(&format!(
+            "token file {file} is accessible to other users: run chmod 600 {file}"
+        ));
+    }
+    let mut text = String::new();
+    let read = opened
+        .take(TOKEN_BYTES_MAX + 1)
+        .read_to_string(&mut text)
+        .map_err(read_error)?;
+    if read as u64 > TOKEN_BYTES_MAX {
+        return Err(Failure::Usage(format!(
+            "invalid token file {file}: larger than {TOKEN_BYTES_MAX} bytes"
+        )));
+    }
+    match text.trim() {
+        "" => Err(Failure::Usage(format!("token file {file} is empty"))),
+        token => Ok(Token::new(token)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

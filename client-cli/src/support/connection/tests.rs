@@ -1,0 +1,170 @@
+//! Tests the precedence of flags, contexts and defaults. Environment variables are tested in
+//! `tests/process.rs`.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use crate::commands::tests::{run_parsed, without_environment};
+use crate::support::failure::Failure;
+use crate::usage::parse;
+use hearth_client::mock_server::{MockServer, json};
+
+/// Runs `hearth LINE` with the contexts in `file`.
+async fn hearth(file: &Path, line: &str) -> (String, Result<(), Failure>) {
+    let mut cli = parse(
+        without_environment(),
+        ["hearth"].into_iter().chain(line.split(' ')),
+    )
+    .unwrap();
+    cli.connection.contexts = Some(file.to_owned());
+    let (_, notes, result) = run_parsed(cli).await;
+    (notes, result)
+}
+
+fn write(file: &Path, text: &str, mode: u32) {
+    fs::write(file, text).unwrap();
+    fs::set_permissions(file, Permissions::from_mode(mode)).unwrap();
+}
+
+/// Returns the token sent with each request.
+fn tokens(server: &MockServer) -> Vec<String> {
+    let token = |headers: &[String]| {
+        let found = headers
+            .iter()
+            .find_map(|header| header.strip_prefix("authorization: Bearer "));
+        found.unwrap_or("none").to_owned()
+    };
+    server
+        .requests()
+        .iter()
+        .map(|request| token(&request.headers))
+        .collect()
+}
+
+#[tokio::test]
+async fn flags_override_context_per_option() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, token) = (dir.path().join("contexts.toml"), dir.path().join("a.token"));
+    let replies = || (0..5).map(|_| json("1")).collect();
+    let (a, b) = (
+        MockServer::start(replies()).await,
+        MockServer::start(replies()).await,
+    );
+    write(&token, "of-a\n", 0o600);
+    let text = format!(
+        "current = \"a\"\n\
+         [context.a]\n\
+         endpoints = [\"{}\"]\n\
+         token_file = {token:?}\n\
+         [context.b]\n\
+         endpoints = [\"{}\"]\n",
+        a.endpoint, b.endpoint
+    );
+    write(&file, &text, 0o600);
+
+    // Endpoints outside the context do not receive its token.
+    for line in [
+        "cpu",
+        "--context b cpu",
+        &format!("cpu --endpoints {}", b.endpoint),
+    ] {
+        let (notes, result) = hearth(&file, line).await;
+        result.unwrap();
+        assert_eq!(notes, "", "{line}");
+    }
+    let (notes, result) = hearth(&file, "cpu --token typed").await;
+    result.unwrap();
+    let expected = "hearth: --token is visible to other users on this machine: use HEARTH_TOKEN or \
+        --token-file instead\n";
+    assert_eq!(notes, expected);
+    assert_eq!(
+        (tokens(&a), tokens(&b)),
+        (
+            vec!["of-a".into(), "typed".into()],
+            vec!["none".into(), "none".into()]
+        )
+    );
+
+    let (_, result) = hearth(&file, "--context c cpu").await;
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        "context \"c\" not found (available: a, b)"
+    );
+    write(
+        &file,
+        "current = \"a\"\n[context.a]\nendpoint = \"x:1\"\n",
+        0o600,
+    );
+    let (_, result) = hearth(&file, "cpu").await;
+    let expected = format!("{}, line 3: unknown field `endpoint`", file.display());
+    let error = result.unwrap_err().to_string();
+    assert!(error.starts_with(&expected), "{error}");
+    // A command that needs no cluster ignores the invalid file.
+    hearth(&file, "completions bash").await.1.unwrap();
+}
+
+#[tokio::test]
+async fn reports_invalid_or_insecure_token_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, token) = (dir.path().join("none"), dir.path().join("t"));
+    let path = token.display();
+    let line = format!("cpu --endpoints 127.0.0.1:1 --token-file {path}");
+    for (text, expected) in [
+        (
+            None,
+            format!("cannot read token file {path}: No such file or directory (os error 2)"),
+        ),
+        (
+            Some(" \n".to_owned()),
+            format!("token file {path} is empty"),
+        ),
+        (
+            Some("x".repeat(4097)),
+            format!("invalid token file {path}: larger than 4096 bytes"),
+        ),
+        (
+            Some("two\nlines".to_owned()),
+            "the token contains an invalid character".to_owned(),
+        ),
+    ] {
+        if let Some(text) = text {
+            write(&token, &text, 0o600);
+        }
+        let (notes, result) = hearth(&file, &line).await;
+        assert_eq!(
+            (notes.as_str(), result.unwrap_err().to_string()),
+            ("", expected)
+        );
+    }
+
+    let server = MockServer::start(vec![json("1")]).await;
+    write(&token, "good", 0o640);
+    let (notes, result) = hearth(
+        &file,
+        &format!("cpu --endpoints {} --token-file {path}", server.endpoint),
+    )
+    .await;
+    result.unwrap();
+    assert_eq!(
+        notes,
+        format!("hearth: token file {path} is accessible to other users: run chmod 600 {path}\n")
+    );
+    assert_eq!(tokens(&server), ["good"]);
+}
+
+#[tokio::test]
+async fn cert_and_key_require_each_other() {
+    let none = Path::new("/no/such/file");
+    for (line, expected) in [
+        ("cpu --cert c.crt", "--cert requires --key FILE"),
+        ("cpu --key c.key", "--key requires --cert FILE"),
+        (
+            "cpu --context prod",
+            "context \"prod\" not found (no contexts are defined)",
+        ),
+    ] {
+        let (_, result) = hearth(none, line).await;
+        assert_eq!(result.unwrap_err().to_string(), expected);
+    }
+}

@@ -1,0 +1,120 @@
+//! The contexts file: `contexts.toml` in `$XDG_CONFIG_HOME/hearth`, or else in `~/.config/hearth`.
+//!
+//! The file contains paths to secrets, never the secrets themselves.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use serde::{Deserialize, Serialize};
+
+use crate::support::failure::Failure;
+use crate::support::private_files;
+use hearth_client::endpoint::Endpoint;
+
+/// The contents of the contexts file.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Contexts {
+    /// Name of the context used when none is specified.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) current: Option<String>,
+    /// All contexts, by name.
+    #[serde(default, rename = "context")]
+    pub(crate) all: BTreeMap<String, Context>,
+}
+
+/// The endpoints and credentials of a cluster. All paths are absolute.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Context {
+    pub(crate) endpoints: Vec<Endpoint>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ca: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cert: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) token_file: Option<PathBuf>,
+}
+
+/// Returns the path of the user's contexts file, or `None` if the user has no home directory.
+pub(crate) fn default_path() -> Option<PathBuf> {
+    let configuration = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
+    // The XDG specification requires relative paths to be ignored.
+    let configuration = configuration
+        .filter(|path| path.is_absolute())
+        .or_else(|| {
+            let home = env::var_os("HOME").filter(|home| !home.is_empty())?;
+            Some(Path::new(&home).join(".config"))
+        })?;
+    Some(configuration.join("hearth").join("contexts.toml"))
+}
+
+impl Contexts {
+    /// Reads the contexts from `file`. A missing file is treated as empty.
+    pub(crate) fn read(file: &Path) -> Result<Self, Failure> {
+        let text = match fs::read_to_string(file) {
+            Ok(text) => text,
+            Err(error) => match error.kind() {
+                // `PermissionDenied` occurs in containers where HOME points to another user's home
+                // directory.
+                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied => {
+                    return Ok(Self::default());
+                }
+                _ => {
+                    return Err(Failure::Failed(format!(
+                        "cannot read {}: {error}",
+                        file.display()
+                    )));
+                }
+            },
+        };
+        toml::from_str(&text).map_err(|error| {
+            let before = error
+                .span()
+                .and_then(|span| text.get(..span.start))
+                .unwrap_or_default();
+            let line = before.matches('\n').count() + 1;
+            Failure::Failed(format!(
+                "{}, line {line}: {}",
+                file.display(),
+                error.message()
+            ))
+        })
+    }
+
+    /// Replaces the file.
+    pub(crate) fn write(&self, file: &Path) -> Result<(), Failure> {
+        let text = toml::to_string(self)
+            .map_err(|error| Failure::Failed(format!("cannot serialize the contexts: {error}")))?;
+        if let Some(dir) = file.parent() {
+            private_files::create_dirs(dir)?;
+        }
+        private_files::write(file, &text)
+    }
+
+    /// Returns the context called `name`, or the current context, if any, when `name` is `None`.
+    pub(crate) fn take(mut self, name: Option<&str>) -> Result<Option<Context>, Failure> {
+        let Some(name) = name.map(str::to_owned).or_else(|| self.current.clone()) else {
+            return Ok(None);
+        };
+        match self.all.remove(&name) {
+            Some(context) => Ok(Some(context)),
+            None => Err(self.not_found(&name)),
+        }
+    }
+
+    /// Builds the error for an unknown context. It lists the available ones.
+    pub(crate) fn not_found(&self, name: &str) -> Failure {
+        let names: Vec<&str> = self.all.keys().map(String::as_str).collect();
+        let available = if names.is_empty() {
+            "no contexts are defined".to_owned()
+        } else {
+            format!("available: {}", names.join(", "))
+        };
+        Failure::Usage(format!("context {name:?} not found ({available})"))
+    }
+}

@@ -1,0 +1,152 @@
+//! Command failures and the hints shown for them.
+
+use std::io;
+
+use super::text::format_size;
+use hearth_client::error::{Error, LOCK_TAKEN, Outcome, Problem};
+
+/// Exit code when a lock was not acquired or was lost: `EX_TEMPFAIL` in `sysexits.h`.
+pub(crate) const EXIT_NO_LOCK: u8 = 75;
+
+/// The reason a command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// The cluster rejected the request or did not respond.
+    #[error(transparent)]
+    Client(#[from] Error),
+    /// The output could not be written.
+    #[error("cannot write the output: {0}")]
+    Output(#[from] io::Error),
+    /// A required key does not exist.
+    #[error("key {0:?} not found")]
+    KeyNotFound(String),
+    /// A key that must be absent already exists.
+    #[error("key {key:?} already exists{}", revision.map(|at| format!(" (revision {at})")).unwrap_or_default())]
+    KeyExists {
+        /// The key.
+        key: String,
+        /// The key's current revision, if the server reported it.
+        revision: Option<u64>,
+    },
+    /// A binary value that is unsafe to print to a terminal.
+    #[error("cannot print a binary value ({}) to a terminal", format_size(*bytes))]
+    NotText {
+        /// Size of the value, in bytes.
+        bytes: u64,
+    },
+    /// A general failure, with its message.
+    #[error("{0}")]
+    Failed(String),
+    /// The arguments are invalid.
+    #[error("{0}")]
+    Usage(String),
+    /// The lock is held by another session.
+    #[error("lock '{0}' is held by another session. Retry later, or raise --wait")]
+    LockTaken(String),
+    /// The lock was lost while the command ran, or the session was lost before the lock was
+    /// acquired.
+    #[error("{0}")]
+    LockLost(String),
+    /// A child command exited with this status and has printed its own error.
+    #[error("the command exited with status {0}")]
+    Exit(u8),
+    /// Like [`Failure::Failed`], but the output already describes the failure.
+    #[error("failed")]
+    Reported,
+}
+
+impl Failure {
+    /// Returns a suggested remedy, if there is one.
+    pub(crate) fn hint(&self) -> Option<String> {
+        let hint = match self {
+            // With TLS, each reason already explains the problem: a TLS error or a failed
+            // connection.
+            Self::Client(Error::Unreachable { tried })
+                if tried.iter().any(|tried| tried.endpoint.is_tls()) =>
+            {
+                return None;
+            }
+            Self::Client(Error::Unreachable { .. }) => {
+                "start a cluster with `hearthd dev`, or specify its nodes with --endpoints"
+            }
+            Self::Client(Error::OutcomeUnknown {
+                idempotency_key: Some(key),
+                ..
+            }) => {
+                return Some(format!(
+                    "retry with --idempotency-key {key} to apply the write exactly once"
+                ));
+            }
+            Self::Client(Error::OutcomeUnknown {
+                idempotency_key: None,
+                ..
+            }) => UNKNOWN_OUTCOME_HINT,
+            Self::Client(Error::Compacted { .. }) => COMPACTED_HINT,
+            Self::Client(Error::Api(problem)) => return problem_hint(problem),
+            Self::Client(Error::Protocol { .. }) => {
+                "check that the endpoint is a Hearth node of the same version"
+            }
+            Self::Usage(_) | Self::Client(Error::Usage(_)) => "see --help",
+            Self::NotText { .. } => {
+                "write it to a file with --out-file FILE, or to the terminal with --out-file -"
+            }
+            Self::Output(_)
+            | Self::KeyNotFound(_)
+            | Self::KeyExists { .. }
+            | Self::Failed(_)
+            | Self::LockTaken(_)
+            | Self::LockLost(_)
+            | Self::Exit(_)
+            | Self::Reported => return None,
+        };
+        Some(hint.to_owned())
+    }
+
+    /// Returns a stable, machine-readable error code. Uses the server's code if there is one.
+    pub(crate) fn code(&self) -> &str {
+        match self {
+            Self::Client(Error::Api(problem)) if !problem.code.is_empty() => &problem.code,
+            Self::Client(Error::Api(_) | Error::Protocol { .. }) => "unexpected_answer",
+            Self::Client(Error::Unreachable { .. }) => "unreachable",
+            Self::Client(Error::OutcomeUnknown { .. }) => "outcome_unknown",
+            Self::Client(Error::Compacted { .. }) => "compacted",
+            Self::Client(Error::Usage(_)) | Self::Usage(_) => "usage",
+            Self::KeyNotFound(_) => "key_not_found",
+            Self::KeyExists { .. } => "precondition_failed",
+            Self::NotText { .. } => "not_text",
+            Self::Output(_) => "output",
+            Self::LockTaken(_) => LOCK_TAKEN,
+            Self::LockLost(_) => "lock_lost",
+            Self::Failed(_) | Self::Exit(_) | Self::Reported => "failed",
+        }
+    }
+
+    /// Returns whether the reader closed the output, as in `hearth … | head`.
+    pub(crate) fn is_broken_pipe(&self) -> bool {
+        matches!(self, Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe)
+    }
+}
+
+const UNKNOWN_OUTCOME_HINT: &str = "the write may have been applied: check before retrying";
+
+const COMPACTED_HINT: &str = "list the keys, then watch without --after";
+
+fn problem_hint(problem: &Problem) -> Option<String> {
+    if let Some(risk) = &problem.risk {
+        return Some(format!("to accept this risk, retry with --force {risk}"));
+    }
+    let hint = match problem.status {
+        401 => Some("pass a token with --token-file, or set HEARTH_TOKEN"),
+        403 => {
+            Some("use a token with the required permission; create one with `hearth token create`")
+        }
+        412 if problem.code == "lock_lost" => {
+            Some("the lock in --fence or HEARTH_FENCE is no longer held: acquire it again")
+        }
+        412 => Some("the key has changed: read it again before writing"),
+        _ if problem.outcome == Outcome::Unknown => Some(UNKNOWN_OUTCOME_HINT),
+        _ if problem.retryable => Some("try again in a moment"),
+        _ => None,
+    };
+    hint.map(str::to_owned)
+}

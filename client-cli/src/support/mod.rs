@@ -1,0 +1,15 @@
+//! Code shared by several subcommands: flags, output, failures, files and child processes.
+
+pub mod arguments;
+pub(crate) mod confirm;
+pub mod connection;
+pub mod context_file;
+pub(crate) mod duration;
+pub mod failure;
+pub(crate) mod hearthd;
+pub(crate) mod locked_command;
+pub mod output;
+pub(crate) mod private_files;
+pub(crate) mod scratch;
+pub mod supervisor;
+pub(crate) mod text;

@@ -1,0 +1,168 @@
+//! Runs clients and watch streams concurrently and records the history that the checkers verify.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::time::{Duration, Instant};
+
+use tokio::time::{sleep, timeout};
+
+use super::lists::{self, Lists};
+use super::streams::{Stream, difference};
+use super::{Change, Key, Operation, Violation, check_history, clients};
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_client::idempotency::IdempotencyKey;
+use hearth_client::kv::Put;
+
+/// Time to wait for the last keys to expire. Exceeds the longest TTL plus any delay by the leader.
+const EXPIRY_WAIT: Duration = Duration::from_secs(5);
+/// Maximum time to wait for the last changes to arrive.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Error reason for a stream that cannot be resumed because all nodes restarted after its last
+/// event.
+pub const HISTORY_LOST: &str = "no node has the history needed to resume it";
+
+/// The history recorded while clients ran against a cluster.
+pub struct Record {
+    /// All client operations.
+    pub operations: Vec<Operation>,
+    /// The changes reported by each stream. Contains at least one stream.
+    pub streams: Vec<(Endpoint, Vec<Change>)>,
+    /// The final age lists, keyed by node name.
+    pub lists: BTreeMap<String, Lists>,
+    /// Names of the members that did not return their final age lists.
+    pub missing: Vec<String>,
+}
+
+impl Record {
+    /// Runs the clients described by `options`, with one watch stream per endpoint. `meanwhile`
+    /// runs concurrently and must leave the cluster available. All times, including the clients'
+    /// run duration, are measured from `started`. `done` counts the clients' operations.
+    ///
+    /// # Errors
+    /// Fails if a stream cannot be opened or resumed, or if the cluster is unavailable at the end.
+    pub async fn collect<T>(
+        client: &Client,
+        endpoints: &[Endpoint],
+        options: &clients::Options,
+        started: Instant,
+        done: Arc<AtomicU32>,
+        meanwhile: impl Future<Output = T>,
+    ) -> Result<(Self, T), Error> {
+        let mut streams = Vec::new();
+        for client in client_per_endpoint(client, endpoints)? {
+            let stream = Stream::open(&client, &options.prefix, started).await?;
+            streams.push((stream.endpoint.clone(), tokio::spawn(stream.read())));
+        }
+        let workload = clients::run(client, endpoints, options, started, done);
+        let (operations, output) = tokio::join!(workload, meanwhile);
+        sleep(EXPIRY_WAIT).await;
+        let sentinel = Put {
+            idempotency_key: Some(IdempotencyKey::random()),
+            ..Put::default()
+        };
+        client
+            .kv_put(&format!("{}{}", options.prefix, Key::End), "0", &sentinel)
+            .await?;
+        let streams = collect_streams(streams).await?;
+        let (lists, missing) = lists::read(client, endpoints, &operations, &options.prefix).await?;
+        Ok((
+            Self {
+                operations,
+                streams,
+                lists,
+                missing,
+            },
+            output,
+        ))
+    }
+
+    /// Returns all consistency violations in the history.
+    pub fn violations(&self) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        let mut report = |description| {
+            violations.push(Violation {
+                description,
+                operations: Vec::new(),
+            })
+        };
+        let mut streams = self.streams.iter();
+        let first = streams.next();
+        for ((first_name, first_changes), (other, other_items)) in first
+            .into_iter()
+            .flat_map(|first| streams.clone().map(move |other| (first, other)))
+        {
+            if let Some(difference) = difference(first_changes, other_items) {
+                report(format!(
+                    "the watch streams from {first_name} and {other} differ: {difference}"
+                ));
+            }
+        }
+        let (empty, mut lists) = (Lists::new(), self.lists.iter());
+        let (first_name, ages) = lists
+            .next()
+            .map_or(("", &empty), |(node, ages)| (node.as_str(), ages));
+        for (other, _) in lists.filter(|(_, other_items)| *other_items != ages) {
+            report(format!("{first_name} and {other} have different age lists"));
+        }
+        violations.extend(check_history(&self.operations, self.changes(), ages));
+        violations
+    }
+
+    /// Returns the changes reported by the first stream.
+    pub fn changes(&self) -> &[Change] {
+        self.streams.first().map_or(&[], |(_, changes)| changes)
+    }
+}
+
+/// Creates one client per endpoint. Each client prefers its own endpoint and fails over to the
+/// others.
+pub fn client_per_endpoint(client: &Client, endpoints: &[Endpoint]) -> Result<Vec<Client>, Error> {
+    let rotated = |first| {
+        endpoints
+            .iter()
+            .cycle()
+            .skip(first)
+            .take(endpoints.len())
+            .cloned()
+            .collect()
+    };
+    (0..endpoints.len())
+        .map(|first| Client::new(rotated(first), client.options().clone()))
+        .collect()
+}
+
+type StreamTask = tokio::task::JoinHandle<Result<Option<Vec<Change>>, String>>;
+
+/// Collects the changes from each stream. Skips streams that could not be resumed, and fails if
+/// none remain.
+async fn collect_streams(
+    streams: Vec<(Endpoint, StreamTask)>,
+) -> Result<Vec<(Endpoint, Vec<Change>)>, Error> {
+    let (mut collected, mut history_lost) = (Vec::new(), None);
+    for (endpoint, task) in streams {
+        let changes = match timeout(STREAM_TIMEOUT, task).await {
+            Ok(Ok(changes)) => changes,
+            Ok(Err(panicked)) => Err(panicked.to_string()),
+            Err(_) => Err(format!(
+                "the last change did not arrive within {STREAM_TIMEOUT:?}"
+            )),
+        };
+        let failed = |reason| Error::Protocol {
+            endpoint: endpoint.clone(),
+            reason: format!("the check is inconclusive: the watch stream failed: {reason}"),
+        };
+        if let Some(changes) = changes.map_err(failed)? {
+            collected.push((endpoint, changes));
+        } else {
+            history_lost = Some(failed(HISTORY_LOST.to_owned()));
+        }
+    }
+    if let (true, Some(error)) = (collected.is_empty(), history_lost) {
+        return Err(error);
+    }
+    Ok(collected)
+}

@@ -1,0 +1,325 @@
+//! A minimal HTTP/1.1 client with one request in flight. Parses only what a benchmark needs from a
+//! response.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use hearth_client::endpoint::Endpoint;
+use hearth_client::tls;
+
+/// Initial capacity of the response buffer, in bytes.
+const RESPONSE_BUFFER_BYTES: usize = 4096;
+/// Maximum response size, in bytes.
+const RESPONSE_BYTES_MAX: usize = 2 << 20;
+
+/// Encodes a `GET` request without extra headers.
+pub fn get(path: &str) -> Vec<u8> {
+    format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n").into_bytes()
+}
+
+/// Encodes a `PUT` request with `body`.
+pub fn put(path: &str, body: &str) -> Vec<u8> {
+    let length = body.len();
+    format!("PUT {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n\r\n{body}")
+        .into_bytes()
+}
+
+enum Stream {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+/// A keep-alive connection. [`Connection::send`] reconnects if it has been closed or has failed.
+pub struct Connection {
+    endpoint: Endpoint,
+    connector: Option<TlsConnector>,
+    /// `None` if there is no usable connection.
+    stream: Option<Stream>,
+    /// The response bytes received so far. Empty before the first request.
+    response: Vec<u8>,
+    /// Offset of the body in the response.
+    body_offset: usize,
+}
+
+impl Connection {
+    /// Creates a connection that is opened on the first request, over TLS if `connector` is given.
+    pub fn new(endpoint: Endpoint, connector: Option<TlsConnector>) -> Self {
+        Self {
+            endpoint,
+            connector,
+            stream: None,
+            response: Vec::with_capacity(RESPONSE_BUFFER_BYTES),
+            body_offset: 0,
+        }
+    }
+
+    /// Connects to a node immediately, without TLS.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable.
+    pub async fn open(endpoint: impl Into<Endpoint>) -> io::Result<Self> {
+        let mut connection = Self::new(endpoint.into(), None);
+        connection.stream = Some(connect(&connection.endpoint, None).await?);
+        Ok(connection)
+    }
+
+    /// Sends an encoded `request` and waits for the complete response.
+    ///
+    /// # Errors
+    /// Fails if the connection cannot be established or breaks, or if the response is not HTTP with
+    /// a known length.
+    pub async fn send(&mut self, request: &[u8]) -> io::Result<ResponseHead> {
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => connect(&self.endpoint, self.connector.as_ref()).await?,
+        };
+        // The stream is put back only if it is reusable, so cancelling this future drops it.
+        let head = self.exchange(&mut stream, request).await?;
+        if !head.closes {
+            self.stream = Some(stream);
+        }
+        Ok(head)
+    }
+
+    async fn exchange(&mut self, stream: &mut Stream, request: &[u8]) -> io::Result<ResponseHead> {
+        match stream {
+            Stream::Plain(stream) => stream.write_all(request).await?,
+            Stream::Tls(stream) => {
+                stream.write_all(request).await?;
+                stream.flush().await?;
+            }
+        }
+        self.response.clear();
+        let mut head = None;
+        loop {
+            let read = match stream {
+                Stream::Plain(stream) => stream.read_buf(&mut self.response).await?,
+                Stream::Tls(stream) => stream.read_buf(&mut self.response).await?,
+            };
+            if read == 0 {
+                return Err(io::Error::other(
+                    "the connection closed before a response arrived",
+                ));
+            }
+            if head.is_none() {
+                head = ResponseHead::parse(&self.response)?;
+            }
+            if let Some(head) = head {
+                let expected = head.bytes + head.body_bytes;
+                if self.response.len() == expected {
+                    self.body_offset = head.bytes;
+                    return Ok(head);
+                }
+                if self.response.len() > expected {
+                    return Err(io::Error::other("unexpected bytes after the response"));
+                }
+            }
+            if self.response.len() > RESPONSE_BYTES_MAX {
+                return Err(io::Error::other(format!(
+                    "the response exceeds the limit of {RESPONSE_BYTES_MAX} bytes"
+                )));
+            }
+        }
+    }
+
+    /// Returns the body of the last response.
+    pub fn body(&self) -> &[u8] {
+        self.response.get(self.body_offset..).unwrap_or_default()
+    }
+}
+
+async fn connect(endpoint: &Endpoint, connector: Option<&TlsConnector>) -> io::Result<Stream> {
+    let stream = TcpStream::connect((endpoint.host(), endpoint.port())).await?;
+    stream.set_nodelay(true)?;
+    Ok(match connector {
+        None => Stream::Plain(stream),
+        Some(connector) => {
+            let secured = tls::connect_tls(connector, endpoint, stream).await;
+            Stream::Tls(Box::new(secured.map_err(io::Error::other)?))
+        }
+    })
+}
+
+/// The parsed status line and headers of a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResponseHead {
+    /// The HTTP status.
+    pub status: u16,
+    /// Length of the body, in bytes.
+    pub body_bytes: usize,
+    /// The `Retry-After` delay, if present.
+    pub retry_after: Option<Duration>,
+    /// Whether the server closes the connection after this response.
+    pub closes: bool,
+    /// Length of the status line and headers, including the blank line, in bytes.
+    bytes: usize,
+}
+
+impl ResponseHead {
+    /// Parses the headers, or returns `None` if they are incomplete. Requires a `Content-Length`
+    /// unless the status is 204 or 304.
+    fn parse(response: &[u8]) -> io::Result<Option<Self>> {
+        let (mut bytes, mut status, mut length, mut retry_after, mut closes) =
+            (0, None, None, None, false);
+        while let Some(end) = response[bytes..].iter().position(|byte| *byte == b'\n') {
+            let line = &response[bytes..bytes + end];
+            let line = line.strip_suffix(b"\r").unwrap_or(line);
+            bytes += end + 1;
+            let Some(status) = status else {
+                status = Some(parse_status(line)?);
+                continue;
+            };
+            if line.is_empty() {
+                let body_bytes = match (length, status) {
+                    (Some(length), _) => length,
+                    (None, 204 | 304) => 0,
+                    (None, _) => {
+                        return Err(io::Error::other(format!(
+                            "status {status} without Content-Length"
+                        )));
+                    }
+                };
+                return Ok(Some(Self {
+                    status,
+                    body_bytes,
+                    retry_after,
+                    closes,
+                    bytes,
+                }));
+            }
+            if let Some(value) = header_value(line, b"content-length:") {
+                length = parse_number(value).filter(|length| *length <= RESPONSE_BYTES_MAX);
+                if length.is_none() {
+                    let value = String::from_utf8_lossy(value);
+                    return Err(io::Error::other(format!(
+                        "invalid Content-Length {value:?}"
+                    )));
+                }
+            }
+            closes |= header_value(line, b"connection:")
+                .is_some_and(|value| value.trim_ascii() == b"close");
+            if let Some(value) = header_value(line, b"retry-after:") {
+                retry_after =
+                    parse_number(value).map(|seconds| Duration::from_secs(seconds as u64));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn parse_status(line: &[u8]) -> io::Result<u16> {
+    let digits = line.strip_prefix(b"HTTP/1.1 ").and_then(|rest| {
+        let ends = matches!(rest.get(3), None | Some(b' '));
+        rest.get(..3)
+            .filter(|digits| ends && digits.iter().all(u8::is_ascii_digit))
+    });
+    let status = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
+    status.ok_or_else(|| {
+        io::Error::other(format!(
+            "not a status line: {:?}",
+            String::from_utf8_lossy(line)
+        ))
+    })
+}
+
+/// Returns the header value if `line` starts with `name`, which must be lowercase and end with a
+/// colon.
+fn header_value<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+    let (start, value) = line.split_at_checked(name.len())?;
+    start.eq_ignore_ascii_case(name).then_some(value)
+}
+
+fn parse_number(text: &[u8]) -> Option<usize> {
+    std::str::from_utf8(text).ok()?.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RESPONSE: &[u8] =
+        b"HTTP/1.1 201 Created\r\netag: \"7\"\r\ncontent-LENGTH: 12\r\nx: y\r\n\r\n";
+
+    #[test]
+    fn parses_headers_only_when_complete() {
+        let expected = ResponseHead {
+            status: 201,
+            bytes: RESPONSE.len(),
+            body_bytes: 12,
+            retry_after: None,
+            closes: false,
+        };
+        for length in 0..RESPONSE.len() {
+            assert_eq!(
+                ResponseHead::parse(&RESPONSE[..length]).unwrap(),
+                None,
+                "{length} bytes"
+            );
+        }
+        assert_eq!(ResponseHead::parse(RESPONSE).unwrap(), Some(expected));
+        assert_eq!(
+            ResponseHead::parse(&[RESPONSE, b"hello world!"].concat()).unwrap(),
+            Some(expected)
+        );
+    }
+
+    #[test]
+    fn parses_responses_without_body() {
+        for (response, status, closes) in [
+            (
+                "HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n",
+                204,
+                true,
+            ),
+            ("HTTP/1.1 200\r\ncontent-length: 0\r\n\r\n", 200, false),
+        ] {
+            let head = ResponseHead {
+                status,
+                bytes: response.len(),
+                body_bytes: 0,
+                retry_after: None,
+                closes,
+            };
+            assert_eq!(
+                ResponseHead::parse(response.as_bytes()).unwrap(),
+                Some(head),
+                "{response:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn parses_retry_after() {
+        let response =
+            b"HTTP/1.1 429 Too Many Requests\r\nretry-after: 3\r\ncontent-length: 0\r\n\r\n";
+        let head = ResponseHead::parse(response).unwrap().unwrap();
+        assert_eq!(
+            (head.status, head.retry_after),
+            (429, Some(Duration::from_secs(3)))
+        );
+    }
+
+    #[test]
+    fn rejects_invalid_responses() {
+        for response in [
+            "SSH-2.0\r\n",
+            "HTTP/1.1 2x0 OK\r\n",
+            "HTTP/1.1 +20 OK\r\n",
+            "HTTP/1.1 2000\r\n",
+            "HTTP/1.1\r\n",
+            "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n",
+            "HTTP/1.1 200 OK\r\ncontent-length: many\r\n",
+            "HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n",
+        ] {
+            assert!(
+                ResponseHead::parse(response.as_bytes()).is_err(),
+                "{response:?}"
+            );
+        }
+    }
+}
