@@ -2,35 +2,16 @@
 //!
 //! A name is 1..=256 bytes of UTF-8. An age is in years, 0..=150.
 
+use hearth_api::age::AppendRequest;
+pub use hearth_api::age::AppendResponse;
 use hyper::Method;
-use serde::{Deserialize, Serialize};
 
 use crate::client::{Call, Client};
 use crate::error::Error;
-use crate::idempotency::IdempotencyKey;
+use crate::idempotency::{IdempotencyKey, WriteResult};
 use crate::kv::Consistency;
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
-
-/// The response to appending an age.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgeWritten {
-    /// The name of the list.
-    pub name: String,
-    /// The age in years.
-    pub age: u8,
-    /// The revision of the write.
-    pub revision: u64,
-    /// Whether this is a cached response to an earlier request with the same idempotency key.
-    #[serde(skip)]
-    pub replayed: bool,
-}
-
-#[derive(Serialize)]
-struct AgeBody<'a> {
-    name: &'a str,
-    age: u8,
-}
 
 impl Client {
     /// Appends `age` to the list of `name`. An idempotency key makes the request safe to retry.
@@ -39,13 +20,15 @@ impl Client {
         name: &str,
         age: u8,
         idempotency_key: Option<&IdempotencyKey>,
-    ) -> Result<AgeWritten, Error> {
-        let call =
-            Call::write(Method::PUT, "/age", idempotency_key).json(&AgeBody { name, age })?;
+    ) -> Result<WriteResult<AppendResponse>, Error> {
+        let call = Call::write(Method::PUT, "/age", idempotency_key).json(&AppendRequest {
+            name: name.to_owned(),
+            age,
+        })?;
         let response = self.call(self.with_fences(call)?).await?;
-        Ok(AgeWritten {
+        Ok(WriteResult {
+            body: response.json()?,
             replayed: response.is_replay(),
-            ..response.json()?
         })
     }
 

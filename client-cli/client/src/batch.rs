@@ -19,23 +19,22 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_api::batch::BatchResponse;
+pub use hearth_api::batch::{BODY_BYTES_MAX, BatchOpResult, OPERATIONS_MAX};
+use hearth_api::encoding::Base64;
+use hearth_api::headers::IDEMPOTENCY_KEY_AGE;
 use hyper::Method;
 use hyper::header::HeaderValue;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Call, Client, IDEMPOTENCY_KEY_AGE, RETRY_WINDOW};
+use crate::client::{Call, Client, RETRY_WINDOW};
 use crate::connection::HttpResponse;
 use crate::error::{Error, Outcome};
 use crate::idempotency::IdempotencyKey;
 use crate::kv::Condition;
 use crate::retry::{self, RequestKind};
-use crate::wire::{Base64, format_ms};
-
-/// Maximum number of operations in a batch.
-pub const OPERATIONS_MAX: usize = 1000;
-/// Maximum size of a JSON or CBOR request body, in bytes.
-pub const BODY_BYTES_MAX: usize = 4 << 20;
+use crate::wire::format_ms;
 
 /// An operation in a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -46,7 +45,7 @@ pub struct Operation(OperationBody);
 enum OperationBody {
     Put {
         key: String,
-        value: Base64,
+        value: Base64<Bytes>,
         #[serde(skip_serializing_if = "Option::is_none")]
         content_type: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,57 +83,9 @@ struct WireCondition {
     revision: Option<u64>,
 }
 
-/// The result of one operation in a batch.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(untagged)]
-pub enum BatchOpResult {
-    /// The operation failed, or its outcome is unknown.
-    Failed {
-        /// The HTTP status that the operation would have returned as a separate request.
-        status: u16,
-        /// The stable error code.
-        code: String,
-        /// A human-readable description of the error.
-        detail: String,
-        /// Whether the same operation may succeed later.
-        retryable: bool,
-        /// Whether the operation may have been applied.
-        outcome: Outcome,
-    },
-    /// A key was read.
-    Read {
-        /// The revision that last modified the key.
-        revision: u64,
-        /// The revision that created the key.
-        created_revision: u64,
-        /// The media type stored with the key.
-        content_type: Option<String>,
-        /// Time until the key expires, or `None` if it has no TTL.
-        #[serde(rename = "expires_in_ms", with = "crate::wire::ms")]
-        expires_in: Option<Duration>,
-        /// The value.
-        #[serde(with = "crate::wire::base64")]
-        value: Bytes,
-    },
-    /// A write was applied.
-    Written {
-        /// The revision of the write.
-        revision: u64,
-        /// The new value, for an add.
-        result: Option<i64>,
-        /// Whether the write had already been applied under the same idempotency key.
-        replayed: bool,
-    },
-}
-
 #[derive(Serialize)]
 struct Request<'a> {
     operations: &'a [Operation],
-}
-
-#[derive(Deserialize)]
-struct BatchResponse {
-    results: Vec<BatchOpResult>,
 }
 
 impl Operation {
@@ -236,47 +187,40 @@ impl Operation {
     }
 }
 
-impl BatchOpResult {
-    /// Combines this result with the result of a retry.
-    fn merge_retry(self, retried: Self) -> Self {
-        let is_unknown = matches!(
-            &self,
-            Self::Failed {
-                outcome: Outcome::Unknown,
-                ..
-            }
-        );
-        match (self.is_inconclusive(), is_unknown) {
-            (false, _) => self,
-            (true, true) => retried.with_unknown_outcome(),
-            (true, false) => retried,
+/// Combines this result with the result of a retry.
+fn merge_retry(before: BatchOpResult, retried: BatchOpResult) -> BatchOpResult {
+    let is_unknown = matches!(
+        &before,
+        BatchOpResult::Failed {
+            outcome: Outcome::Unknown,
+            ..
         }
+    );
+    match (before.is_inconclusive(), is_unknown) {
+        (false, _) => before,
+        (true, true) => with_unknown_outcome(retried),
+        (true, false) => retried,
     }
+}
 
-    /// Marks a retryable failure as having an unknown outcome. Used when an earlier response was
-    /// lost, because that attempt may have been applied.
-    fn with_unknown_outcome(self) -> Self {
-        match self {
-            Self::Failed {
-                status,
-                code,
-                detail,
-                retryable: true,
-                ..
-            } => Self::Failed {
-                status,
-                code,
-                detail,
-                retryable: true,
-                outcome: Outcome::Unknown,
-            },
-            other => other,
-        }
-    }
-
-    /// Returns whether a retry with the same idempotency key could produce a different result.
-    pub fn is_inconclusive(&self) -> bool {
-        matches!(self, Self::Failed { retryable, outcome, .. } if *retryable || *outcome == Outcome::Unknown)
+/// Marks a retryable failure as having an unknown outcome. Used when an earlier response was
+/// lost, because that attempt may have been applied.
+fn with_unknown_outcome(result: BatchOpResult) -> BatchOpResult {
+    match result {
+        BatchOpResult::Failed {
+            status,
+            code,
+            detail,
+            retryable: true,
+            ..
+        } => BatchOpResult::Failed {
+            status,
+            code,
+            detail,
+            retryable: true,
+            outcome: Outcome::Unknown,
+        },
+        other => other,
     }
 }
 
@@ -326,7 +270,7 @@ impl Client {
                 Ok(results) => {
                     let results = results.into_iter().map(|result| {
                         if is_lost {
-                            result.with_unknown_outcome()
+                            with_unknown_outcome(result)
                         } else {
                             result
                         }
@@ -335,7 +279,7 @@ impl Client {
                         Some(known) => known
                             .into_iter()
                             .zip(results)
-                            .map(|(before, retried)| before.merge_retry(retried))
+                            .map(|(before, retried)| merge_retry(before, retried))
                             .collect(),
                         None => results.collect(),
                     };
@@ -429,6 +373,7 @@ mod tests {
         let client = server.client();
         let operations = [Operation::put("a", vec![0, 255])];
         let written = [BatchOpResult::Written {
+            status: 200,
             revision: 5,
             result: None,
             replayed: false,
@@ -448,12 +393,13 @@ mod tests {
     fn retry_preserves_conclusive_results() {
         let failed = |retryable, outcome| BatchOpResult::Failed {
             status: 503,
-            code: String::new(),
+            code: "".into(),
             detail: String::new(),
             retryable,
             outcome,
         };
         let written = BatchOpResult::Written {
+            status: 200,
             revision: 5,
             result: None,
             replayed: false,
@@ -472,7 +418,7 @@ mod tests {
             (&unknown, &rejected, &rejected),
         ] {
             assert_eq!(
-                before.clone().merge_retry(now.clone()),
+                merge_retry(before.clone(), now.clone()),
                 *expected,
                 "{before:?}, then {now:?}"
             );
@@ -491,6 +437,7 @@ mod tests {
         assert_eq!(
             results[0],
             BatchOpResult::Written {
+                status: 201,
                 revision: 5,
                 result: None,
                 replayed: false
@@ -499,6 +446,7 @@ mod tests {
         assert_eq!(
             results[1],
             BatchOpResult::Written {
+                status: 200,
                 revision: 6,
                 result: Some(-1),
                 replayed: true

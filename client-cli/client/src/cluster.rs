@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+pub use hearth_api::membership::MemberRole as Role;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -83,19 +84,6 @@ pub struct Member {
     /// Fields unknown to this client.
     #[serde(flatten)]
     pub more: BTreeMap<String, Value>,
-}
-
-/// The role of a member, which determines whether it counts toward the quorum.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Role {
-    /// Votes in elections. A write needs a majority of the voters.
-    Voter,
-    /// Receives the log but does not vote.
-    Learner,
-    /// A role that this client does not know.
-    #[serde(other)]
-    Unknown,
 }
 
 /// The current Raft state of a member.

@@ -1,25 +1,12 @@
 //! Member diagnostics: `GET /v1/diagnose`.
 
-use std::collections::BTreeMap;
-
-use serde::Deserialize;
+pub use hearth_api::diagnosis::Diagnosis;
 
 use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Problem};
 use crate::path::Query;
 use crate::retry::RequestKind;
-
-/// The diagnostics of one member, or the reason they are unavailable.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Diagnosis {
-    /// The member name.
-    pub node: String,
-    /// File contents, by file name.
-    pub files: BTreeMap<String, String>,
-    /// The reason the diagnostics are unavailable, if they are.
-    pub error: Option<String>,
-}
 
 impl Client {
     /// Fetches the diagnostics of the member `node` through any node.

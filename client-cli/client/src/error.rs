@@ -3,6 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
+pub use hearth_api::error::{Code, Outcome};
+use hearth_api::headers::PROBLEM_JSON;
+use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, RETRY_AFTER};
 use serde::Deserialize;
@@ -10,10 +13,8 @@ use serde::Deserialize;
 use crate::endpoint::Endpoint;
 use crate::idempotency::IdempotencyKey;
 
-const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
-const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
 /// Error code for a lock that is held by another session.
-pub const LOCK_TAKEN: &str = "lock_taken";
+pub const LOCK_TAKEN: &str = Code::LockTaken.as_str();
 
 /// An error from a client call.
 #[derive(Debug, thiserror::Error)]
@@ -59,16 +60,6 @@ pub enum Error {
     /// The call's arguments are invalid. Nothing was sent.
     #[error("{0}")]
     Usage(String),
-}
-
-/// Whether a failed write may have been applied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Outcome {
-    /// The write was definitely not applied.
-    NotApplied,
-    /// The write may have been applied, or may be applied later.
-    Unknown,
 }
 
 /// A failed attempt to reach an endpoint.
@@ -153,7 +144,7 @@ impl Problem {
             .next()
             .unwrap_or_default()
             .trim();
-        if !media_type.eq_ignore_ascii_case("application/problem+json") {
+        if !media_type.eq_ignore_ascii_case(PROBLEM_JSON) {
             return None;
         }
         let document: Document = serde_json::from_slice(body).ok()?;
@@ -184,15 +175,17 @@ impl Problem {
     pub(crate) fn is_definitive(&self) -> bool {
         match self.status {
             400 | 412 | 413 | 414 | 415 | 422 | 431 => true,
-            404 => ["key_not_found", "session_not_found"].contains(&self.code.as_str()),
             // Other conflicts depend on the current cluster membership.
-            409 => [
-                "not_an_integer",
-                "integer_overflow",
-                "session_full",
-                LOCK_TAKEN,
+            404 | 409 => [
+                Code::KeyNotFound,
+                Code::SessionNotFound,
+                Code::NotAnInteger,
+                Code::IntegerOverflow,
+                Code::SessionFull,
+                Code::LockTaken,
             ]
-            .contains(&self.code.as_str()),
+            .iter()
+            .any(|code| code.status() == self.status && code.as_str() == self.code),
             _ => false,
         }
     }

@@ -4,7 +4,7 @@
 use std::str::FromStr;
 
 /// A percent-encoded lock name and a fencing token, as returned by
-/// [`HeldLock::fence`](crate::locks::HeldLock::fence).
+/// [`AcquiredLock::fence`](crate::locks::AcquiredLock::fence).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fence(String);
 

@@ -53,6 +53,25 @@ impl fmt::Display for IdempotencyKey {
     }
 }
 
+/// The response to a write that accepts an idempotency key. Dereferences to the response body.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+#[serde(transparent)]
+pub struct WriteResult<T> {
+    /// The response body.
+    pub body: T,
+    /// Whether this is the cached response to an earlier request with the same idempotency key.
+    #[serde(skip)]
+    pub replayed: bool,
+}
+
+impl<T> std::ops::Deref for WriteResult<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.body
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::IdempotencyKey;

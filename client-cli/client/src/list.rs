@@ -4,17 +4,14 @@ use std::time::Duration;
 use std::vec;
 
 use bytes::Bytes;
-use serde::Deserialize;
+pub use hearth_api::kv::PAGE_KEYS_MAX;
+use hearth_api::kv::{KeyItem, KeyPage};
 
 use crate::client::{Call, Client};
 use crate::error::Error;
 use crate::kv::Consistency;
 use crate::path::Query;
 use crate::retry::RequestKind;
-use crate::wire::Base64;
-
-/// Maximum number of keys per page.
-pub const PAGE_KEYS_MAX: u16 = 1000;
 
 /// Options for listing keys. The default lists all keys in byte order, without values.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -80,24 +77,6 @@ pub struct Paginator {
     is_done: bool,
 }
 
-#[derive(Deserialize)]
-struct PageBody {
-    revision: u64,
-    items: Vec<ItemBody>,
-    next: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct ItemBody {
-    key: String,
-    revision: u64,
-    created_revision: u64,
-    size: u64,
-    content_type: Option<String>,
-    expires_in_ms: Option<u64>,
-    value: Option<Base64>,
-}
-
 impl Client {
     /// Returns the first page of a listing.
     pub async fn kv_list(&self, list: &List) -> Result<Page, Error> {
@@ -117,14 +96,14 @@ impl Client {
 
     /// Fetches a page that reflects at least `min_revision`.
     async fn kv_page(&self, list: &List, min_revision: u64) -> Result<Page, Error> {
-        let page: PageBody = self
+        let page: KeyPage<'_> = self
             .call(Call::get(RequestKind::Read, list.path(min_revision)))
             .await?
             .json()?;
         Ok(Page {
             revision: page.revision,
             items: page.items.into_iter().map(Item::from).collect(),
-            next: page.next,
+            next: page.next.map(Into::into),
         })
     }
 }
@@ -183,16 +162,16 @@ impl Paginator {
     }
 }
 
-impl From<ItemBody> for Item {
-    fn from(body: ItemBody) -> Self {
+impl From<KeyItem<'_>> for Item {
+    fn from(body: KeyItem<'_>) -> Self {
         Self {
-            key: body.key,
+            key: body.key.into(),
             revision: body.revision,
             created_revision: body.created_revision,
-            size: body.size,
-            content_type: body.content_type,
+            size: body.size as u64,
+            content_type: body.content_type.map(Into::into),
             expires_in: body.expires_in_ms.map(Duration::from_millis),
-            value: body.value.map(|value| value.0),
+            value: body.value.map(|value| value.0.into_owned().into()),
         }
     }
 }

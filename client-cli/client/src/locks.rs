@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
+pub use hearth_api::locks::AcquiredLock;
+use hearth_api::locks::LockPage;
 use hyper::Method;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::client::{Call, Client};
-use crate::error::{Error, LOCK_TAKEN};
+use crate::error::{Code, Error, LOCK_TAKEN};
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
 use crate::sessions::Session;
@@ -42,57 +42,10 @@ impl Default for LockRequest {
     }
 }
 
-/// A lock that a session holds.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct HeldLock {
-    /// Name of the lock.
-    pub name: String,
-    /// Fencing token, which increases with each new holder.
-    pub token: u64,
-}
-
-impl HeldLock {
-    /// Returns the value for the `If-Fence` header. A write with this header is rejected once this
-    /// token no longer holds the lock.
-    pub fn fence(&self) -> String {
-        format!(
-            "{}/{}",
-            utf8_percent_encode(&self.name, NON_ALPHANUMERIC),
-            self.token
-        )
-    }
-}
-
 /// A session that holds a lock or is waiting for it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contender {
-    /// Session ID.
-    pub session: u64,
-    /// Fencing token with which the session holds, or will hold, the lock.
-    pub token: u64,
-    /// Value that the session publishes, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub value: Option<String>,
-}
-
+pub type Contender = hearth_api::locks::Contender<'static>;
 /// The current state of a lock.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lock {
-    /// Name of the lock.
-    pub name: String,
-    /// Maximum number of concurrent holders, or `None` if the lock has no contenders.
-    pub permits: Option<u32>,
-    /// Current holders.
-    pub holders: Vec<Contender>,
-    /// Waiters, in queue order.
-    pub waiting: Vec<Contender>,
-}
-
-#[derive(Deserialize)]
-struct Page {
-    items: Vec<Lock>,
-    next: Option<String>,
-}
+pub type Lock = hearth_api::locks::Lock<'static>;
 
 impl Client {
     /// Returns the holders and waiters of a lock.
@@ -115,12 +68,12 @@ impl Client {
             if let Some(after) = &after {
                 path = path.with("after", after);
             }
-            let page: Page = self
+            let page: LockPage<'_> = self
                 .call(Call::get(RequestKind::Read, path.finish()))
                 .await?
                 .json()?;
             all.extend(page.items);
-            after = page.next;
+            after = page.next.map(Into::into);
             if after.is_none() {
                 return Ok(all);
             }
@@ -138,7 +91,7 @@ impl Client {
         session: u64,
         request: &LockRequest,
         wait: Duration,
-    ) -> Result<Option<HeldLock>, Error> {
+    ) -> Result<Option<AcquiredLock>, Error> {
         if request.value.is_some() && request.permits != 1 {
             return Err(Error::Usage(format!(
                 "an election requires exactly 1 permit, but {} were requested: omit the value",
@@ -179,7 +132,7 @@ impl Client {
             .finish();
         match self.write_once(Method::DELETE, path).await {
             Ok(_) => Ok(true),
-            Err(error) if error.has_code("lock_lost") => Ok(false),
+            Err(error) if error.has_code(Code::LockLost.as_str()) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -195,7 +148,7 @@ impl Session {
         name: &str,
         request: &LockRequest,
         deadline: Option<Instant>,
-    ) -> Result<Option<HeldLock>, Error> {
+    ) -> Result<Option<AcquiredLock>, Error> {
         loop {
             let remaining =
                 deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
@@ -210,7 +163,9 @@ impl Session {
                 Ok(None) => {}
                 // Another request cancelled the queue entry. If the session has expired or was
                 // closed, the next attempt reports that.
-                Err(error) if error.has_code("lock_lost") && !wait.is_zero() => continue,
+                Err(error) if error.has_code(Code::LockLost.as_str()) && !wait.is_zero() => {
+                    continue;
+                }
                 result => return result,
             }
             if wait < WAIT_PER_REQUEST {
@@ -237,8 +192,13 @@ mod tests {
             true,
             "unknown",
         );
-        let first = MockServer::start(vec![json(r#"{"session":2}"#), cancelled, interrupted]).await;
-        let second = MockServer::start(vec![json(r#"{"name":"job","token":5}"#)]).await;
+        let first = MockServer::start(vec![
+            json(r#"{"session":2,"ttl_ms":10000}"#),
+            cancelled,
+            interrupted,
+        ])
+        .await;
+        let second = MockServer::start(vec![json(r#"{"name":"job","token":5,"session":2}"#)]).await;
         let client = Client::new(
             vec![first.endpoint.clone(), second.endpoint.clone()],
             Options::default(),

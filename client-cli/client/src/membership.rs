@@ -1,10 +1,12 @@
 //! Cluster membership and membership changes: the routes under `/v1/cluster`.
 
+use hearth_api::membership::NewLeader;
+pub use hearth_api::membership::{
+    MemberSummary, Membership, MembershipChangeResponse, NewAddress, NewMember, NewRole,
+};
 use hyper::Method;
-use serde::{Deserialize, Serialize};
 
 use crate::client::{Call, Client};
-use crate::cluster::Role;
 use crate::error::Error;
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
@@ -36,34 +38,6 @@ pub enum MembershipChange {
     Upgrade,
 }
 
-/// A member to reserve for a node that will join later.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct NewMember {
-    /// Member name, unique within the cluster.
-    pub name: String,
-    /// `host:port` of its peer listener.
-    pub peer: String,
-    /// `host:port` of its HTTP listener, if known. Rejected if another member uses this address.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub http: Option<String>,
-    /// Role that the member takes once it has caught up.
-    pub role: Role,
-    /// Existing member that this one replaces once it has caught up.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub replaces: Option<String>,
-}
-
-/// New addresses for a member. A field that is `None` is left unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct NewAddress {
-    /// `host:port` of the member's peer listener.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub peer: Option<String>,
-    /// `host:port` of the member's HTTP listener.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub http: Option<String>,
-}
-
 /// Selects whether a change is applied or only validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeMode {
@@ -71,58 +45,6 @@ pub enum ChangeMode {
     DryRun,
     /// Applies the change.
     Apply,
-}
-
-/// The result of a membership change or of its dry run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChangeResult {
-    /// Description of the change, such as `remove n2`.
-    pub change: String,
-    /// Whether this was a dry run.
-    pub dry_run: bool,
-    /// Revision at which the change was applied, or `None` if nothing had to be written.
-    pub revision: Option<u64>,
-    /// Membership before the change.
-    pub before: Membership,
-    /// Membership after the change.
-    pub after: Membership,
-}
-
-/// The cluster membership at one point in time.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Membership {
-    /// Current leader, if any.
-    pub leader: Option<String>,
-    /// Number of voters that must acknowledge a write.
-    pub quorum: usize,
-    /// Number of voters that can fail, in addition to those already unreachable, without blocking
-    /// writes.
-    pub failures_left: usize,
-    /// All members, both voters and learners.
-    pub members: Vec<Member>,
-}
-
-/// A member as the leader sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    /// Member ID.
-    pub id: u64,
-    /// Member name.
-    pub name: String,
-    /// Role, which determines whether the member counts toward the quorum.
-    pub role: Role,
-    /// Whether the leader has heard from the member recently.
-    pub reachable: bool,
-}
-
-impl Membership {
-    /// Returns the number of voters.
-    pub fn voters(&self) -> usize {
-        self.members
-            .iter()
-            .filter(|member| member.role == Role::Voter)
-            .count()
-    }
 }
 
 impl Client {
@@ -137,7 +59,7 @@ impl Client {
         change: &MembershipChange,
         mode: ChangeMode,
         accepted_risk: Option<&str>,
-    ) -> Result<ChangeResult, Error> {
+    ) -> Result<MembershipChangeResponse, Error> {
         let (method, path) = change.route()?;
         let mut query = Query::new(path);
         if let Some(risk) = accepted_risk {
@@ -150,7 +72,7 @@ impl Client {
         let call = match change {
             MembershipChange::Add(member) => call.json(member)?,
             MembershipChange::UpdateAddress { address, .. } => call.json(address)?,
-            MembershipChange::Transfer(to) => call.json(&TransferTarget { to: to.as_deref() })?,
+            MembershipChange::Transfer(to) => call.json(&NewLeader { to: to.clone() })?,
             MembershipChange::Promote(_)
             | MembershipChange::Demote(_)
             | MembershipChange::Remove(_)
@@ -163,12 +85,6 @@ impl Client {
         };
         self.call(Call { kind, ..call }).await?.json()
     }
-}
-
-#[derive(Serialize)]
-struct TransferTarget<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    to: Option<&'a str>,
 }
 
 impl MembershipChange {

@@ -9,8 +9,8 @@
 
 use std::time::Duration;
 
+use hearth_api::sessions::{OpenedSession, SessionPage};
 use hyper::Method;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
@@ -36,34 +36,8 @@ pub struct NewSession {
     pub name: String,
 }
 
-#[derive(Deserialize)]
-struct OpenSessionResponse {
-    session: u64,
-}
-
 /// Information about a session.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SessionInfo {
-    /// Session ID, used to refer to the session in other requests.
-    #[serde(rename = "session")]
-    pub id: u64,
-    /// TTL in milliseconds.
-    pub ttl_ms: u64,
-    /// Name supplied by the client.
-    pub name: String,
-    /// Name of the token that opened the session. Empty if authentication is disabled.
-    pub owner: String,
-    /// Number of keys attached to the session.
-    pub keys: u64,
-    /// Names of the locks that the session holds or is waiting for.
-    pub locks: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct Page {
-    items: Vec<SessionInfo>,
-    next: Option<u64>,
-}
+pub type SessionInfo = hearth_api::sessions::SessionInfo<'static>;
 
 impl Client {
     /// Opens a session and returns its ID. The session expires unless it is renewed.
@@ -75,7 +49,7 @@ impl Client {
         Ok(self
             .write_once(Method::POST, path)
             .await?
-            .json::<OpenSessionResponse>()?
+            .json::<OpenedSession>()?
             .session)
     }
 
@@ -114,7 +88,7 @@ impl Client {
                 .with("after", &after.to_string())
                 .with("limit", "1000")
                 .finish();
-            let page: Page = self
+            let page: SessionPage<'_> = self
                 .call(Call::get(RequestKind::Read, path))
                 .await?
                 .json()?;

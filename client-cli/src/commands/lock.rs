@@ -74,9 +74,9 @@ impl Lock {
                             token,
                             value,
                         } = contender;
-                        let value = value.unwrap_or_default();
+                        let value = value.unwrap_or_default().into_owned();
                         [
-                            lock.name.clone(),
+                            lock.name.to_string(),
                             state.to_owned(),
                             token.to_string(),
                             session.to_string(),

@@ -123,7 +123,7 @@ pub(crate) fn role_parser() -> impl TypedValueParser<Value = Role> {
         PossibleValue::new("admin")
             .help("All write permissions, and manage the cluster and its tokens and read its logs"),
     ];
-    PossibleValuesParser::new(roles).try_map(|name| serde_json::from_value::<Role>(name.into()))
+    PossibleValuesParser::new(roles).try_map(|name| name.parse().map_err(|()| "unknown role"))
 }
 
 #[cfg(test)]

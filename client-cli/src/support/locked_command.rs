@@ -20,7 +20,7 @@ use crate::sys::process::monotonic_time;
 use crate::sys::signals::{Received, Signals, raise_default};
 use hearth_client::client::Client;
 use hearth_client::error::Error;
-use hearth_client::locks::{HeldLock, LockRequest};
+use hearth_client::locks::{AcquiredLock, LockRequest};
 use hearth_client::retry;
 use hearth_client::sessions::{NewSession, Session, default_grace_period};
 use hearth_client::watch::ElectionUpdate;
@@ -198,7 +198,10 @@ impl<'a> LockedCommand<'a> {
     }
 
     /// Waits for the lock through outages and lost sessions, until `--wait` has elapsed.
-    async fn acquire(&mut self, output: &mut Output<'_>) -> Result<(Session, HeldLock), Failure> {
+    async fn acquire(
+        &mut self,
+        output: &mut Output<'_>,
+    ) -> Result<(Session, AcquiredLock), Failure> {
         let deadline = self.options.wait.map(|wait| Instant::now() + wait);
         let mut result = self.try_acquire(deadline, output).await;
         let mut failures = 0_u32;
@@ -233,7 +236,7 @@ impl<'a> LockedCommand<'a> {
         &mut self,
         deadline: Option<Instant>,
         output: &mut Output<'_>,
-    ) -> Result<(Session, HeldLock), Failure> {
+    ) -> Result<(Session, AcquiredLock), Failure> {
         let session = self.session().await?;
         let held = tokio::select! {
             biased;
@@ -273,7 +276,7 @@ impl<'a> LockedCommand<'a> {
         session: &Session,
         deadline: Option<Instant>,
         output: &mut Output<'_>,
-    ) -> Result<Option<HeldLock>, Error> {
+    ) -> Result<Option<AcquiredLock>, Error> {
         let Self {
             client,
             name,
@@ -319,7 +322,7 @@ impl<'a> LockedCommand<'a> {
     async fn hold(
         &self,
         session: &Session,
-        held: &HeldLock,
+        held: &AcquiredLock,
         signals: &mut Signals,
         output: &mut Output<'_>,
     ) -> io::Result<Completion> {
@@ -400,7 +403,7 @@ impl<'a> LockedCommand<'a> {
         })
     }
 
-    async fn start(&self, session: &Session, held: &HeldLock) -> io::Result<Supervisor> {
+    async fn start(&self, session: &Session, held: &AcquiredLock) -> io::Result<Supervisor> {
         let job = Job {
             program: self.program.clone(),
             arguments: self.arguments.clone(),
@@ -421,7 +424,7 @@ impl<'a> LockedCommand<'a> {
 
     /// Waits until the cluster confirms that the lock is no longer held. Errors prove nothing and
     /// are retried: if the cluster stays unavailable, the session's deadline stops the command.
-    async fn wait_until_released(&self, held: &HeldLock) {
+    async fn wait_until_released(&self, held: &AcquiredLock) {
         let interval = VERIFY_INTERVAL_MAX.min(self.options.ttl / 3);
         let streamed = async {
             let mut election = self.client.watch_election(&held.name);
@@ -475,7 +478,7 @@ impl<'a> LockedCommand<'a> {
     }
 }
 
-async fn is_held(client: &Client, held: &HeldLock) -> Result<bool, Error> {
+async fn is_held(client: &Client, held: &AcquiredLock) -> Result<bool, Error> {
     Ok(client
         .lock(&held.name)
         .await?

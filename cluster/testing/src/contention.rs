@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use hearth_client::client::Client;
-use hearth_client::locks::{HeldLock, LockRequest};
+use hearth_client::locks::{AcquiredLock, LockRequest};
 use hearth_client::sessions::NewSession;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -70,7 +70,7 @@ pub async fn contend(
                 };
                 // No node was reachable for a while. The queue entry is removed when the session
                 // expires.
-                let Ok(Some(HeldLock { token, .. })) = acquired else {
+                let Ok(Some(AcquiredLock { token, .. })) = acquired else {
                     continue;
                 };
                 let from = Instant::now();

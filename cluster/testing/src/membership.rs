@@ -8,7 +8,7 @@ use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Role};
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
-use hearth_client::membership::{ChangeMode, ChangeResult, MembershipChange};
+use hearth_client::membership::{ChangeMode, MembershipChange, MembershipChangeResponse};
 use hearth_client::options::{Options, Token};
 
 use crate::cluster::READY_TIMEOUT;
@@ -25,7 +25,7 @@ pub async fn change(
     nodes: &[&Node],
     change: &MembershipChange,
     accepted: Option<&str>,
-) -> Result<ChangeResult, Error> {
+) -> Result<MembershipChangeResponse, Error> {
     let endpoints = nodes.iter().map(|node| Endpoint::from(node.http)).collect();
     let token = nodes
         .first()
@@ -51,7 +51,7 @@ pub async fn remove(
     nodes: &[&Node],
     name: &str,
     accepted: Option<&str>,
-) -> Result<Option<ChangeResult>> {
+) -> Result<Option<MembershipChangeResponse>> {
     let (mut nodes, removal) = (nodes.to_vec(), MembershipChange::Remove(name.to_owned()));
     wait::until(READY_TIMEOUT, "the member is removed", async || {
         let result = change(&nodes, &removal, accepted).await;

@@ -6,11 +6,10 @@ use axum::http::header::HeaderName;
 use cbor4ii::core::dec::{Error as CborError, Read as _};
 use cbor4ii::core::utils::SliceReader;
 use cbor4ii::serde::{DecodeError, Deserializer};
+pub(crate) use hearth_api::headers::CBOR;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// Media type of CBOR.
-pub(crate) const CBOR: &str = "application/cbor";
 /// Optional self-described CBOR tag, which has no effect on the content (RFC 8949, section 3.4.6).
 const CBOR_SELF_DESCRIBE_TAG: &[u8] = b"\xd9\xd9\xf7";
 

@@ -1,230 +1,25 @@
 //! Client-facing errors: RFC 9457 problem details with a stable code, whether the request is
 //! retryable, and whether it was applied.
-//!
-//! [`Code`] is the single table of codes and statuses.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
+pub(crate) use hearth_api::error::{Code, Outcome, ProblemDetails};
+pub(super) use hearth_api::headers::PROBLEM_JSON;
+use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK};
 use hearth_raft::{ChangeError, ReadError, Rejection, WatchError, WriteError};
-use serde::{Serialize, Serializer};
-use utoipa::ToSchema;
 
 use crate::compute::cpu::CpuError;
 use crate::compute::local_program::error::LocalProgramError;
 use crate::http::rejections::Limit;
 use crate::http::response::RequestedWait;
 
-/// The media type of problem details.
-pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 /// Maximum length of a detail, which may quote megabytes of a request.
 const DETAIL_BYTES_MAX: usize = 2048;
-/// On 410 `compacted`: the oldest revision after which this node can resume a watch.
-const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
-/// On 409 `risky_change`: the name that the client passes to accept the risk.
-const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
-
-/// Declares [`Code`] from a table of variant, code string, status, title, and whether the same
-/// request may succeed later.
-macro_rules! codes {
-    ($($variant:ident $code:literal $status:ident $title:literal $retry:ident)*) => {
-        /// Stable, machine-readable error code.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub(crate) enum Code { $($variant),* }
-
-        impl Code {
-            /// All codes, in table order.
-            pub(super) const ALL: &[Self] = &[$(Self::$variant),*];
-
-            /// Returns the code as it appears in responses.
-            pub(super) fn as_str(self) -> &'static str {
-                match self { $(Self::$variant => $code),* }
-            }
-
-            /// Returns the HTTP status for this code.
-            pub(super) fn status(self) -> StatusCode {
-                match self { $(Self::$variant => StatusCode::$status),* }
-            }
-
-            /// Returns the human-readable title, which is the same for every occurrence.
-            pub(super) fn title(self) -> &'static str {
-                match self { $(Self::$variant => $title),* }
-            }
-
-            /// Returns whether the same request may succeed later.
-            pub(super) fn retryable(self) -> bool {
-                match self { $(Self::$variant => codes!(@ $retry)),* }
-            }
-        }
-    };
-    (@ retry) => { true };
-    (@ stop) => { false };
-}
-
-codes! {
-    InvalidRequest   "invalid_request"    BAD_REQUEST           "Malformed HTTP request"                stop
-    InvalidKey       "invalid_key"        BAD_REQUEST           "Invalid key"                       stop
-    InvalidName      "invalid_name"       BAD_REQUEST           "Invalid name"                      stop
-    InvalidAge       "invalid_age"        BAD_REQUEST           "Invalid age"                       stop
-    InvalidBody      "invalid_body"       BAD_REQUEST           "Invalid request body"                      stop
-    InvalidParameter "invalid_parameter"  BAD_REQUEST           "Invalid query parameter"             stop
-    InvalidHeader    "invalid_header"     BAD_REQUEST           "Invalid header"                      stop
-    Unauthenticated  "unauthenticated"    UNAUTHORIZED          "Authentication required"                   stop
-    Forbidden        "forbidden"          FORBIDDEN             "Permission denied"                   stop
-    ForeignOrigin    "foreign_origin"     FORBIDDEN             "Cross-site request not allowed"     stop
-    KeyNotFound      "key_not_found"      NOT_FOUND             "Key not found"                       stop
-    NotFound         "not_found"          NOT_FOUND             "Path not found"                      stop
-    MethodNotAllowed "method_not_allowed" METHOD_NOT_ALLOWED    "Method not allowed"         stop
-    ClientTimeout    "client_timeout"     REQUEST_TIMEOUT       "Request timeout"        retry
-    MemberNotFound   "member_not_found"   NOT_FOUND             "Member not found"                    stop
-    TokenNotFound    "token_not_found"    NOT_FOUND             "Token not found"                     stop
-    SessionNotFound  "session_not_found"  NOT_FOUND             "Session not found"                   stop
-    NotElected       "not_elected"        NOT_FOUND             "Election has no leader"                               retry
-    NotAnInteger     "not_an_integer"     CONFLICT              "Value is not an integer"                stop
-    IntegerOverflow  "integer_overflow"   CONFLICT              "Integer overflow"                       stop
-    NameTaken        "name_taken"         CONFLICT              "Name already in use"                  stop
-    TokenConfigured  "token_configured"   CONFLICT              "Token is defined in a configuration file"         stop
-    TokensFull       "tokens_full"        CONFLICT              "Token limit reached"         stop
-    AddressTaken     "address_taken"      CONFLICT              "Address already in use"                  stop
-    SessionFull      "session_full"       CONFLICT              "Session key limit reached"     stop
-    LockTaken        "lock_taken"         CONFLICT              "Lock already held"                       retry
-    OtherPermits     "other_permits"      CONFLICT              "Lock permit count mismatch"     stop
-    Pointless        "pointless_change"   CONFLICT              "Change is unnecessary"                stop
-    Risky            "risky_change"       CONFLICT              "Change is risky"                        stop
-    Impossible       "impossible_change"  CONFLICT              "Change is not possible"                  stop
-    LevelTooLow      "level_too_low"      CONFLICT              "Feature level too low"            stop
-    NotCaughtUp      "not_caught_up"      CONFLICT              "Member not caught up"       retry
-    MemberUnreachable "member_unreachable" CONFLICT             "Member unreachable"                 retry
-    ChangeUnderway   "change_underway"    CONFLICT              "Another change is in progress"               retry
-    Compacted        "compacted"          GONE                  "Revision has been compacted"      stop
-    PreconditionFailed "precondition_failed" PRECONDITION_FAILED "Precondition failed"               stop
-    LockLost         "lock_lost"          PRECONDITION_FAILED   "Lock not held"                       stop
-    BodyTooLarge     "body_too_large"     PAYLOAD_TOO_LARGE     "Request body too large"                      stop
-    ResultTooLarge   "result_too_large"   PAYLOAD_TOO_LARGE     "Transaction result too large"             stop
-    PrefixTooLarge   "prefix_too_large"   PAYLOAD_TOO_LARGE     "Too many keys under prefix"               stop
-    KeyTooLong       "key_too_long"       URI_TOO_LONG          "Key too long"                        stop
-    UriTooLong       "uri_too_long"       URI_TOO_LONG          "URI too long"            stop
-    UnsupportedEncoding "unsupported_encoding" UNSUPPORTED_MEDIA_TYPE "Unsupported content encoding"              stop
-    UnsupportedMediaType "unsupported_media_type" UNSUPPORTED_MEDIA_TYPE "Unsupported media type"   stop
-    UnknownHost      "unknown_host"       MISDIRECTED_REQUEST   "Unknown host name"           stop
-    IdempotencyKeyReused "idempotency_key_reused" UNPROCESSABLE_ENTITY "Idempotency key reused for a different request" stop
-    HeadersTooLarge  "headers_too_large"  REQUEST_HEADER_FIELDS_TOO_LARGE "Request headers too large" stop
-    Overloaded       "overloaded"         TOO_MANY_REQUESTS     "Server overloaded"                    retry
-    TooManyAttempts  "too_many_attempts"  TOO_MANY_REQUESTS     "Too many failed authentication attempts"      retry
-    IdempotencyFull  "idempotency_full"   TOO_MANY_REQUESTS     "Idempotency table full"    retry
-    Internal         "internal"           INTERNAL_SERVER_ERROR "Internal server error"                     stop
-    UnknownTransferCoding "unknown_transfer_coding" NOT_IMPLEMENTED "Unsupported transfer coding"      stop
-    ProgramNotStarted "program_not_started" BAD_GATEWAY         "Local program failed to start"     retry
-    ProgramFailed    "program_failed"     BAD_GATEWAY           "Local program returned no exit status"           stop
-    NoLeader         "no_leader"          SERVICE_UNAVAILABLE   "No leader available"                 retry
-    NoQuorum         "no_quorum"          SERVICE_UNAVAILABLE   "No quorum"                      retry
-    RevisionNotReached "revision_not_reached" SERVICE_UNAVAILABLE "Revision not yet applied"             retry
-    StateDamaged     "state_damaged"      SERVICE_UNAVAILABLE   "Node out of service due to data corruption" retry
-    WaitInterrupted  "wait_interrupted"   SERVICE_UNAVAILABLE   "Lock wait interrupted"                      retry
-    OutcomeUnknown   "outcome_unknown"    GATEWAY_TIMEOUT       "Write outcome unknown"        stop
-    ProgramTimeout   "program_timeout"    GATEWAY_TIMEOUT       "Local program timed out"            stop
-    StorageFull      "storage_full"       INSUFFICIENT_STORAGE  "Storage full"                          retry
-}
-
-impl Code {
-    /// Returns whether the request may have been applied.
-    pub(super) fn outcome(self) -> Outcome {
-        match self {
-            // A local program that started may have had side effects.
-            Self::OutcomeUnknown
-            | Self::WaitInterrupted
-            | Self::ProgramFailed
-            | Self::ProgramTimeout => Outcome::Unknown,
-            _ => Outcome::NotApplied,
-        }
-    }
-
-    /// Returns how long a client should wait before retrying, or `None` if that is unknown.
-    fn retry_after(self) -> Option<Duration> {
-        let is_transient = matches!(
-            self,
-            Self::NoLeader
-                | Self::WaitInterrupted
-                | Self::RevisionNotReached
-                | Self::Overloaded
-                | Self::IdempotencyFull
-                | Self::TooManyAttempts
-        );
-        is_transient.then_some(Duration::from_secs(1))
-    }
-}
-
-impl Serialize for Code {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.as_str())
-    }
-}
-
-impl utoipa::PartialSchema for Code {
-    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::schema::Schema> {
-        let metadata = Self::ALL.iter().map(|code| {
-            let metadata = serde_json::json!({
-                "status": code.status().as_u16(),
-                "retryable": code.retryable(),
-                "outcome": code.outcome(),
-                "retry_after": code.retry_after().is_some(),
-            });
-            (code.as_str().to_owned(), metadata)
-        });
-        let metadata: serde_json::Map<_, _> = metadata.collect();
-        utoipa::openapi::ObjectBuilder::new()
-            .schema_type(utoipa::openapi::Type::String)
-            .description(Some(
-                "`x-codes` lists for each code its HTTP status, whether the same request may \
-                 succeed later, whether the request was applied, and whether the response \
-                 includes `Retry-After`.",
-            ))
-            .enum_values(Some(Self::ALL.iter().map(|code| code.as_str())))
-            .extensions(Some(utoipa::openapi::extensions::Extensions::from_iter([
-                ("x-codes", metadata),
-            ])))
-            .into()
-    }
-}
-
-impl ToSchema for Code {}
-
-/// Whether a failed request was applied.
-#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Outcome {
-    /// The request was not applied and never will be.
-    NotApplied,
-    /// The request may have been applied, or may be applied later.
-    Unknown,
-}
-
-/// The body of every error response (RFC 9457, application/problem+json).
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Problem)]
-pub(super) struct ProblemDetails<'a> {
-    /// `urn:hearth:problem:` followed by the code.
-    r#type: String,
-    /// A short summary, the same for every problem with this code.
-    title: &'a str,
-    /// The HTTP status code.
-    #[schema(minimum = 400, maximum = 599)]
-    status: u16,
-    /// A description of this occurrence, such as the field and its limit, or the remedy.
-    detail: &'a str,
-    /// The stable, machine-readable error code.
-    code: Code,
-    /// Whether the same request may succeed later.
-    retryable: bool,
-    /// Whether the request was applied.
-    outcome: Outcome,
-    /// The value of the Hearth-Request-Id header.
-    request_id: &'a str,
-}
 
 /// An error to return to the client. Its body is written later by [`render_body`], which has the
 /// request ID.

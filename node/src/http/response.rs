@@ -1,17 +1,11 @@
-//! Helpers shared by responses: store headers, page limits, and the encoding of bytes.
+//! Helpers shared by responses: store headers and page limits.
 
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use base64::display::Base64Display;
-use base64::prelude::BASE64_STANDARD;
+use hearth_api::headers::{HEARTH_LEADER, HEARTH_REVISION};
 use hearth_raft::Store;
-use serde::{Serialize, Serializer};
 
-pub(crate) const HEARTH_REVISION: HeaderName = HeaderName::from_static("hearth-revision");
-const HEARTH_LEADER: HeaderName = HeaderName::from_static("hearth-leader");
-/// On local reads, an upper bound on the staleness of the response, in milliseconds.
-pub(crate) const HEARTH_STALENESS_MS: HeaderName = HeaderName::from_static("hearth-staleness-ms");
 /// Set to `no` on streaming responses, which nginx and similar proxies would otherwise buffer.
 pub(crate) const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
@@ -64,43 +58,4 @@ pub(crate) fn take_page<T>(
         }
     }
     (page, bytes)
-}
-
-/// Bytes that serialize as base64 (RFC 4648) in JSON, without an intermediate copy, and as a byte
-/// string in CBOR.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Base64<T>(pub(crate) T);
-
-impl<T: AsRef<[u8]>> Base64<T> {
-    /// Returns the length of the JSON encoding.
-    pub(crate) fn json_bytes(&self) -> usize {
-        self.0.as_ref().len().div_ceil(3) * 4 + 2
-    }
-}
-
-impl<T: AsRef<[u8]>> Serialize for Base64<T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if !serializer.is_human_readable() {
-            return serializer.serialize_bytes(self.0.as_ref());
-        }
-        serializer.collect_str(&Base64Display::new(self.0.as_ref(), &BASE64_STANDARD))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn json_bytes_matches_encoded_length() {
-        for bytes in 0..10_000 {
-            let value = Base64(vec![0xfb; bytes]);
-            let json = serde_json::to_string(&value).unwrap();
-            assert_eq!(json.len(), value.json_bytes());
-        }
-        assert_eq!(
-            serde_json::to_string(&Base64(b"\xfb\xf0")).unwrap(),
-            "\"+/A=\""
-        );
-    }
 }

@@ -1,43 +1,7 @@
 //! Roles and key prefixes granted to an authenticated client.
 
-use std::fmt;
-use std::str::FromStr;
-
+pub(crate) use hearth_api::tokens::Role;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-
-/// Role of a credential. Each role includes the permissions of the preceding ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Role {
-    /// Read data and use the compute endpoints.
-    Read,
-    /// Modify data.
-    Write,
-    /// Manage members and tokens, take backups and view logs.
-    Admin,
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Admin => "admin",
-        })
-    }
-}
-
-impl FromStr for Role {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        [Self::Read, Self::Write, Self::Admin]
-            .into_iter()
-            .find(|role| role.to_string() == text)
-            .ok_or(())
-    }
-}
 
 /// A client's name and permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -364,7 +364,7 @@ fn body_validation_matches_schema() {
         (
             "POST",
             "/v1/batch",
-            "Batch",
+            "BatchRequest",
             json!({ "operations": [operation] }),
         )
     };
@@ -377,41 +377,46 @@ fn body_validation_matches_schema() {
         batch_case(json!({"op": "add", "key": "n", "by": 1})),
         batch_case(json!({"op": "age", "name": "n", "age": 1, "idempotency_key": "i"})),
         batch_case(json!({"op": "get", "key": "k"})),
-        ("PUT", "/age", "Append", json!({"name": "n", "age": 1})),
+        (
+            "PUT",
+            "/age",
+            "AppendRequest",
+            json!({"name": "n", "age": 1}),
+        ),
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             json!({"if": [], "then": [], "else": []}),
         ),
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             txn_body("if", json!({"key": "k", "exists": true})),
         ),
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             txn_body("if", json!({"key": "k", "revision": 1})),
         ),
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             txn_body("if", json!({"key": "k", "text": "t"})),
         ),
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             txn_body("if", json!({"key": "k", "value": "AP8="})),
         ),
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             txn_body(
                 "then",
                 json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b"}),
@@ -420,25 +425,25 @@ fn body_validation_matches_schema() {
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             txn_body("then", json!({"op": "put", "key": "k", "value": "AP8="})),
         ),
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             txn_body("else", json!({"op": "add", "key": "n", "by": 1})),
         ),
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             txn_body("then", json!({"op": "get", "key": "k"})),
         ),
         (
             "POST",
             "/v1/txn",
-            "Transaction",
+            "TxnRequest",
             txn_body("then", json!({"op": "delete", "key": "k"})),
         ),
         (

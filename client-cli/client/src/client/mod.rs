@@ -5,6 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_api::headers::CBOR;
+use hearth_api::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE};
 use http_body_util::Full;
 use hyper::header::{
     ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue, USER_AGENT,
@@ -26,13 +28,6 @@ use crate::idempotency::IdempotencyKey;
 use crate::options::{Options, Token};
 use crate::retry::{EndpointBackoff, FailureKind, RequestKind, RetryDecision};
 
-/// CBOR media type (RFC 8949). Carries the same fields as JSON, with binary data unencoded.
-const CBOR: &str = "application/cbor";
-const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Header with the number of seconds since the write was first sent with its idempotency key. A
-/// node that caches responses for a shorter time does not apply the write.
-pub(crate) const IDEMPOTENCY_KEY_AGE: HeaderName = HeaderName::from_static("idempotency-key-age");
 /// Maximum time for which a write is retried after an attempt with an unknown outcome. This is half
 /// of the cluster's default retention time for idempotency keys.
 pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);

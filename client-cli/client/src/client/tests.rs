@@ -7,7 +7,8 @@ use hyper::header::HeaderValue;
 use super::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{EndpointFailure, Error, Outcome};
-use crate::kv::{Consistency, Delete, Put, PutResult};
+use crate::idempotency::WriteResult;
+use crate::kv::{Consistency, Delete, Put, PutResponse};
 use crate::membership::{ChangeMode, MembershipChange};
 use crate::mock_server::{
     MockServer, Reply, closed_endpoint, json, problem, problem_with_retry_after, text_reply,
@@ -81,9 +82,12 @@ async fn fails_over_and_prefers_working_endpoint() {
     let client = client(&[&down, &up.endpoint]);
     assert_eq!(
         client.kv_put("k", "v", &Put::default()).await.unwrap(),
-        PutResult {
-            revision: 7,
-            created: true,
+        WriteResult {
+            body: PutResponse {
+                key: "k".to_owned(),
+                revision: 7,
+                created: true
+            },
             replayed: false
         }
     );
@@ -491,7 +495,10 @@ async fn local_read_sets_consistency_parameter() {
 }
 
 /// Sends a put with the idempotency key `once`, using the timeouts in `options`.
-async fn put_once(endpoints: &[&Endpoint], options: Options) -> Result<PutResult, Error> {
+async fn put_once(
+    endpoints: &[&Endpoint],
+    options: Options,
+) -> Result<WriteResult<PutResponse>, Error> {
     let endpoints = endpoints
         .iter()
         .map(|endpoint| (*endpoint).clone())
@@ -533,9 +540,12 @@ async fn idempotent_write_is_retried_after_unknown_outcome() {
             .unwrap();
         assert_eq!(
             written,
-            PutResult {
-                revision: 7,
-                created: true,
+            WriteResult {
+                body: PutResponse {
+                    key: "k".to_owned(),
+                    revision: 7,
+                    created: true
+                },
                 replayed: true
             }
         );

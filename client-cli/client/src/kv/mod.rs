@@ -6,21 +6,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_IDEMPOTENT_REPLAY, HEARTH_REVISION};
+pub use hearth_api::kv::{DeletePrefixResponse, PutResponse};
 use hyper::Method;
-use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, IF_MATCH, IF_NONE_MATCH};
-use serde::{Deserialize, Serialize};
+use hyper::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
 use crate::client::{Call, Client};
 use crate::connection::HttpResponse;
 use crate::error::Error;
-use crate::idempotency::IdempotencyKey;
+use crate::idempotency::{IdempotencyKey, WriteResult};
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
 use crate::wire::{format_ms, parse_ms};
-
-const HEARTH_EXPIRES_IN: HeaderName = HeaderName::from_static("hearth-expires-in");
-const HEARTH_IDEMPOTENT_REPLAY: HeaderName = HeaderName::from_static("hearth-idempotent-replay");
-const HEARTH_REVISION: HeaderName = HeaderName::from_static("hearth-revision");
 
 /// The consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -84,27 +81,6 @@ pub struct Value {
     pub expires_in: Option<Duration>,
 }
 
-/// The result of a successful put.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PutResult {
-    /// The revision of the write.
-    pub revision: u64,
-    /// Whether the key did not exist before.
-    pub created: bool,
-    /// Whether this is a cached response to an earlier request with the same idempotency key.
-    #[serde(skip)]
-    pub replayed: bool,
-}
-
-/// The result of deleting keys by prefix.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeletePrefixResult {
-    /// Number of keys deleted.
-    pub deleted: u64,
-    /// The store's revision after the delete.
-    pub revision: u64,
-}
-
 impl Client {
     /// Returns the value of `key`, or `None` if the key does not exist.
     pub async fn kv_get(
@@ -137,7 +113,7 @@ impl Client {
         key: &str,
         bytes: impl Into<Bytes>,
         options: &Put,
-    ) -> Result<PutResult, Error> {
+    ) -> Result<WriteResult<PutResponse>, Error> {
         let mut path = Query::new(resource_path("/v1/kv", "key", key)?);
         if let Some(ttl) = options.ttl {
             path = path.with("ttl", &format_ms(ttl));
@@ -149,9 +125,9 @@ impl Client {
         }
         call.body = bytes.into();
         let response = self.call(self.with_fences(call)?).await?;
-        Ok(PutResult {
+        Ok(WriteResult {
+            body: response.json()?,
             replayed: response.is_replay(),
-            ..response.json()?
         })
     }
 
@@ -179,7 +155,7 @@ impl Client {
         &self,
         prefix: &str,
         idempotency_key: Option<&IdempotencyKey>,
-    ) -> Result<DeletePrefixResult, Error> {
+    ) -> Result<DeletePrefixResponse, Error> {
         if prefix.is_empty() {
             return Err(Error::Usage("the prefix must not be empty".to_owned()));
         }

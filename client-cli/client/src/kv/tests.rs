@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::{Condition, Consistency, Delete, DeletePrefixResult, Put, PutResult, Value};
-use crate::age::AgeWritten;
+use super::{Condition, Consistency, Delete, DeletePrefixResponse, Put, PutResponse, Value};
+use crate::age::AppendResponse;
 use crate::error::Error;
 use crate::mock_server::{MockServer, Reply, json, problem, text_reply};
 
@@ -86,21 +86,27 @@ async fn put_sends_value_verbatim() {
         .await
         .unwrap();
     assert_eq!(
-        written,
-        PutResult {
-            revision: 7,
-            created: true,
-            replayed: false
-        }
+        (written.body, written.replayed),
+        (
+            PutResponse {
+                key: "k".to_owned(),
+                revision: 7,
+                created: true
+            },
+            false
+        )
     );
     let written = client.kv_put("k", "", &Put::default()).await.unwrap();
     assert_eq!(
-        written,
-        PutResult {
-            revision: 8,
-            created: false,
-            replayed: false
-        }
+        (written.body, written.replayed),
+        (
+            PutResponse {
+                key: "k".to_owned(),
+                revision: 8,
+                created: false
+            },
+            false
+        )
     );
     assert!(client.kv_delete("k", &Delete::default()).await.unwrap());
     assert!(!client.kv_delete("k", &Delete::default()).await.unwrap());
@@ -155,13 +161,15 @@ async fn ages_are_json() {
     let client = server.client();
     let written = client.age_put("O'Brien", 41, None).await.unwrap();
     assert_eq!(
-        written,
-        AgeWritten {
-            name: "O'Brien".into(),
-            age: 41,
-            revision: 9,
-            replayed: false
-        }
+        (written.body, written.replayed),
+        (
+            AppendResponse {
+                name: "O'Brien".into(),
+                age: 41,
+                revision: 9
+            },
+            false
+        )
     );
     let ages = client
         .age_get("O'Brien", Consistency::Linearizable)
@@ -281,7 +289,7 @@ async fn delete_prefix_rejects_empty_prefix() {
     let result = client.kv_delete_prefix("a/b c", None).await.unwrap();
     assert_eq!(
         result,
-        DeletePrefixResult {
+        DeletePrefixResponse {
             deleted: 3,
             revision: 9
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::error::{LOCK_TAKEN, Outcome, Problem};
+use crate::error::{Code, LOCK_TAKEN, Outcome, Problem};
 
 /// Backoff before the second attempt at an endpoint. It doubles after each failure.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
@@ -27,9 +27,9 @@ const DRY_RUN_TIMEOUT_MAX: Duration = Duration::from_secs(12);
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// Error codes that describe replicated state. Every other node would return the same error.
-const DEFINITIVE_CODES: [&str; 2] = [LOCK_TAKEN, "not_elected"];
+const DEFINITIVE_CODES: [&str; 2] = [LOCK_TAKEN, Code::NotElected.as_str()];
 /// Error code of a rejection that did not come from a leader.
-const NO_LEADER: &str = "no_leader";
+const NO_LEADER: &str = Code::NoLeader.as_str();
 
 /// The kind of a request, which determines its retry policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

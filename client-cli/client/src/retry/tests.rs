@@ -1,51 +1,30 @@
 //! Tests of the retry policy for every error code, transport failure and request kind.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::RetryDecision::{Failover, Retry, Stop};
 use super::{EndpointBackoff, FailureKind, RequestKind, backoff_delay};
-use crate::error::{Outcome, Problem};
+use crate::error::{Code, Outcome, Problem};
 
 const SECOND: Option<Duration> = Some(Duration::from_secs(1));
 
-/// All API error codes, as listed under `x-codes` in `/openapi.json`.
-/// `cluster/testing/tests/integration/error_codes.rs` checks that they match.
-const CODES: &str = include_str!("codes.json");
-
-#[derive(serde::Deserialize)]
-struct CodeSpec {
-    status: u16,
-    retryable: bool,
-    outcome: Outcome,
-    retry_after: bool,
-}
-
 /// Returns a problem for each API error code, plus one that a proxy may return.
 fn problems() -> Vec<Problem> {
-    let mut codes: BTreeMap<String, CodeSpec> = serde_json::from_str(CODES).unwrap();
-    let unauthorized = CodeSpec {
-        status: 401,
-        retryable: false,
-        outcome: Outcome::NotApplied,
-        retry_after: false,
-    };
-    codes.insert("unauthorized".to_owned(), unauthorized);
-    assert!(codes.len() > 25);
-    codes
-        .iter()
-        .map(|(code, spec)| {
-            problem(
-                spec.status,
-                code,
-                spec.retryable,
-                spec.outcome,
-                spec.retry_after,
-            )
-        })
-        .collect()
+    let known = Code::ALL.iter().map(|code| {
+        problem(
+            code.status().as_u16(),
+            code.as_str(),
+            code.retryable(),
+            code.outcome(),
+            code.retry_after().is_some(),
+        )
+    });
+    let unknown = problem(401, "unauthorized", false, Outcome::NotApplied, false);
+    let mut problems: Vec<Problem> = known.chain([unknown]).collect();
+    problems.sort_by(|a, b| a.code.cmp(&b.code));
+    problems
 }
 
 fn problem(

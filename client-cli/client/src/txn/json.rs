@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_api::encoding::Base64;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::wire::{Base64, format_ms};
+use crate::wire::format_ms;
 
 /// A transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
@@ -29,7 +30,7 @@ pub(super) struct Condition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) revision: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) value: Option<Base64>,
+    pub(super) value: Option<Base64<Bytes>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     text: Option<String>,
 }
@@ -42,7 +43,7 @@ pub(super) enum Op {
     Put {
         key: String,
         #[serde(skip_serializing_if = "Option::is_none")]
-        value: Option<Base64>,
+        value: Option<Base64<Bytes>>,
         #[serde(skip_serializing_if = "Option::is_none")]
         text: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]

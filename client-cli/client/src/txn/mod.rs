@@ -16,13 +16,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_api::encoding::Base64;
+pub use hearth_api::txn::{KeyValue, TxnOpResult, TxnResponse};
 use hyper::Method;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::client::{Call, Client};
 use crate::error::Error;
-use crate::idempotency::IdempotencyKey;
-use crate::wire::Base64;
+use crate::idempotency::{IdempotencyKey, WriteResult};
 
 mod json;
 
@@ -62,74 +63,6 @@ pub struct PutOp {
     session: Option<u64>,
 }
 
-/// The result of a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TxnResult {
-    /// Whether all conditions held, so that `then` was applied.
-    pub succeeded: bool,
-    /// Revision of the transaction's writes.
-    pub revision: u64,
-    /// Results of the applied operations, in order.
-    pub results: Vec<OpResult>,
-    /// Whether this is the cached response to an earlier request with the same idempotency key.
-    #[serde(skip)]
-    pub replayed: bool,
-}
-
-/// The result of one operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "lowercase")]
-pub enum OpResult {
-    /// A key was set.
-    Put {
-        /// The key.
-        key: String,
-        /// Whether the key was newly created.
-        created: bool,
-    },
-    /// A key was deleted.
-    Delete {
-        /// The key.
-        key: String,
-        /// Whether the key existed.
-        deleted: bool,
-    },
-    /// A counter was changed.
-    Add {
-        /// The key.
-        key: String,
-        /// New value of the counter.
-        result: i64,
-    },
-    /// A key was read.
-    Get {
-        /// The key.
-        key: String,
-        /// Whether the key exists.
-        found: bool,
-        /// Value and metadata, if the key exists.
-        #[serde(flatten)]
-        record: Option<KeyValue>,
-    },
-}
-
-/// The value and metadata of a key read by a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyValue {
-    /// Revision at which the key was last modified.
-    pub revision: u64,
-    /// Revision at which the key was created.
-    pub created_revision: u64,
-    /// Media type stored with the value.
-    pub content_type: Option<String>,
-    /// Time until the key expires, or `None` if it does not expire.
-    #[serde(rename = "expires_in_ms", with = "crate::wire::ms")]
-    pub expires_in: Option<Duration>,
-    /// The value, base64-encoded in JSON.
-    #[serde(with = "crate::wire::base64")]
-    pub value: Bytes,
-}
-
 impl Client {
     /// Applies a transaction.
     ///
@@ -140,12 +73,12 @@ impl Client {
         &self,
         txn: &Txn,
         idempotency_key: Option<&IdempotencyKey>,
-    ) -> Result<TxnResult, Error> {
+    ) -> Result<WriteResult<TxnResponse>, Error> {
         let call = Call::write(Method::POST, "/v1/txn", idempotency_key).json(txn)?;
         let response = self.call(self.with_fences(call)?).await?;
-        Ok(TxnResult {
+        Ok(WriteResult {
+            body: response.json()?,
             replayed: response.is_replay(),
-            ..response.json()?
         })
     }
 }
@@ -321,18 +254,18 @@ mod tests {
             revision: 3,
             created_revision: 2,
             content_type: Some("text/plain".into()),
-            expires_in: Some(Duration::from_millis(1500)),
+            expires_in_ms: Some(1500),
             value: "hello".into(),
         };
         assert_eq!(
             result.results[3..],
             [
-                OpResult::Get {
+                TxnOpResult::Get {
                     key: "none".into(),
                     found: false,
                     record: None
                 },
-                OpResult::Get {
+                TxnOpResult::Get {
                     key: "greeting".into(),
                     found: true,
                     record: Some(greeting)

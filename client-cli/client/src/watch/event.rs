@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Deserialize;
+use hearth_api::watch::{DeleteEventData, ErrorEventData, PutEventData};
 use serde::de::DeserializeOwned;
 use sse_core::MessageEvent;
 
 use crate::locks::Contender;
-use crate::wire::Base64;
 
 /// A change to one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,64 +63,39 @@ pub(super) enum Message {
     Unknown,
 }
 
-#[derive(Deserialize)]
-struct PutData {
-    key: String,
-    revision: u64,
-    created: bool,
-    created_revision: u64,
-    content_type: Option<String>,
-    size: u64,
-    expires_in_ms: Option<u64>,
-    value: Option<Base64>,
-}
-
-#[derive(Deserialize)]
-struct KeyData {
-    key: String,
-    revision: u64,
-}
-
-#[derive(Deserialize)]
-struct ErrorData {
-    #[serde(default)]
-    code: String,
-    #[serde(default)]
-    detail: String,
-}
-
 impl Message {
     /// Parses a server-sent event. The error describes why it is malformed.
     pub(super) fn parse(message: &MessageEvent) -> Result<Self, String> {
         let removal = |change| {
-            let data: KeyData = parse_data(message)?;
-            Event::new(message, data.key, data.revision, change)
+            let data: DeleteEventData<'_> = parse_data(message)?;
+            Event::new(message, data.key.into(), data.revision, change)
         };
         match &*message.event {
             "put" => {
-                let data: PutData = parse_data(message)?;
+                let data: PutEventData<'_> = parse_data(message)?;
                 let put = PutEvent {
                     created: data.created,
                     created_revision: data.created_revision,
-                    content_type: data.content_type,
-                    size: data.size,
+                    content_type: data.content_type.map(Into::into),
+                    size: data.size as u64,
                     expires_in: data.expires_in_ms.map(Duration::from_millis),
                     value: data.value.map(|value| value.0),
                 };
-                Event::new(message, data.key, data.revision, Change::Put(put)).map(Self::Event)
+                Event::new(message, data.key.into(), data.revision, Change::Put(put))
+                    .map(Self::Event)
             }
             "delete" => removal(Change::Delete).map(Self::Event),
             "expire" => removal(Change::Expire).map(Self::Event),
             "leader" => Ok(Self::Leader(Some(parse_data(message)?))),
             "vacant" => Ok(Self::Leader(None)),
             "overflow" => {
-                let ErrorData { detail, .. } = parse_data(message)?;
+                let ErrorEventData { detail, .. } = parse_data(message)?;
                 Ok(Self::Overflow(format!(
                     "the client could not keep up: {detail}"
                 )))
             }
             "error" => {
-                let ErrorData { code, detail } = parse_data(message)?;
+                let ErrorEventData { code, detail, .. } = parse_data(message)?;
                 Ok(Self::Error(format!("{detail} ({code})")))
             }
             _ => Ok(Self::Unknown),

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 pub use election::{ElectionUpdate, ElectionWatch};
 pub use event::{Change, Event, PutEvent};
-use hyper::header::{ACCEPT, HeaderName};
+use hearth_api::headers::LAST_EVENT_ID;
+use hyper::header::ACCEPT;
 use stream::{EVENT_BYTES_MAX, EventStream, IDLE_TIMEOUT, RECONNECT_TIMEOUT, ReadOutcome};
 
 use crate::client::{Call, Client};
@@ -24,8 +25,6 @@ use crate::stream_opener::StreamOpener;
 mod election;
 mod event;
 mod stream;
-
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 /// Filter, timeouts and limits for a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,9 +7,8 @@ use super::start::{NewNode, cannot_reach_members, issue_command, start_command};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use hearth_client::client::Client;
-use hearth_client::cluster::Role;
 use hearth_client::endpoint::Endpoint;
-use hearth_client::membership::{ChangeResult, MembershipChange, NewMember};
+use hearth_client::membership::{MembershipChange, MembershipChangeResponse, NewMember, NewRole};
 
 /// Reserves a member ID for a new node and prints the command that starts it.
 #[derive(Debug, clap::Args)]
@@ -43,7 +42,7 @@ pub struct Add {
 #[derive(Serialize)]
 struct AddOutput<'a> {
     #[serde(flatten)]
-    changed: &'a ChangeResult,
+    changed: &'a MembershipChangeResponse,
     /// Omitted if the join addresses could not be retrieved.
     #[serde(skip_serializing_if = "Option::is_none")]
     start: Option<&'a str>,
@@ -73,12 +72,12 @@ pub(super) async fn add(
 ) -> Result<(), Failure> {
     let change = MembershipChange::Add(NewMember {
         name: node.name.to_owned(),
-        peer: node.peer.authority(),
+        peer: Some(node.peer.authority()),
         http: node.http.map(Endpoint::authority),
         role: if node.is_learner {
-            Role::Learner
+            NewRole::Learner
         } else {
-            Role::Voter
+            NewRole::Voter
         },
         replaces: node.replaces.map(str::to_owned),
     });

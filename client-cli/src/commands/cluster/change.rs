@@ -9,7 +9,9 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use hearth_client::client::Client;
 use hearth_client::cluster::Role;
-use hearth_client::membership::{ChangeMode, ChangeResult, Member, Membership, MembershipChange};
+use hearth_client::membership::{
+    ChangeMode, MemberSummary, Membership, MembershipChange, MembershipChangeResponse,
+};
 
 /// Options for confirming a membership change.
 #[derive(Debug, Default, Args)]
@@ -35,7 +37,7 @@ pub(super) async fn apply_change(
     confirm_args: &ConfirmArgs,
     client: &Client,
     output: &mut Output<'_>,
-) -> Result<Option<ChangeResult>, Failure> {
+) -> Result<Option<MembershipChangeResponse>, Failure> {
     let accepted = confirm_args.force.as_deref();
     if confirm_args.yes {
         let changed = client
@@ -85,7 +87,7 @@ pub(super) async fn apply_and_report(
 }
 
 /// Prints a line such as `done: remove n2, revision 7`.
-fn print_done(changed: &ChangeResult, output: &mut Output<'_>) -> Result<(), Failure> {
+fn print_done(changed: &MembershipChangeResponse, output: &mut Output<'_>) -> Result<(), Failure> {
     let revision = changed
         .revision
         .map(|revision| format!(", revision {revision}"))
@@ -106,7 +108,7 @@ fn prompt_for(change: &str) -> String {
 /// Prints the planned change before the prompt. With JSON output it goes to `stderr`, like the
 /// prompt, so that stdout stays machine-readable.
 pub(super) fn print_preview(
-    planned: &ChangeResult,
+    planned: &MembershipChangeResponse,
     output: &mut Output<'_>,
     stderr: impl Write,
 ) -> Result<(), Failure> {
@@ -121,9 +123,12 @@ pub(super) fn print_preview(
 }
 
 /// Prints the members, the leader and the quorum, before and after the change.
-fn print_change(changed: &ChangeResult, output: &mut Output<'_>) -> Result<(), Failure> {
+fn print_change(
+    changed: &MembershipChangeResponse,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
     let (before, after) = (&changed.before, &changed.after);
-    let mut members: Vec<&Member> = before.members.iter().chain(&after.members).collect();
+    let mut members: Vec<&MemberSummary> = before.members.iter().chain(&after.members).collect();
     members.sort_by_key(|member| member.id);
     members.dedup_by_key(|member| member.id);
     let mut rows: Vec<[String; 3]> = members

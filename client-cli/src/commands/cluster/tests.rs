@@ -7,7 +7,7 @@ use serde_json::json;
 use super::change::print_preview;
 use crate::commands::tests::Transcript;
 use crate::support::output::{Format, Output};
-use hearth_client::membership::ChangeResult;
+use hearth_client::membership::MembershipChangeResponse;
 use hearth_client::mock_server::{Reply, json as reply, text_reply};
 
 /// Builds a membership from entries such as `n1 voter` or `n3 voter unreachable`. The first entry
@@ -288,7 +288,7 @@ fn preview_goes_to_stderr_with_json_output() {
         &["n1 voter", "n2 voter", "n3 voter"],
         &["n1 voter", "n2 voter"],
     );
-    let planned: ChangeResult = serde_json::from_value(planned).unwrap();
+    let planned: MembershipChangeResponse = serde_json::from_value(planned).unwrap();
     for (format, is_on_stdout) in [(Format::Table, true), (Format::Json, false)] {
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         let mut output = Output::to_writers(format, &mut stdout, io::sink());

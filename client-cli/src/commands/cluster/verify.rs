@@ -3,7 +3,7 @@
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 use hearth_client::client::Client;
-use hearth_client::verification::{Finding, MemberVerification, Verification};
+use hearth_client::verification::{FindingKind, MemberVerification, VerifyResponse};
 
 /// Makes every member hash its data at the same revision, and compares the hashes.
 ///
@@ -53,12 +53,12 @@ impl Verify {
 fn row(member: &MemberVerification) -> [String; 5] {
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
     let finding = match member.finding {
-        Finding::Equal => "equal",
-        Finding::Differs => "differs",
-        Finding::Disputed => "disputed",
-        Finding::Quarantined => "quarantined",
-        Finding::NotCompared => "not compared",
-        Finding::Unknown => "unknown",
+        FindingKind::Equal => "equal",
+        FindingKind::Differs => "differs",
+        FindingKind::Disputed => "disputed",
+        FindingKind::Quarantined => "quarantined",
+        FindingKind::NotCompared => "not compared",
+        FindingKind::Unknown => "unknown",
     };
     [
         member.name.clone(),
@@ -69,7 +69,7 @@ fn row(member: &MemberVerification) -> [String; 5] {
     ]
 }
 
-fn summary(verification: &Verification) -> &'static str {
+fn summary(verification: &VerifyResponse) -> &'static str {
     match (verification.has_mismatch(), verification.complete) {
         (true, _) => "NOT ALL MEMBERS HOLD THE SAME DATA",
         (false, true) => "all members hold the same data",

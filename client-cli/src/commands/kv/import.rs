@@ -289,7 +289,7 @@ fn line_failure(line: u64, result: BatchOpResult) -> Option<Failure> {
         status,
         title: format!("line {line}"),
         detail,
-        code,
+        code: code.into(),
         retryable,
         outcome,
         request_id: String::new(),
@@ -350,7 +350,7 @@ mod tests {
         });
         let unknown = BatchOpResult::Failed {
             status: 504,
-            code: "outcome_unknown".to_owned(),
+            code: "outcome_unknown".into(),
             detail: "not yet persisted by a majority".to_owned(),
             retryable: false,
             outcome: Outcome::Unknown,

@@ -9,7 +9,7 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use hearth_client::client::Client;
 use hearth_client::txn;
-use hearth_client::txn::{OpResult, TxnResult};
+use hearth_client::txn::{TxnOpResult, TxnResponse};
 
 /// Applies several operations atomically: those in `then` if all conditions in `if` hold, otherwise
 /// those in `else`.
@@ -60,7 +60,7 @@ impl Txn {
     }
 }
 
-fn summary(applied: &TxnResult) -> String {
+fn summary(applied: &TxnResponse) -> String {
     let branch = if applied.succeeded {
         "conditions met: applied `then`"
     } else {
@@ -69,22 +69,22 @@ fn summary(applied: &TxnResult) -> String {
     format!("{branch}, revision {}", applied.revision)
 }
 
-fn row(op_result: &OpResult) -> [String; 3] {
+fn row(op_result: &TxnOpResult) -> [String; 3] {
     let (op, key, result) = match op_result {
-        OpResult::Put { key, created: true } => ("put", key, "created".to_owned()),
-        OpResult::Put {
+        TxnOpResult::Put { key, created: true } => ("put", key, "created".to_owned()),
+        TxnOpResult::Put {
             key,
             created: false,
         } => ("put", key, "updated".to_owned()),
-        OpResult::Delete { key, deleted: true } => ("delete", key, "deleted".to_owned()),
-        OpResult::Delete {
+        TxnOpResult::Delete { key, deleted: true } => ("delete", key, "deleted".to_owned()),
+        TxnOpResult::Delete {
             key,
             deleted: false,
         }
-        | OpResult::Get {
+        | TxnOpResult::Get {
             key, record: None, ..
         } => (
-            if matches!(op_result, OpResult::Get { .. }) {
+            if matches!(op_result, TxnOpResult::Get { .. }) {
                 "get"
             } else {
                 "delete"
@@ -92,8 +92,8 @@ fn row(op_result: &OpResult) -> [String; 3] {
             key,
             "no such key".to_owned(),
         ),
-        OpResult::Add { key, result } => ("add", key, result.to_string()),
-        OpResult::Get {
+        TxnOpResult::Add { key, result } => ("add", key, result.to_string()),
+        TxnOpResult::Get {
             key,
             record: Some(stored),
             ..

@@ -40,8 +40,8 @@ fn row(session: SessionInfo) -> [String; 6] {
     let ttl = format_ttl(Some(Duration::from_millis(ttl_ms)));
     [
         id.to_string(),
-        name,
-        owner,
+        name.into(),
+        owner.into(),
         ttl,
         keys.to_string(),
         locks.join(", "),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::info::TokenOutput;
 use crate::support::arguments::name;
 use crate::support::arguments::role_parser;
 use crate::support::duration;
@@ -11,7 +12,7 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_ttl;
 use hearth_client::client::Client;
-use hearth_client::tokens::{NewToken, Role, TokenInfo};
+use hearth_client::tokens::{NewToken, Role};
 
 /// Creates a token. Only the token is printed to stdout, so that it can be redirected to a file.
 #[derive(Debug, clap::Args)]
@@ -37,7 +38,7 @@ pub struct Create {
 #[derive(Serialize)]
 struct CreateOutput<'a> {
     #[serde(flatten)]
-    info: &'a TokenInfo,
+    info: &'a TokenOutput,
     token: &'a str,
 }
 
@@ -58,30 +59,28 @@ impl Create {
                 ttl,
             })
             .await?;
-        let token = created.token.reveal();
+        let (info, token) = (TokenOutput::from(created.info), created.token.reveal());
         if output.format == Format::Json {
-            return output.json(&CreateOutput {
-                info: &created.info,
-                token,
-            });
+            return output.json(&CreateOutput { info: &info, token });
         }
         output.line(token)?;
         // Flush the token first, so that it is not lost if stderr blocks.
         output.finish()?;
-        let TokenInfo {
+        let TokenOutput {
             name,
             id,
             role,
             prefixes,
-            expires_in,
+            expires_in_ms,
             ..
-        } = &created.info;
+        } = &info;
         let scope = if prefixes.is_empty() {
             String::new()
         } else {
             format!(" for prefixes {}", prefixes.join(", "))
         };
-        let time = expires_in
+        let time = expires_in_ms
+            .map(Duration::from_millis)
             .map(|time| format!(", valid for {}", format_ttl(Some(time))))
             .unwrap_or_default();
         output.note(&format!(

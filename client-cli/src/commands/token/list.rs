@@ -1,10 +1,14 @@
 //! `hearth token list`
 
+use std::time::Duration;
+
+use super::info::TokenOutput;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_ttl;
 use hearth_client::client::Client;
-use hearth_client::tokens::{TokenInfo, TokenSource};
+use hearth_client::tokens::TokenSource;
+use serde::Serialize;
 
 /// Lists the cluster's tokens and those in the responding node's token file.
 #[derive(Debug, clap::Args)]
@@ -17,10 +21,20 @@ use hearth_client::tokens::{TokenInfo, TokenSource};
 )]
 pub struct List {}
 
+#[derive(Serialize)]
+struct ListOutput {
+    revision: u64,
+    items: Vec<TokenOutput>,
+}
+
 impl List {
     /// Fetches and prints the tokens.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let tokens = client.tokens().await?;
+        let list = client.tokens().await?;
+        let tokens = ListOutput {
+            revision: list.revision,
+            items: list.items.into_iter().map(Into::into).collect(),
+        };
         match output.format {
             Format::Json => output.json(&tokens),
             Format::Table => output.table(
@@ -31,7 +45,7 @@ impl List {
     }
 }
 
-fn row(token: TokenInfo) -> [String; 6] {
+fn row(token: TokenOutput) -> [String; 6] {
     [
         token.name,
         if token.id.is_empty() {
@@ -39,21 +53,18 @@ fn row(token: TokenInfo) -> [String; 6] {
         } else {
             token.id
         },
-        token.role.to_string(),
+        token.role,
         if token.prefixes.is_empty() {
             "all".to_owned()
         } else {
             token.prefixes.join(", ")
         },
-        match token.expires_in {
+        match token.expires_in_ms.map(Duration::from_millis) {
             _ if token.expired => "expired".to_owned(),
-            None if token.source == Some(TokenSource::Certificate) => "-".to_owned(),
+            None if token.source == TokenSource::Certificate => "-".to_owned(),
             None => "never".to_owned(),
             time => format_ttl(time),
         },
-        token
-            .source
-            .map(|source| source.to_string())
-            .unwrap_or_default(),
+        token.source.to_string(),
     ]
 }

@@ -5,6 +5,7 @@ use crate::support::output::Output;
 use hearth_client::client::Client;
 
 pub mod create;
+mod info;
 pub mod list;
 pub mod revoke;
 

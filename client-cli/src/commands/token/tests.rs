@@ -7,7 +7,7 @@ const SECRET: &str = "hearth_0123456789abcdef_5ec7e7";
 
 fn created() -> Reply {
     let body = format!(
-        r#"{{"id":"0123456789abcdef","name":"ci","role":"write","prefixes":["app/"],"expires_in_ms":2592000000,"token":"{SECRET}"}}"#
+        r#"{{"id":"0123456789abcdef","name":"ci","role":"write","prefixes":["app/"],"expires_in_ms":2592000000,"source":"cluster","token":"{SECRET}"}}"#
     );
     text_reply("201 Created", "application/json", &body)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use hearth_client::client::Client;
-use hearth_client::locks::{HeldLock, LockRequest};
+use hearth_client::locks::{AcquiredLock, LockRequest};
 use hearth_client::options::Options as ClientOptions;
 use hearth_client::sessions::{NewSession, Session};
 use hearth_testing::contention::{TTL, check_holds, contend};
@@ -186,7 +186,7 @@ async fn rejects_fenced_write_after_lock_is_lost() {
             .unwrap()
     };
     let old = lock(&first).await;
-    let put = async |path: &str, fence: &HeldLock| {
+    let put = async |path: &str, fence: &AcquiredLock| {
         let fence = fence.fence();
         let headers = [("if-fence", fence.as_str())];
         node.request(Method::PUT, path, &headers, "v".to_owned())

@@ -22,7 +22,6 @@ mod credentials;
 mod diagnostics;
 mod disaster;
 mod durability;
-mod error_codes;
 mod exactly_once;
 mod fixture;
 mod full_disk;

@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use futures_util::{StreamExt, stream};
-use hearth_client::cluster::Role;
 use hearth_client::error::Error;
-use hearth_client::membership::{MembershipChange, NewMember};
+use hearth_client::membership::{MembershipChange, NewMember, NewRole};
 use hearth_testing::churn::Churn;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::{Links, STABLE_LEADER_FLAGS};
@@ -37,9 +36,9 @@ fn reserve_member(name: &str, peer: &str) -> MembershipChange {
     let (name, peer) = (name.to_owned(), peer.to_owned());
     MembershipChange::Add(NewMember {
         name,
-        peer,
+        peer: Some(peer),
         http: None,
-        role: Role::Voter,
+        role: NewRole::Voter,
         replaces: None,
     })
 }

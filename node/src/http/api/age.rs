@@ -11,9 +11,10 @@ use axum::http::header::{CONTENT_TYPE, ETAG};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
+use hearth_api::age::{AppendRequest, AppendResponse};
 use hearth_raft::{AGE_YEARS_MAX, AgeList, Op, Reply};
 use serde::de::{Error, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::RefOr;
@@ -36,47 +37,6 @@ errors!(AppendErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidName,
 errors!(ListErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFailed, Overloaded, NoLeader);
 errors!(DeleteErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFailed, LockLost,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
-
-/// The result of appending an age.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Appended)]
-pub(crate) struct AppendResponse {
-    name: String,
-    #[schema(minimum = 0, maximum = 150)]
-    age: u8,
-    /// The list's revision after the append.
-    #[schema(minimum = 1)]
-    revision: u64,
-}
-
-/// The name and the age to append. Other fields are ignored.
-#[derive(ToSchema)]
-#[schema(as = Append)]
-#[allow(
-    dead_code,
-    reason = "only documents the schema; a custom parser is used because serde would not name the \
-        invalid field"
-)]
-pub(crate) struct AppendRequest {
-    /// The name of the list, 1 to 256 bytes.
-    #[schema(min_length = 1, max_length = 256)]
-    name: String,
-    /// An integer from 0 to 150, given as a number or a string of digits.
-    #[schema(schema_with = age_schema)]
-    age: u8,
-}
-
-/// Returns the schema of an age: an integer or a string of digits.
-fn age_schema() -> Schema {
-    let number = ObjectBuilder::new()
-        .schema_type(Type::Integer)
-        .minimum(Some(0))
-        .maximum(Some(AGE_YEARS_MAX));
-    let digits = ObjectBuilder::new()
-        .schema_type(Type::String)
-        .pattern(Some("^0*([0-9]{1,2}|1[0-4][0-9]|150)$"));
-    OneOfBuilder::new().item(number).item(digits).build().into()
-}
 
 /// The OpenAPI schema of a list response: `[[name, age], …]`.
 struct Ages;

@@ -8,9 +8,11 @@ use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
+use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION};
+use hearth_api::kv::PutResponse;
+use hearth_api::schema::TimeToLive;
 use hearth_raft::{CONTENT_TYPE_BYTES_MAX, Op, Reply, TTL_MS_MAX, VALUE_BYTES_MAX};
-use serde::Serialize;
-use utoipa::{IntoParams, ToSchema};
+use utoipa::IntoParams;
 
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
@@ -34,10 +36,6 @@ const VALUE_POLICY: HeaderValue = HeaderValue::from_static("default-src 'none'; 
 /// a script media type in a `<script>` tag.
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
     HeaderName::from_static("cross-origin-resource-policy");
-/// Time until the key expires, in the format of `?ttl=`.
-const HEARTH_EXPIRES_IN: HeaderName = HeaderName::from_static("hearth-expires-in");
-/// The session that the key is attached to.
-const HEARTH_SESSION: HeaderName = HeaderName::from_static("hearth-session");
 /// A value up to this size counts as part of the fixed cost of a request, like its headers.
 const UNCHARGED_BYTES_MAX: usize = 4096;
 /// Maximum TTL: 100 years.
@@ -66,30 +64,6 @@ pub(crate) struct PutQuery {
     /// combined with `ttl`.
     #[param(minimum = 1)]
     session: Option<u64>,
-}
-
-/// A duration of integers with units, such as `1h30m`. The total must be greater than 0 and at most
-/// 100 years.
-#[derive(ToSchema)]
-#[schema(
-    pattern = "^(0+(ms|s|m|h|d|w|y))*0*[1-9][0-9]{0,11}(ms|s|m|h|d|w|y)((0*[1-9][0-9]{0,11}|0+)(ms|s|m|h|d|w|y))*$"
-)]
-#[allow(
-    dead_code,
-    reason = "documents the format; `checked_ttl` rejects everything else"
-)]
-pub(crate) struct TimeToLive(String);
-
-/// The result of a put.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Put)]
-pub(crate) struct PutResponse {
-    key: String,
-    /// The key's revision, which is also its ETag.
-    #[schema(minimum = 1)]
-    revision: u64,
-    /// Whether the put created the key.
-    created: bool,
 }
 
 /// Read a key

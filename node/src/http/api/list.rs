@@ -3,9 +3,11 @@
 use axum::Json;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
+use hearth_api::encoding::Base64;
+use hearth_api::headers::HEARTH_REVISION;
+use hearth_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX};
 use hearth_raft::{INTERNAL_KEY_PREFIX, Op, PREFIX_KEYS_MAX, Record, Reply};
-use serde::Serialize;
-use utoipa::{IntoParams, ToSchema};
+use utoipa::IntoParams;
 
 use crate::http::app::pacer::Cost;
 use crate::http::format::Format;
@@ -16,10 +18,8 @@ use crate::http::request::consistency::{Consistency, ReadQuery, view};
 use crate::http::request::parameters::{Parameters, invalid};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
-use crate::http::response::{Base64, HEARTH_REVISION, data_headers, json_string_bytes, take_page};
+use crate::http::response::{data_headers, json_string_bytes, take_page};
 
-/// Maximum number of keys per page.
-const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
 /// Upper bounds on the JSON size of a page without its items, and of an item without its key, media
 /// type and value.
@@ -72,64 +72,16 @@ pub(crate) struct DeleteQuery {
     prefix: String,
 }
 
-/// A page of keys.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Page<'a> {
-    /// The store revision that the whole page reflects.
-    revision: u64,
-    items: Vec<Item<'a>>,
-    /// The value of `after` for the next page. Null on the last page.
-    next: Option<&'a str>,
-}
-
-/// A key in a page.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Item<'a> {
-    key: &'a str,
-    /// The revision of the key's last write, which is also its ETag.
-    #[schema(minimum = 1)]
-    revision: u64,
-    /// The revision of the write that created the key.
-    #[schema(minimum = 1)]
-    created_revision: u64,
-    /// The size of the value in bytes.
-    size: usize,
-    /// The stored media type. Null if the key was written without one.
-    content_type: Option<&'a str>,
-    /// Milliseconds until the key expires. Null if the key has no TTL.
-    expires_in_ms: Option<u64>,
-    /// The session that the key is attached to. Absent if there is none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    session: Option<u64>,
-    /// The value in Base64. Present only with `values=true`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    value: Option<Base64<&'a [u8]>>,
-}
-
-impl Page<'_> {
-    /// Returns an upper bound on the page's size as JSON.
-    fn json_bytes(&self) -> usize {
-        let item = |item: &Item<'_>| {
-            let texts =
-                json_string_bytes(item.key) + item.content_type.map_or(0, json_string_bytes);
-            ITEM_JSON_BYTES + texts + item.value.as_ref().map_or(0, Base64::json_bytes)
-        };
-        PAGE_JSON_BYTES
-            + self.next.map_or(0, json_string_bytes)
-            + self.items.iter().map(item).sum::<usize>()
-    }
-}
-
-/// The result of a prefix delete.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PrefixDeleted)]
-pub(crate) struct DeletePrefixResponse {
-    /// Number of keys deleted.
-    deleted: u64,
-    /// The store revision after the delete.
-    #[schema(minimum = 1)]
-    revision: u64,
+/// Returns an upper bound on the page's size as JSON.
+fn page_json_bytes(page: &KeyPage<'_>) -> usize {
+    let item = |item: &KeyItem<'_>| {
+        let texts = json_string_bytes(&*item.key)
+            + item.content_type.as_deref().map_or(0, json_string_bytes);
+        ITEM_JSON_BYTES + texts + item.value.as_ref().map_or(0, Base64::json_bytes)
+    };
+    PAGE_JSON_BYTES
+        + page.next.as_deref().map_or(0, json_string_bytes)
+        + page.items.iter().map(item).sum::<usize>()
 }
 
 /// List keys
@@ -140,7 +92,7 @@ pub(crate) struct DeletePrefixResponse {
 #[utoipa::path(
     get, path = "/v1/kv", tag = "keys", operation_id = "kv_list",
     params(ListQuery, ReadQuery),
-    responses((status = 200, description = "A page of keys", body = Page<'static>), ListErrors),
+    responses((status = 200, description = "A page of keys", body = KeyPage<'static>), ListErrors),
 )]
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     const LIST_PARAMETERS: [&str; 6] = ["prefix", "after", "limit", "values", "reverse", "at"];
@@ -154,7 +106,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         after: params.get("after"),
         limit: usize::try_from(
             params
-                .number("limit", 1, LIMIT_MAX)?
+                .number("limit", 1, PAGE_KEYS_MAX.into())?
                 .unwrap_or(LIMIT_DEFAULT),
         )
         .unwrap_or(1),
@@ -169,7 +121,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         view = caller.view_from(at).await?;
     }
     let (view, reservation) = caller
-        .reserve_response(view, |view| page(view, 0, &request).json_bytes())
+        .reserve_response(view, |view| page_json_bytes(&page(view, 0, &request)))
         .await?;
     headers.insert(HEARTH_REVISION, view.revision().into());
     let page = page(&view, store.clock_ms(&view), &request);
@@ -185,7 +137,11 @@ struct PageRequest<'a> {
     reverse: bool,
 }
 
-fn page<'a>(view: &'a hearth_raft::State, clock_ms: u64, request: &'a PageRequest<'_>) -> Page<'a> {
+fn page<'a>(
+    view: &'a hearth_raft::State,
+    clock_ms: u64,
+    request: &'a PageRequest<'_>,
+) -> KeyPage<'a> {
     /// Sorts after all internal keys. They are skipped by seeking, because there may be millions.
     const INTERNAL_KEYS_END: &str = "\u{0}hearth/\u{10ffff}";
     let prefix = &request.prefix;
@@ -217,27 +173,32 @@ fn page<'a>(view: &'a hearth_raft::State, clock_ms: u64, request: &'a PageReques
     let mut keys = keys.map(|(key, record)| item(key, record, clock_ms, request.values));
     let (items, _) = take_page(&mut keys, request.limit, |item| {
         item.key.len()
-            + item.content_type.map_or(0, str::len)
+            + item.content_type.as_deref().map_or(0, str::len)
             + if request.values { item.size } else { 0 }
     });
-    let next = keys.next().and_then(|_| items.last()).map(|last| last.key);
-    Page {
+    let next = keys
+        .next()
+        .and_then(|_| items.last())
+        .map(|last| last.key.clone());
+    KeyPage {
         revision: view.revision(),
         items,
         next,
     }
 }
 
-fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> Item<'a> {
-    Item {
-        key,
+fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> KeyItem<'a> {
+    KeyItem {
+        key: key.into(),
         revision: record.revision,
         created_revision: record.created_revision,
         size: record.value().len(),
-        content_type: Some(&*record.content_type).filter(|stored| !stored.is_empty()),
+        content_type: Some(&*record.content_type)
+            .filter(|stored| !stored.is_empty())
+            .map(Into::into),
         expires_in_ms: record.expires_in_ms(clock_ms),
         session: record.session(),
-        value: values.then_some(Base64(record.value())),
+        value: values.then_some(Base64(record.value().into())),
     }
 }
 

@@ -1,17 +1,16 @@
 //! `/v1/sessions`: client sessions. Keys and locks attached to a session are removed when it ends.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::Json;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use hearth_api::schema::TimeToLive;
+use hearth_api::sessions::{OpenedSession, SessionInfo, SessionPage};
 use hearth_raft::{Op, Rejection, Reply, SESSION_TTL_MS, State, Store, lock_of_key};
-use serde::Serialize;
-use utoipa::{IntoParams, ToSchema};
+use utoipa::IntoParams;
 
-use crate::http::api::kv::TimeToLive;
 use crate::http::app::pacer::Cost;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
@@ -72,76 +71,35 @@ pub(crate) struct ListQuery {
     limit: Option<u64>,
 }
 
-/// A newly opened session.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct OpenedSession {
-    /// The session ID.
-    #[schema(minimum = 1)]
-    session: u64,
-    /// The session TTL, in milliseconds.
-    #[schema(minimum = 1000, maximum = 86_400_000)]
-    ttl_ms: u64,
-}
-
-/// A session.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Session<'a> {
-    /// The session ID.
-    #[schema(minimum = 1)]
-    session: u64,
-    /// The session TTL, in milliseconds.
-    ttl_ms: u64,
-    /// The name given by the client.
-    name: Cow<'a, str>,
-    /// The name of the token that opened the session. Empty if authentication is disabled.
-    owner: &'a str,
-    /// Number of keys attached to the session.
-    keys: usize,
-    /// The locks that the session holds or waits for.
-    locks: Vec<&'a str>,
-}
-
-/// A page of sessions, oldest first.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct SessionPage<'a> {
-    /// The store's revision that the page reflects.
-    revision: u64,
-    items: Vec<Session<'a>>,
-    /// The `after` value for the next page. Null on the last page.
-    next: Option<u64>,
-}
-
-impl<'a> Session<'a> {
-    fn new(view: &'a State, session: &hearth_raft::Session<'a>) -> Self {
-        let (mut keys, mut locks) = (0, Vec::new());
-        for key in view.attached_keys(session.id) {
-            match lock_of_key(key) {
-                Some(lock) => locks.push(lock),
-                None => keys += 1,
-            }
-        }
-        let name = String::from_utf8_lossy(session.about);
-        Self {
-            session: session.id,
-            ttl_ms: session.ttl_ms,
-            name,
-            owner: session.owner,
-            keys,
-            locks,
+fn session_info<'a>(view: &'a State, session: &hearth_raft::Session<'a>) -> SessionInfo<'a> {
+    let (mut keys, mut locks) = (0, Vec::new());
+    for key in view.attached_keys(session.id) {
+        match lock_of_key(key) {
+            Some(lock) => locks.push(lock.into()),
+            None => keys += 1,
         }
     }
-
-    /// Returns an upper bound on the JSON size. Each key is also charged, to limit the number of
-    /// keys counted for one page.
-    fn size_bytes(&self) -> usize {
-        let texts = [&*self.name, self.owner]
-            .into_iter()
-            .chain(self.locks.iter().copied());
-        200 + 64 * self.keys
-            + texts
-                .map(|text| json_string_bytes(text) + 64)
-                .sum::<usize>()
+    let name = String::from_utf8_lossy(session.about);
+    SessionInfo {
+        id: session.id,
+        ttl_ms: session.ttl_ms,
+        name,
+        owner: session.owner.into(),
+        keys,
+        locks,
     }
+}
+
+/// Returns an upper bound on the JSON size. Each key is also charged, to limit the number of
+/// keys counted for one page.
+fn session_size_bytes(session: &SessionInfo<'_>) -> usize {
+    let texts = [&*session.name, &*session.owner]
+        .into_iter()
+        .chain(session.locks.iter().map(|lock| &**lock));
+    200 + 64 * session.keys
+        + texts
+            .map(|text| json_string_bytes(text) + 64)
+            .sum::<usize>()
 }
 
 /// Returns a page of the sessions that `caller` may use, and its size in bytes.
@@ -154,12 +112,12 @@ fn page<'a>(
     let visible = view
         .sessions_after(after)
         .filter(|session| caller.may_use_session_of(session.owner));
-    let mut sessions = visible.map(|session| Session::new(view, &session));
-    let (items, bytes) = take_page(&mut sessions, limit, Session::size_bytes);
+    let mut sessions = visible.map(|session| session_info(view, &session));
+    let (items, bytes) = take_page(&mut sessions, limit, session_size_bytes);
     let next = sessions
         .next()
         .and_then(|_| items.last())
-        .map(|last| last.session);
+        .map(|last| last.id);
     (
         SessionPage {
             revision: view.revision(),
@@ -280,7 +238,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
 #[utoipa::path(
     get, path = "/v1/sessions/{id}", tag = "sessions", operation_id = "session_get",
     params(("id" = u64, Path, description = "The session ID")),
-    responses((status = 200, description = "The session", body = Session<'static>), GetErrors),
+    responses((status = 200, description = "The session", body = SessionInfo<'static>), GetErrors),
 )]
 pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
@@ -288,11 +246,13 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let size_bytes = |view: &State| {
-        find(view, &caller, id).map_or(0, |session| Session::new(view, &session).size_bytes())
+        find(view, &caller, id).map_or(0, |session| {
+            session_size_bytes(&session_info(view, &session))
+        })
     };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
     let response = reservation.into_response(
-        &Session::new(&view, &find(&view, &caller, id)?),
+        &session_info(&view, &find(&view, &caller, id)?),
         Format::Json,
     )?;
     Ok((data_headers(store, view.revision()), response).into_response())

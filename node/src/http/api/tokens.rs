@@ -7,13 +7,12 @@ use axum::body::Body;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use hearth_api::tokens::{CreatedToken, NewToken, TokenInfo, TokenList, TokenSource};
 use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, Op, Rejection, Reply};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::addresses;
 use crate::audit::AuditObject;
-use crate::http::api::kv::{TimeToLive, checked_ttl};
+use crate::http::api::kv::checked_ttl;
 use crate::http::app::App;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
@@ -37,71 +36,6 @@ errors!(CreateErrors: InvalidParameter, InvalidBody, Impossible, NameTaken, Toke
 errors!(ListErrors: InvalidParameter, Overloaded, NoLeader);
 errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigured, Overloaded, NoLeader, OutcomeUnknown);
 
-/// The properties of a new token.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct NewToken {
-    /// A unique name: 1 to 64 letters, digits, dots, dashes or underscores.
-    #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
-    name: String,
-    /// The token's role. Each role includes the permissions of the previous ones.
-    role: Role,
-    /// The key and name prefixes that the token may access. Empty means no restriction. Not allowed
-    /// for `admin`.
-    #[serde(default)]
-    #[schema(max_items = 32, min_length = 1, max_length = 1024)]
-    prefixes: Vec<String>,
-    /// Validity period, such as `30d`. By default, the token is valid until it is revoked.
-    #[schema(inline, value_type = Option<TimeToLive>)]
-    ttl: Option<String>,
-}
-
-/// A new token, with its secret.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct CreatedToken {
-    #[serde(flatten)]
-    about: TokenInfo,
-    /// The secret, for use in `Authorization: Bearer`. It cannot be retrieved again.
-    token: String,
-}
-
-/// A token, without its secret.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct TokenInfo {
-    id: String,
-    name: String,
-    /// Null if the token was created by a newer release, in which case this node does not accept
-    /// it.
-    role: Option<Role>,
-    prefixes: Vec<String>,
-    /// Time until the token expires. Null if it is valid until revoked.
-    expires_in_ms: Option<u64>,
-    /// Whether the token has expired. An expired cluster token remains listed for up to 30 days.
-    expired: bool,
-    source: TokenSource,
-}
-
-/// The place where a token is stored.
-#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum TokenSource {
-    /// In the replicated store, on every node.
-    Cluster,
-    /// In this node's `security.tokens` file.
-    Configuration,
-    /// A client certificate listed in the `security.tokens` file. It has no ID, and its expiry is
-    /// not shown.
-    Certificate,
-}
-
-/// All tokens.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct TokenList {
-    /// The store's revision that the list reflects.
-    revision: u64,
-    items: Vec<TokenInfo>,
-}
-
 /// Create a token
 ///
 /// All nodes accept the token immediately.
@@ -123,7 +57,7 @@ pub(crate) async fn create(
             for example with hearth security init";
         return Err(Problem::new(Code::Impossible, detail));
     }
-    let (grant, ttl_ms) = read::<NewToken>(&caller, &head, body).await?.validate()?;
+    let (grant, ttl_ms) = validate(read(&caller, &head, body).await?)?;
     if configured_tokens(&caller.app).any(|known| known.name == grant.name) {
         return Err(Rejection::TokenNameTaken.into());
     }
@@ -143,7 +77,7 @@ pub(crate) async fn create(
         "token {}, role {}",
         grant.name, grant.role
     )));
-    let about = TokenInfo::new(
+    let info = token_info(
         token.id.clone(),
         grant,
         ttl_ms.map(NonZeroU64::get),
@@ -153,7 +87,7 @@ pub(crate) async fn create(
         StatusCode::CREATED,
         object,
         Json(CreatedToken {
-            about,
+            info,
             token: token.reveal(),
         }),
     )
@@ -185,7 +119,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
             .expires_at_ms
             .map(|at_ms| at_ms.saturating_sub(clock_ms));
         items.push(match serde_json::from_slice::<TokenRecord>(token.data) {
-            Ok(stored) => TokenInfo::new(id, stored.grant, remaining_ms, TokenSource::Cluster),
+            Ok(stored) => token_info(id, stored.grant, remaining_ms, TokenSource::Cluster),
             Err(_) => TokenInfo {
                 name: token.name.to_owned(),
                 expired: token.has_expired(clock_ms),
@@ -257,7 +191,7 @@ fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
     let tokens = all.into_iter().map(|(id, grant, remaining)| {
         let remaining_ms =
             remaining.map(|remaining| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX));
-        TokenInfo::new(id, grant, remaining_ms, TokenSource::Configuration)
+        token_info(id, grant, remaining_ms, TokenSource::Configuration)
     });
     let certificates = app
         .access
@@ -275,65 +209,65 @@ fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
     tokens.chain(certificates)
 }
 
-impl TokenInfo {
-    fn new(id: String, grant: Grant, expires_in_ms: Option<u64>, source: TokenSource) -> Self {
-        let Grant {
-            name,
-            role,
-            prefixes,
-        } = grant;
-        Self {
-            id,
-            name,
-            role: Some(role),
-            prefixes,
-            expires_in_ms,
-            expired: expires_in_ms == Some(0),
-            source,
-        }
+fn token_info(
+    id: String,
+    grant: Grant,
+    expires_in_ms: Option<u64>,
+    source: TokenSource,
+) -> TokenInfo {
+    let Grant {
+        name,
+        role,
+        prefixes,
+    } = grant;
+    TokenInfo {
+        id,
+        name,
+        role: Some(role),
+        prefixes,
+        expires_in_ms,
+        expired: expires_in_ms == Some(0),
+        source,
     }
 }
 
-impl NewToken {
-    fn validate(self) -> Result<(Grant, Option<NonZeroU64>), Problem> {
-        let invalid = |detail: String| Problem::new(Code::InvalidBody, detail);
-        let name =
-            addresses::parse_name(&self.name).map_err(|error| invalid(format!("name: {error}")))?;
-        if self.role == Role::Admin && !self.prefixes.is_empty() {
-            return Err(invalid(
-                "prefixes: not allowed for the admin role, which has access to everything"
-                    .to_owned(),
-            ));
-        }
-        if self.prefixes.len() > PREFIXES_MAX {
-            return Err(invalid(format!(
-                "prefixes: {} prefixes; the limit is {PREFIXES_MAX}",
-                self.prefixes.len()
-            )));
-        }
-        if let Some(bad) = self
-            .prefixes
-            .iter()
-            .find(|prefix| !(1..=KEY_BYTES_MAX).contains(&prefix.len()))
-        {
-            return Err(invalid(format!(
-                "prefixes: a prefix has {} bytes; each must have 1 to {KEY_BYTES_MAX}",
-                bad.len()
-            )));
-        }
-        let ttl: Option<Duration> = self
-            .ttl
-            .as_deref()
-            .map(parse_duration)
-            .transpose()
-            .map_err(|error| invalid(format!("ttl: {error}")))?;
-        let grant = Grant {
-            name,
-            role: self.role,
-            prefixes: self.prefixes,
-        };
-        Ok((grant, ttl.map(checked_ttl).transpose()?))
+fn validate(request: NewToken) -> Result<(Grant, Option<NonZeroU64>), Problem> {
+    let invalid = |detail: String| Problem::new(Code::InvalidBody, detail);
+    let name =
+        addresses::parse_name(&request.name).map_err(|error| invalid(format!("name: {error}")))?;
+    if request.role == Role::Admin && !request.prefixes.is_empty() {
+        return Err(invalid(
+            "prefixes: not allowed for the admin role, which has access to everything".to_owned(),
+        ));
     }
+    if request.prefixes.len() > PREFIXES_MAX {
+        return Err(invalid(format!(
+            "prefixes: {} prefixes; the limit is {PREFIXES_MAX}",
+            request.prefixes.len()
+        )));
+    }
+    if let Some(bad) = request
+        .prefixes
+        .iter()
+        .find(|prefix| !(1..=KEY_BYTES_MAX).contains(&prefix.len()))
+    {
+        return Err(invalid(format!(
+            "prefixes: a prefix has {} bytes; each must have 1 to {KEY_BYTES_MAX}",
+            bad.len()
+        )));
+    }
+    let ttl: Option<Duration> = request
+        .ttl
+        .as_deref()
+        .map(parse_duration)
+        .transpose()
+        .map_err(|error| invalid(format!("ttl: {error}")))?;
+    let grant = Grant {
+        name,
+        role: request.role,
+        prefixes: request.prefixes,
+    };
+    Ok((grant, ttl.map(checked_ttl).transpose()?))
 }
 
 #[cfg(test)]
@@ -343,7 +277,7 @@ mod tests {
 
     #[test]
     fn validates_new_token() {
-        let validated = |body: &str| parse::<NewToken>(body.as_bytes())?.validate();
+        let validated = |body: &str| validate(parse(body.as_bytes())?);
         let (grant, ttl_ms) =
             validated(r#"{"name":"ci","role":"write","prefixes":["app/"],"ttl":"30d"}"#).unwrap();
         assert_eq!(

@@ -5,14 +5,16 @@
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use hearth_api::schema::TimeToLive;
+use hearth_api::txn::{KeyValue, TxnOpResult, TxnResponse};
 use hearth_raft::{
     CACHED_READ_BYTES_MAX, Condition, Op, Precondition, Predicate, Reply, Store, TXN_OPS_MAX,
     TXN_READ_BYTES_MAX, Txn, TxnError, TxnOp, TxnResult, VALUE_BYTES_MAX,
 };
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::http::api::kv::{TimeToLive, checked_content_type, checked_ttl};
+use crate::http::api::kv::{checked_content_type, checked_ttl};
 use crate::http::app::pacer::Cost;
 use crate::http::format::{Format, read_json};
 use crate::http::openapi::errors;
@@ -23,7 +25,6 @@ use crate::http::request::operation::{Binary, BoundedList, OperationFields};
 use crate::http::request::parameters::{self, reject_query};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path, session};
-use crate::http::response::Base64;
 
 /// Maximum size of a transaction's request body.
 const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -38,28 +39,26 @@ errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger,
 
 /// A transaction. `then` and `else` may have at most 128 operations in total.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = Transaction)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TxnRequest {
     /// The conditions that must all hold for `then` to be applied. An empty list always holds.
     #[serde(default, rename = "if")]
-    #[schema(value_type = Vec<ConditionJson>, max_items = 128)]
-    conditions: BoundedList<ConditionJson, TXN_OPS_MAX>,
+    #[schema(value_type = Vec<TxnCondition>, max_items = 128)]
+    conditions: BoundedList<TxnCondition, TXN_OPS_MAX>,
     /// The operations applied, in order, if all conditions hold.
     #[serde(default)]
-    #[schema(value_type = Vec<OpJson>, max_items = 128)]
-    then: BoundedList<OpJson, TXN_OPS_MAX>,
+    #[schema(value_type = Vec<TxnOperation>, max_items = 128)]
+    then: BoundedList<TxnOperation, TXN_OPS_MAX>,
     /// The operations applied, in order, if any condition does not hold.
     #[serde(default, rename = "else")]
-    #[schema(value_type = Vec<OpJson>, max_items = 128)]
-    or_else: BoundedList<OpJson, TXN_OPS_MAX>,
+    #[schema(value_type = Vec<TxnOperation>, max_items = 128)]
+    or_else: BoundedList<TxnOperation, TXN_OPS_MAX>,
 }
 
 /// A condition on a key. Exactly one field besides `key` must be set.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = Condition)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ConditionJson {
+pub(crate) struct TxnCondition {
     #[schema(min_length = 1, max_length = 1024)]
     key: String,
     /// Whether the key must exist.
@@ -90,9 +89,8 @@ pub(crate) struct Base64Text(String);
 
 /// An operation in a transaction.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = Operation)]
 #[serde(tag = "op", rename_all = "lowercase", try_from = "OperationFields")]
-pub(crate) enum OpJson {
+pub(crate) enum TxnOperation {
     /// Writes a key. Exactly one of `value` and `text` must be set.
     Put {
         #[schema(min_length = 1, max_length = 1024)]
@@ -132,7 +130,7 @@ pub(crate) enum OpJson {
     },
 }
 
-impl TryFrom<OperationFields> for OpJson {
+impl TryFrom<OperationFields> for TxnOperation {
     type Error = String;
 
     fn try_from(mut fields: OperationFields) -> Result<Self, String> {
@@ -155,60 +153,6 @@ impl TryFrom<OperationFields> for OpJson {
         };
         fields.finish().map(|()| operation)
     }
-}
-
-/// The result of a transaction.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct TxnResponse {
-    /// Whether all conditions held, so that `then` was applied.
-    succeeded: bool,
-    /// The revision of the transaction.
-    #[schema(minimum = 1)]
-    revision: u64,
-    /// The result of each applied operation, in order.
-    results: Vec<OpResult>,
-}
-
-/// The result of one operation.
-#[derive(Debug, Serialize, ToSchema)]
-#[serde(tag = "op", rename_all = "lowercase")]
-pub(crate) enum OpResult {
-    Put {
-        key: String,
-        /// Whether the key was newly created.
-        created: bool,
-    },
-    Delete {
-        key: String,
-        /// Whether the key existed.
-        deleted: bool,
-    },
-    Add {
-        key: String,
-        /// The new value.
-        result: i64,
-    },
-    Get {
-        key: String,
-        /// Whether the key exists. The remaining fields are present only if it does.
-        found: bool,
-        #[serde(flatten)]
-        record: Option<KeyValue>,
-    },
-}
-
-/// A key as read by a transaction.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct KeyValue {
-    revision: u64,
-    created_revision: u64,
-    /// The stored media type. Null if the key was written without one.
-    content_type: Option<String>,
-    /// Time until the key expires. Null if it has no TTL.
-    expires_in_ms: Option<u64>,
-    /// The value, in base64.
-    #[schema(value_type = String)]
-    value: Base64<Bytes>,
 }
 
 /// Returns the memory needed to read `value_bytes` of values: the values plus their base64
@@ -407,15 +351,15 @@ pub(crate) fn rejection_problem(location: &str, reason: TxnError) -> Problem {
     }
 }
 
-fn op_result(key: String, result: TxnResult) -> OpResult {
+fn op_result(key: String, result: TxnResult) -> TxnOpResult {
     match result {
-        TxnResult::Put { created } => OpResult::Put { key, created },
-        TxnResult::Deleted { existed } => OpResult::Delete {
+        TxnResult::Put { created } => TxnOpResult::Put { key, created },
+        TxnResult::Deleted { existed } => TxnOpResult::Delete {
             key,
             deleted: existed,
         },
-        TxnResult::Added(sum) => OpResult::Add { key, result: sum },
-        TxnResult::Get(None) => OpResult::Get {
+        TxnResult::Added(sum) => TxnOpResult::Add { key, result: sum },
+        TxnResult::Get(None) => TxnOpResult::Get {
             key,
             found: false,
             record: None,
@@ -427,9 +371,9 @@ fn op_result(key: String, result: TxnResult) -> OpResult {
                 content_type: Some(stored.content_type.to_string())
                     .filter(|media_type| !media_type.is_empty()),
                 expires_in_ms: stored.expires_in_ms,
-                value: Base64(stored.value),
+                value: stored.value,
             };
-            OpResult::Get {
+            TxnOpResult::Get {
                 key,
                 found: true,
                 record: Some(record),
@@ -461,7 +405,7 @@ fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
     let conditions = request.conditions.items.into_iter().enumerate();
     let conditions =
         conditions.map(|(index, condition)| condition.validate(&format!("if[{index}]")));
-    let branch = |name: &str, ops: Vec<OpJson>| {
+    let branch = |name: &str, ops: Vec<TxnOperation>| {
         let ops = ops.into_iter().enumerate();
         ops.map(|(index, op)| op.validate(&format!("{name}[{index}]")))
             .collect::<Result<_, _>>()
@@ -474,17 +418,17 @@ fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
     Ok((txn, keys))
 }
 
-fn keys(ops: &[OpJson]) -> Vec<String> {
-    let key = |op: &OpJson| match op {
-        OpJson::Put { key, .. }
-        | OpJson::Delete { key }
-        | OpJson::Get { key }
-        | OpJson::Add { key, .. } => key.clone(),
+fn keys(ops: &[TxnOperation]) -> Vec<String> {
+    let key = |op: &TxnOperation| match op {
+        TxnOperation::Put { key, .. }
+        | TxnOperation::Delete { key }
+        | TxnOperation::Get { key }
+        | TxnOperation::Add { key, .. } => key.clone(),
     };
     ops.iter().map(key).collect()
 }
 
-impl ConditionJson {
+impl TxnCondition {
     fn validate(self, location: &str) -> Result<Condition, Problem> {
         let value = decode_value(location, self.value, self.text)?;
         let test = match (self.exists, self.revision, value, self.token) {
@@ -513,7 +457,7 @@ impl ConditionJson {
     }
 }
 
-impl OpJson {
+impl TxnOperation {
     pub(crate) fn validate(self, location: &str) -> Result<TxnOp, Problem> {
         Ok(match self {
             Self::Put {

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderValue, Uri};
+use hearth_api::headers::HEARTH_STALENESS_MS;
 use hearth_raft::View;
 use utoipa::IntoParams;
 
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid};
-use crate::http::response::{HEARTH_STALENESS_MS, data_headers};
+use crate::http::response::data_headers;
 
 /// OpenAPI description of the mutually exclusive parameters that [`Consistency::from_query`]
 /// parses.

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use bytes::BytesMut;
+use hearth_api::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE};
 use hearth_raft::{FENCES_MAX, Fence, Precondition};
 use utoipa::IntoParams;
 
@@ -14,10 +15,6 @@ use crate::http::request::path::{percent_decode, validate_lock_name};
 
 /// Maximum length of a quoted revision.
 const ETAG_BYTES_MAX: usize = 22;
-/// Header that names a lock that must be held, and its fencing token.
-const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
-pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-pub(super) const IDEMPOTENCY_KEY_AGE: HeaderName = HeaderName::from_static("idempotency-key-age");
 /// Maximum number of entity tags in one header.
 const TAGS_MAX: usize = 64;
 

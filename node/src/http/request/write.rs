@@ -2,19 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::http::{HeaderMap, HeaderValue};
+use hearth_api::headers::{HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE};
 use hearth_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
 use utoipa::IntoParams;
 
 use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
-use crate::http::request::preconditions::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, fences};
+use crate::http::request::preconditions::fences;
 use crate::http::request::session::not_held;
 use crate::http::response::data_headers;
-
-/// Marks a response that was replayed from the idempotency table.
-pub(crate) const HEARTH_IDEMPOTENT_REPLAY: HeaderName =
-    HeaderName::from_static("hearth-idempotent-replay");
 
 /// OpenAPI description of the headers that [`WriteOptions`] parses.
 #[derive(IntoParams)]

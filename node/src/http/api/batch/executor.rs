@@ -10,19 +10,19 @@ use std::sync::{Mutex, PoisonError};
 
 use axum::http::StatusCode;
 use futures_util::future::{join, join_all};
+use hearth_api::batch::BatchOpResult;
 use hearth_raft::{
     CommittedWrite, IdempotencyKey, Op, Reply, SessionError, TXN_OPS_MAX, Txn, TxnOp, TxnResult,
 };
 use tokio::sync::OnceCell;
 
-use crate::http::api::batch::results::{OpResult, failed, not_found, precondition_failed};
+use crate::http::api::batch::results::{failed, not_found, precondition_failed, written_result};
 use crate::http::api::txn;
 use crate::http::app::buffers::Reservation;
-use crate::http::problem::{Code, Outcome, Problem};
+use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
 use crate::http::request::session;
 use crate::http::request::write::WriteOptions;
-use crate::http::response::Base64;
 
 /// Maximum total size of the values that a batch reads, in bytes.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -126,7 +126,7 @@ impl<'a> BatchExecutor<'a> {
     }
 
     /// Runs all `tasks` and returns their results in request order.
-    pub(super) async fn run(&self, tasks: &[Task]) -> Vec<OpResult> {
+    pub(super) async fn run(&self, tasks: &[Task]) -> Vec<BatchOpResult> {
         let mut by_key = HashMap::<&Target, Vec<usize>>::new();
         for (index, task) in tasks.iter().enumerate() {
             by_key.entry(&task.target).or_default().push(index);
@@ -154,7 +154,7 @@ impl<'a> BatchExecutor<'a> {
         let combined = join_all(groups);
         let separate = join_all(chains.iter().map(|chain| self.run_chain(chain, tasks)));
         let (combined, separate) = join(combined, separate).await;
-        let mut results: Vec<(usize, OpResult)> =
+        let mut results: Vec<(usize, BatchOpResult)> =
             combined.into_iter().chain(separate).flatten().collect();
         results.sort_unstable_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, results)| results).collect()
@@ -165,7 +165,7 @@ impl<'a> BatchExecutor<'a> {
         &self,
         combinable: Vec<(usize, TxnOp)>,
         tasks: &[Task],
-    ) -> Vec<(usize, OpResult)> {
+    ) -> Vec<(usize, BatchOpResult)> {
         let (combinable, then): (Vec<usize>, Vec<TxnOp>) = combinable.into_iter().unzip();
         let one_by_one = async || {
             let each = join_all(
@@ -190,10 +190,10 @@ impl<'a> BatchExecutor<'a> {
             }) if reply.results.len() == combinable.len() => {
                 let to_op_result = |result: &TxnResult| match result {
                     TxnResult::Put { created: true } => {
-                        OpResult::written(StatusCode::CREATED, revision)
+                        written_result(StatusCode::CREATED, revision)
                     }
                     TxnResult::Put { .. } | TxnResult::Deleted { existed: true } => {
-                        OpResult::written(StatusCode::OK, revision)
+                        written_result(StatusCode::OK, revision)
                     }
                     TxnResult::Deleted { existed: false } => failed(not_found()),
                     TxnResult::Get(_) | TxnResult::Added(_) => {
@@ -223,7 +223,7 @@ impl<'a> BatchExecutor<'a> {
 
     /// Runs the operations on one key sequentially. After a retryable failure or an unknown
     /// outcome, the rest are skipped.
-    async fn run_chain(&self, chain: &[usize], tasks: &[Task]) -> Vec<(usize, OpResult)> {
+    async fn run_chain(&self, chain: &[usize], tasks: &[Task]) -> Vec<(usize, BatchOpResult)> {
         let (mut results, mut min_revision, mut is_blocked) =
             (Vec::with_capacity(chain.len()), 0, false);
         for index in chain {
@@ -238,7 +238,7 @@ impl<'a> BatchExecutor<'a> {
                 None => self.read(task.target.name(), min_revision).await,
             };
             let result = result.unwrap_or_else(failed);
-            is_blocked = matches!(result, OpResult::Failed { retryable, outcome, .. } if retryable || matches!(outcome, Outcome::Unknown));
+            is_blocked = result.is_inconclusive();
             results.push((*index, result));
         }
         results
@@ -250,7 +250,7 @@ impl<'a> BatchExecutor<'a> {
         op: &Op,
         key: Option<&IdempotencyKey>,
         min_revision: &mut u64,
-    ) -> Result<OpResult, Problem> {
+    ) -> Result<BatchOpResult, Problem> {
         let CommittedWrite {
             reply,
             revision,
@@ -258,7 +258,7 @@ impl<'a> BatchExecutor<'a> {
         } = self.options.submit(self.caller, op, key).await?;
         *min_revision = revision.max(*min_revision);
         let success = |status: StatusCode, result| {
-            Ok(OpResult::Written {
+            Ok(BatchOpResult::Written {
                 status: status.as_u16(),
                 revision,
                 result,
@@ -290,7 +290,7 @@ impl<'a> BatchExecutor<'a> {
     }
 
     /// Reads a key at revision `min_revision` or later.
-    async fn read(&self, key: &str, min_revision: u64) -> Result<OpResult, Problem> {
+    async fn read(&self, key: &str, min_revision: u64) -> Result<BatchOpResult, Problem> {
         let linearize = || async { Ok(self.caller.linearizable_view().await?.revision()) };
         let revision = self.read_revision.get_or_init(linearize).await.clone()?;
         let record = self
@@ -324,14 +324,14 @@ impl<'a> BatchExecutor<'a> {
                 .unwrap_or_else(PoisonError::into_inner)
                 .merge(memory);
         }
-        Ok(OpResult::Read {
+        Ok(BatchOpResult::Read {
             status: StatusCode::OK.as_u16(),
             revision: record.revision,
             created_revision: record.created_revision,
             content_type: Some(record.content_type.to_string())
                 .filter(|media_type| !media_type.is_empty()),
             expires_in_ms: record.expires_in_ms(store.now_ms()),
-            value: Base64(value),
+            value,
         })
     }
 }

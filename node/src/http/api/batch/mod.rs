@@ -19,13 +19,13 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use hearth_api::batch::{BODY_BYTES_MAX, BatchResponse, OPERATIONS_MAX};
+use hearth_api::schema::TimeToLive;
 use hearth_raft::{IdempotencyKey, Op, Precondition, TxnOp};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::http::api::batch::executor::{BatchExecutor, Target, Task};
-use crate::http::api::batch::results::BatchResponse;
-use crate::http::api::kv::TimeToLive;
 use crate::http::api::txn::{self, Base64Text};
 use crate::http::app::pacer::Cost;
 use crate::http::format::{Format, read_cbor, read_json};
@@ -39,30 +39,23 @@ use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
 use crate::http::response::data_headers;
 
-/// Maximum number of operations in one request.
-const OPERATIONS_MAX: usize = 1000;
-/// Maximum size of the request body, in bytes.
-const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
-
 errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidAge, BodyTooLarge, KeyTooLong, Overloaded);
 
 /// A batch of operations.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = Batch)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BatchRequest {
     /// The operations, each of which succeeds or fails independently. Operations on the same key
     /// run in this order.
-    #[schema(value_type = Vec<OperationJson>, min_items = 1, max_items = 1000)]
-    operations: BoundedList<OperationJson, OPERATIONS_MAX>,
+    #[schema(value_type = Vec<BatchOperation>, min_items = 1, max_items = 1000)]
+    operations: BoundedList<BatchOperation, OPERATIONS_MAX>,
 }
 
 /// One operation. `exists` and `revision` are preconditions on the key, and at most one of them may
 /// be set.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = BatchOperation)]
 #[serde(tag = "op", rename_all = "lowercase", try_from = "OperationFields")]
-pub(crate) enum OperationJson {
+pub(crate) enum BatchOperation {
     /// Writes a key. Exactly one of `value` and `text` is required.
     Put {
         #[schema(min_length = 1, max_length = 1024)]
@@ -129,7 +122,7 @@ pub(crate) enum OperationJson {
     },
 }
 
-impl TryFrom<OperationFields> for OperationJson {
+impl TryFrom<OperationFields> for BatchOperation {
     type Error = String;
 
     fn try_from(mut fields: OperationFields) -> Result<Self, String> {
@@ -328,9 +321,9 @@ fn derive_idempotency_key(key: &IdempotencyKey, index: usize) -> String {
 /// A write and its own idempotency key, if any.
 type Write = (Op, Option<String>);
 
-impl OperationJson {
+impl BatchOperation {
     fn validate(self, field: &str) -> Result<(Target, Option<Write>), Problem> {
-        let as_txn = |op: txn::OpJson| op.validate(field);
+        let as_txn = |op: txn::TxnOperation| op.validate(field);
         Ok(match self {
             Self::Put {
                 key,
@@ -344,7 +337,7 @@ impl OperationJson {
                 idempotency_key,
             } => {
                 let expect = precondition(field, exists, revision)?;
-                let put = as_txn(txn::OpJson::Put {
+                let put = as_txn(txn::TxnOperation::Put {
                     key,
                     value,
                     text,

@@ -4,11 +4,9 @@
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use hearth_raft::{
-    ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, MemberSummary, Risk, quorum,
-};
-use serde::Serialize;
-use utoipa::{IntoParams, ToSchema};
+use hearth_api::membership::{MemberRole, MemberSummary, Membership, MembershipChangeResponse};
+use hearth_raft::{ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, Risk, quorum};
+use utoipa::IntoParams;
 
 use crate::audit::AuditObject;
 use crate::http::problem::Problem;
@@ -30,52 +28,12 @@ pub(crate) struct ChangeQuery {
     accept: Option<String>,
 }
 
-/// The actual or planned result of a membership change.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = MembershipChange)]
-pub(crate) struct ChangeResponse {
-    /// A description of the change, such as `remove n2`.
-    change: String,
-    /// Whether this was a dry run, in which case nothing was changed.
-    dry_run: bool,
-    /// Log index of the membership entry, or null if no entry was written.
-    revision: Option<u64>,
-    before: MembershipSummary,
-    after: MembershipSummary,
-}
-
-/// The membership before or after a change.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = MembershipComposition)]
-struct MembershipSummary {
-    /// The leader's name, or null if there is no leader.
-    leader: Option<String>,
-    /// Number of voters required to commit a write.
-    quorum: usize,
-    /// Number of additional voter failures that the cluster can tolerate before writes become
-    /// unavailable.
-    failures_left: usize,
-    members: Vec<Member>,
-}
-
-/// A member's status according to the leader.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = MembershipStanding)]
-struct Member {
-    id: u64,
-    name: String,
-    /// `voter` or `learner`.
-    role: &'static str,
-    /// Whether the leader has heard from the member in the last few seconds.
-    reachable: bool,
-}
-
 /// Applies or plans `change`, depending on the query parameters in `uri`.
 pub(super) async fn execute_change(
     caller: &Caller,
     uri: &Uri,
     change: MemberChange,
-) -> Result<ChangeResponse, Problem> {
+) -> Result<Response, Problem> {
     let (step, accepted) = parse_change_query(uri)?;
     let description = change.to_string();
     caller.revalidate_with_leader().await?;
@@ -88,7 +46,7 @@ pub(super) async fn execute_change(
             step,
         })
         .await?;
-    Ok(ChangeResponse::new(description, step, outcome))
+    Ok(change_response(description, step, outcome))
 }
 
 fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> {
@@ -115,52 +73,38 @@ fn parse_risk(name: &str) -> Result<Risk, Problem> {
         })
 }
 
-impl IntoResponse for ChangeResponse {
-    fn into_response(self) -> Response {
-        let object = format!(
-            "{}{}",
-            self.change,
-            if self.dry_run { " (dry run)" } else { "" }
-        );
-        (Extension(AuditObject(object)), Json(self)).into_response()
-    }
+fn change_response(change: String, step: ChangeMode, outcome: ChangeOutcome) -> Response {
+    let dry_run = step == ChangeMode::Plan;
+    let object = format!("{change}{}", if dry_run { " (dry run)" } else { "" });
+    let body = MembershipChangeResponse {
+        change,
+        dry_run,
+        revision: outcome.revision,
+        before: membership(outcome.leader_before, outcome.before),
+        after: membership(outcome.leader_after, outcome.after),
+    };
+    (Extension(AuditObject(object)), Json(body)).into_response()
 }
 
-impl ChangeResponse {
-    fn new(change: String, step: ChangeMode, outcome: ChangeOutcome) -> Self {
-        Self {
-            change,
-            dry_run: step == ChangeMode::Plan,
-            revision: outcome.revision,
-            before: MembershipSummary::new(outcome.leader_before, outcome.before),
-            after: MembershipSummary::new(outcome.leader_after, outcome.after),
-        }
-    }
-}
-
-impl MembershipSummary {
-    fn new(leader: String, members: Vec<MemberSummary>) -> Self {
-        let voters = members.iter().filter(|member| member.is_voter);
-        let reachable = voters.clone().filter(|member| member.is_reachable).count();
-        let quorum = quorum(voters.count());
-        Self {
-            leader: Some(leader).filter(|name| !name.is_empty()),
-            quorum,
-            failures_left: reachable.saturating_sub(quorum),
-            members: members.into_iter().map(Member::from).collect(),
-        }
-    }
-}
-
-impl From<MemberSummary> for Member {
-    fn from(member: MemberSummary) -> Self {
-        let role = if member.is_voter { "voter" } else { "learner" };
-        Self {
-            id: member.id,
-            name: member.name,
-            role,
-            reachable: member.is_reachable,
-        }
+fn membership(leader: String, members: Vec<hearth_raft::MemberSummary>) -> Membership {
+    let voters = members.iter().filter(|member| member.is_voter);
+    let reachable = voters.clone().filter(|member| member.is_reachable).count();
+    let quorum = quorum(voters.count());
+    let members = members.into_iter().map(|member| MemberSummary {
+        id: member.id,
+        name: member.name,
+        role: if member.is_voter {
+            MemberRole::Voter
+        } else {
+            MemberRole::Learner
+        },
+        reachable: member.is_reachable,
+    });
+    Membership {
+        leader: Some(leader).filter(|name| !name.is_empty()),
+        quorum,
+        failures_left: reachable.saturating_sub(quorum),
+        members: members.collect(),
     }
 }
 
@@ -203,7 +147,7 @@ mod tests {
 
     #[test]
     fn unreachable_voters_reduce_failures_left() {
-        let member = |id: u64, is_voter, is_reachable| MemberSummary {
+        let member = |id: u64, is_voter, is_reachable| hearth_raft::MemberSummary {
             id,
             name: format!("n{id}"),
             is_voter,
@@ -248,7 +192,7 @@ mod tests {
                 0,
             ),
         ] {
-            let summary = MembershipSummary::new("n1".to_owned(), members);
+            let summary = membership("n1".to_owned(), members);
             assert_eq!(
                 (summary.quorum, summary.failures_left),
                 (quorum, left),

@@ -1,11 +1,11 @@
 //! `/v1/cluster/leader`: leadership transfer.
 
 use axum::body::Body;
+use axum::response::Response;
+use hearth_api::membership::{MembershipChangeResponse, NewLeader};
 use hearth_raft::MemberChange;
-use serde::Deserialize;
-use utoipa::ToSchema;
 
-use crate::http::api::cluster::change::{ChangeQuery, ChangeResponse, execute_change};
+use crate::http::api::cluster::change::{ChangeQuery, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::RequestHead;
@@ -15,15 +15,6 @@ use crate::http::request::caller::Caller;
 errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, Pointless, Impossible, NotCaughtUp,
     MemberUnreachable, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader, NoQuorum, OutcomeUnknown);
 
-/// The target of a leadership transfer.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct NewLeader {
-    /// Name or ID of a voter. Defaults to the voter with the most up-to-date log.
-    #[serde(default)]
-    to: Option<String>,
-}
-
 /// Transfer leadership
 ///
 /// Writes are paused during the transfer. If the target does not take over in time, another voter
@@ -32,13 +23,13 @@ pub(crate) struct NewLeader {
     post, path = "/v1/cluster/leader", tag = "cluster", operation_id = "cluster_transfer",
     params(ChangeQuery),
     request_body(content = NewLeader),
-    responses((status = 200, description = "Leadership was transferred", body = ChangeResponse), TransferErrors),
+    responses((status = 200, description = "Leadership was transferred", body = MembershipChangeResponse), TransferErrors),
 )]
 pub(crate) async fn transfer(
     caller: Caller,
     head: RequestHead,
     body: Body,
-) -> Result<ChangeResponse, Problem> {
+) -> Result<Response, Problem> {
     let NewLeader { to } = read(&caller, &head, body).await?;
     execute_change(&caller, &head.uri, MemberChange::Transfer { to }).await
 }

@@ -3,12 +3,12 @@
 
 use axum::body::Body;
 use axum::http::Uri;
+use axum::response::Response;
+use hearth_api::membership::{MembershipChangeResponse, NewAddress, NewMember, NewRole};
 use hearth_raft::{ChangeError, Member, MemberChange, Role};
-use serde::Deserialize;
-use utoipa::ToSchema;
 
 use crate::addresses::parse_address;
-use crate::http::api::cluster::change::{ChangeQuery, ChangeResponse, execute_change};
+use crate::http::api::cluster::change::{ChangeQuery, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
@@ -28,68 +28,6 @@ errors!(PromoteErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless,
 errors!(LeaveErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible, ChangeUnderway,
     LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
 
-/// A member to add, for a node that will join later.
-#[derive(Debug, PartialEq, Eq, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct NewMember {
-    /// A unique member name of 1 to 64 letters, digits, dots, dashes and underscores.
-    #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
-    name: String,
-    /// The `host:port` of the peer listener. Optional, because the node advertises it when it
-    /// joins.
-    #[serde(default)]
-    #[schema(inline, value_type = Option<Address>)]
-    peer: Option<String>,
-    /// The `host:port` of the HTTP listener. It is not stored, only checked against the other
-    /// members' addresses.
-    #[serde(default)]
-    #[schema(inline, value_type = Option<Address>)]
-    http: Option<String>,
-    /// The role of the new member.
-    #[serde(default)]
-    role: NewRole,
-    /// Name or ID of the member to replace once the new one has caught up.
-    #[serde(default)]
-    replaces: Option<String>,
-}
-
-/// The role of a new member.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum NewRole {
-    /// Becomes a voter once it has caught up.
-    #[default]
-    Voter,
-    /// Serves the same requests as any other node, but never votes.
-    Learner,
-}
-
-/// A member's new addresses. Omitted fields are left unchanged.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct NewAddress {
-    /// The `host:port` of the peer listener.
-    #[serde(default)]
-    #[schema(inline, value_type = Option<Address>)]
-    peer: Option<String>,
-    /// The `host:port` of the HTTP listener.
-    #[serde(default)]
-    #[schema(inline, value_type = Option<Address>)]
-    http: Option<String>,
-}
-
-/// An address that other nodes can connect to, as `host:port`. An IPv6 address must be in brackets.
-#[derive(ToSchema)]
-#[schema(
-    max_length = 261,
-    pattern = r"^([^:\s]+|\[\S*\]):0*([1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])$"
-)]
-#[allow(
-    dead_code,
-    reason = "only documents the schema; `parse_address_field` does the validation"
-)]
-struct Address(String);
-
 /// Add a member
 ///
 /// Reserves a member ID. Then start the node with `--join`. It catches up as a learner first.
@@ -97,13 +35,13 @@ struct Address(String);
     post, path = "/v1/cluster/members", tag = "cluster", operation_id = "cluster_member_add",
     params(ChangeQuery),
     request_body(content = NewMember),
-    responses((status = 200, description = "The member ID was reserved", body = ChangeResponse), AddErrors),
+    responses((status = 200, description = "The member ID was reserved", body = MembershipChangeResponse), AddErrors),
 )]
 pub(crate) async fn add(
     caller: Caller,
     head: RequestHead,
     body: Body,
-) -> Result<ChangeResponse, Problem> {
+) -> Result<Response, Problem> {
     let NewMember {
         name,
         peer,
@@ -172,9 +110,9 @@ fn parse_address_field(field: &str, text: &str) -> Result<String, Problem> {
 #[utoipa::path(
     post, path = "/v1/cluster/members/{member}/promote", tag = "cluster", operation_id = "cluster_member_promote",
     params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
-    responses((status = 200, description = "The member is now a voter", body = ChangeResponse), PromoteErrors),
+    responses((status = 200, description = "The member is now a voter", body = MembershipChangeResponse), PromoteErrors),
 )]
-pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<ChangeResponse, Problem> {
+pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = member_from_path(&uri, "/promote")?;
     execute_change(&caller, &uri, MemberChange::Promote { member }).await
 }
@@ -186,9 +124,9 @@ pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<ChangeResponse, 
 #[utoipa::path(
     post, path = "/v1/cluster/members/{member}/demote", tag = "cluster", operation_id = "cluster_member_demote",
     params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
-    responses((status = 200, description = "The member is now a learner", body = ChangeResponse), LeaveErrors),
+    responses((status = 200, description = "The member is now a learner", body = MembershipChangeResponse), LeaveErrors),
 )]
-pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<ChangeResponse, Problem> {
+pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = member_from_path(&uri, "/demote")?;
     execute_change(&caller, &uri, MemberChange::Demote { member }).await
 }
@@ -200,9 +138,9 @@ pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<ChangeResponse, P
 #[utoipa::path(
     delete, path = "/v1/cluster/members/{member}", tag = "cluster", operation_id = "cluster_member_remove",
     params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
-    responses((status = 200, description = "The member was removed", body = ChangeResponse), LeaveErrors),
+    responses((status = 200, description = "The member was removed", body = MembershipChangeResponse), LeaveErrors),
 )]
-pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<ChangeResponse, Problem> {
+pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = member_from_path(&uri, "")?;
     execute_change(&caller, &uri, MemberChange::Remove { member }).await
 }
@@ -214,13 +152,13 @@ pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<ChangeResponse, P
     put, path = "/v1/cluster/members/{member}/address", tag = "cluster", operation_id = "cluster_member_address",
     params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
     request_body(content = NewAddress),
-    responses((status = 200, description = "The addresses were updated", body = ChangeResponse), AddressErrors),
+    responses((status = 200, description = "The addresses were updated", body = MembershipChangeResponse), AddressErrors),
 )]
 pub(crate) async fn update_address(
     caller: Caller,
     head: RequestHead,
     body: Body,
-) -> Result<ChangeResponse, Problem> {
+) -> Result<Response, Problem> {
     let member = member_from_path(&head.uri, "/address")?;
     let NewAddress { peer, http } = read(&caller, &head, body).await?;
     let peer = peer

@@ -1,9 +1,11 @@
 //! `/v1/cluster/upgrade`: raises the cluster's feature level.
 
 use axum::http::Uri;
+use axum::response::Response;
+use hearth_api::membership::MembershipChangeResponse;
 use hearth_raft::MemberChange;
 
-use crate::http::api::cluster::change::{ChangeQuery, ChangeResponse, execute_change};
+use crate::http::api::cluster::change::{ChangeQuery, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
@@ -18,8 +20,8 @@ errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnr
 #[utoipa::path(
     post, path = "/v1/cluster/upgrade", tag = "cluster", operation_id = "cluster_upgrade",
     params(ChangeQuery),
-    responses((status = 200, description = "The feature level was raised", body = ChangeResponse), UpgradeErrors),
+    responses((status = 200, description = "The feature level was raised", body = MembershipChangeResponse), UpgradeErrors),
 )]
-pub(crate) async fn upgrade(caller: Caller, uri: Uri) -> Result<ChangeResponse, Problem> {
+pub(crate) async fn upgrade(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     execute_change(&caller, &uri, MemberChange::Upgrade).await
 }

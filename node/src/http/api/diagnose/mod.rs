@@ -12,9 +12,9 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
+use hearth_api::diagnosis::Diagnosis;
 use hearth_monitoring::logs::recent::LogQuery;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::http::api::{cluster, health, metrics};
 use crate::http::app::App;
@@ -33,19 +33,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const LOGS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 errors!(DiagnoseErrors: InvalidParameter, Overloaded);
-
-/// The diagnostics of one member.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Diagnosis {
-    /// The name of the member.
-    node: String,
-    /// File contents by name: `node.json`, `cluster.json` (this member's view of the cluster),
-    /// `ready.txt`, `config.toml` (without secrets), `metrics.txt`, `logs.ndjson`, `machine.txt`
-    /// and `disk.txt`. Future versions may add files.
-    files: BTreeMap<String, String>,
-    /// The reason why the diagnostics could not be collected. Null on success.
-    error: Option<String>,
-}
 
 /// Diagnose a member
 ///

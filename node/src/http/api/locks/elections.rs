@@ -11,12 +11,12 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
+use hearth_api::locks::{AcquiredLock, ElectionLeader};
+use hearth_api::schema::TimeToLive;
 use hearth_raft::{LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_prefix};
-use serde::Serialize;
-use utoipa::{IntoParams, ToSchema};
+use utoipa::IntoParams;
 
-use crate::http::api::kv::TimeToLive;
-use crate::http::api::locks::{AcquiredLock, LeaveErrors, ReleaseQuery, TakeErrors, request_lock};
+use crate::http::api::locks::{LeaveErrors, ReleaseQuery, TakeErrors, request_lock};
 use crate::http::app::App;
 use crate::http::app::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
 use crate::http::format::Format;
@@ -66,18 +66,6 @@ pub(crate) struct WatchQuery {
     /// sent whenever the leader or its value changes, and a `vacant` event when there is no leader.
     #[param(default = false)]
     watch: Option<bool>,
-}
-
-/// The current leader of an election.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
-pub(crate) struct Leader {
-    name: String,
-    session: u64,
-    /// The fencing token, which increases with each new leader. Use it in `If-Fence: name/token`.
-    #[schema(minimum = 1)]
-    token: u64,
-    /// The value that the leader published. Empty if there is none.
-    value: String,
 }
 
 /// Campaign for leadership
@@ -135,7 +123,7 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
         WatchQuery,
     ),
     responses(
-        (status = 200, description = "The current leader", content((Leader = "application/json"), (String = "text/event-stream"))),
+        (status = 200, description = "The current leader", content((ElectionLeader = "application/json"), (String = "text/event-stream"))),
         GetErrors,
     ),
 )]
@@ -184,10 +172,10 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     Ok((headers, Extension(IsStream), Body::from_stream(events)).into_response())
 }
 
-fn leader(view: &hearth_raft::State, name: &str) -> Option<Leader> {
+fn leader(view: &hearth_raft::State, name: &str) -> Option<ElectionLeader> {
     let LockEntry { token, request, .. } = view.lock_entries(name).next()?;
     let value = String::from_utf8_lossy(request.value).into_owned();
-    Some(Leader {
+    Some(ElectionLeader {
         name: name.to_owned(),
         session: request.session,
         token,
@@ -199,7 +187,7 @@ fn leader(view: &hearth_raft::State, name: &str) -> Option<Leader> {
 struct LeaderStream {
     name: String,
     /// The state that was sent last; `None` before the first event.
-    sent: Option<Option<Leader>>,
+    sent: Option<Option<ElectionLeader>>,
     /// `None` after the last event.
     watcher: Option<Watcher>,
     app: Arc<App>,

@@ -12,7 +12,6 @@
 mod acquire;
 pub(crate) mod elections;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,11 +19,11 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
+use hearth_api::locks::{AcquiredLock, Contender, Lock, LockPage};
+use hearth_api::schema::TimeToLive;
 use hearth_raft::{LOCK_PERMITS_MAX, LockEntry, Op, Reply, State};
-use serde::Serialize;
-use utoipa::{IntoParams, ToSchema};
+use utoipa::IntoParams;
 
-use crate::http::api::kv::TimeToLive;
 use crate::http::api::locks::acquire::{AcquireRequest, Ticket, acquire, lock_lost};
 use crate::http::format::Format;
 use crate::http::openapi::errors;
@@ -103,93 +102,47 @@ pub(crate) struct ListQuery {
     limit: Option<u64>,
 }
 
-/// An acquired lock.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct AcquiredLock {
-    name: String,
-    /// The fencing token, which increases with each holder. Use it in `If-Fence: name/token`.
-    #[schema(minimum = 1)]
-    token: u64,
-    session: u64,
-}
-
-/// A session that holds or waits for a lock.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Contender<'a> {
-    session: u64,
-    /// The fencing token with which the session holds, or will hold, the lock.
-    token: u64,
-    /// The value that the session publishes as a candidate in an election.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Cow<'a, str>>,
-}
-
-/// A lock.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Lock<'a> {
-    name: &'a str,
-    /// Maximum number of concurrent holders. Null if the lock has no holders or waiters.
-    permits: Option<u32>,
-    /// The current holders.
-    holders: Vec<Contender<'a>>,
-    /// The waiters, in queue order.
-    waiting: Vec<Contender<'a>>,
-}
-
-/// A page of locks.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct LockPage<'a> {
-    /// The store's revision that the page reflects.
-    revision: u64,
-    items: Vec<Lock<'a>>,
-    /// The `after` value for the next page. Null on the last page.
-    next: Option<&'a str>,
-}
-
-impl<'a> Lock<'a> {
-    fn new(view: &'a State, name: &'a str) -> Self {
-        let mut lock = Self {
-            name,
-            permits: None,
-            holders: Vec::new(),
-            waiting: Vec::new(),
+fn lock_info<'a>(view: &'a State, name: &'a str) -> Lock<'a> {
+    let mut lock = Lock {
+        name: name.into(),
+        permits: None,
+        holders: Vec::new(),
+        waiting: Vec::new(),
+    };
+    for LockEntry {
+        token,
+        granted,
+        request,
+        ..
+    } in view.lock_entries(name)
+    {
+        lock.permits = Some(request.permits);
+        let value = (!request.value.is_empty()).then(|| String::from_utf8_lossy(request.value));
+        let contenders = if granted {
+            &mut lock.holders
+        } else {
+            &mut lock.waiting
         };
-        for LockEntry {
+        contenders.push(Contender {
+            session: request.session,
             token,
-            granted,
-            request,
-            ..
-        } in view.lock_entries(name)
-        {
-            lock.permits = Some(request.permits);
-            let value = (!request.value.is_empty()).then(|| String::from_utf8_lossy(request.value));
-            let contenders = if granted {
-                &mut lock.holders
-            } else {
-                &mut lock.waiting
-            };
-            contenders.push(Contender {
-                session: request.session,
-                token,
-                value,
-            });
-        }
-        lock
+            value,
+        });
     }
+    lock
+}
 
-    /// Returns an upper bound on the JSON size, including the name repeated as a page's `next`.
-    fn size_bytes(&self) -> usize {
-        let contender = |contender: &Contender<'_>| {
-            128 + contender.value.as_deref().map_or(0, json_string_bytes)
-        };
-        128 + 2 * json_string_bytes(self.name)
-            + self
-                .holders
-                .iter()
-                .chain(&self.waiting)
-                .map(contender)
-                .sum::<usize>()
-    }
+/// Returns an upper bound on the JSON size, including the name repeated as a page's `next`.
+fn lock_size_bytes(lock: &Lock<'_>) -> usize {
+    let contender =
+        |contender: &Contender<'_>| 128 + contender.value.as_deref().map_or(0, json_string_bytes);
+    128 + 2 * json_string_bytes(&*lock.name)
+        + lock
+            .holders
+            .iter()
+            .chain(&lock.waiting)
+            .map(contender)
+            .sum::<usize>()
 }
 
 /// Acquire a lock
@@ -282,9 +235,9 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let (view, reservation) = caller
-        .reserve_response(view, |view| Lock::new(view, &name).size_bytes())
+        .reserve_response(view, |view| lock_size_bytes(&lock_info(view, &name)))
         .await?;
-    let response = reservation.into_response(&Lock::new(&view, &name), Format::Json)?;
+    let response = reservation.into_response(&lock_info(&view, &name), Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
@@ -356,14 +309,14 @@ fn page<'a>(
 ) -> (LockPage<'a>, usize) {
     let mut names = view.locks(prefix, after);
     let (items, bytes) = take_page(
-        names.by_ref().map(|name| Lock::new(view, name)),
+        names.by_ref().map(|name| lock_info(view, name)),
         limit,
-        Lock::size_bytes,
+        lock_size_bytes,
     );
     let next = names
         .next()
         .and_then(|_| items.last())
-        .map(|last| last.name);
+        .map(|last| last.name.clone());
     (
         LockPage {
             revision: view.revision(),

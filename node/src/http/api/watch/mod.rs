@@ -13,8 +13,9 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
+use hearth_api::headers::LAST_EVENT_ID;
 use hearth_raft::EventId;
 use utoipa::IntoParams;
 
@@ -26,8 +27,6 @@ use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid};
 use crate::http::request::{RequestHead, path};
 use crate::http::response::{X_ACCEL_BUFFERING, data_headers};
-
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 errors!(WatchErrors: InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Overloaded, NoLeader, RevisionNotReached);
 

@@ -15,6 +15,7 @@ use std::task::{Context, Poll, ready};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use hearth_api::watch::{DeleteEventData, ErrorEventData, PutEventData};
 use hearth_raft::{Change, Event, EventId, Record, WatchOutcome, Watcher};
 use hyper::body::{Body, Frame};
 use serde::Serialize;
@@ -33,36 +34,6 @@ const CHUNK_BYTES: usize = 16 * 1024;
 /// concatenated.
 const VALUE_PART_BYTES: usize = 12 * 1024;
 const _: () = assert!(VALUE_PART_BYTES.is_multiple_of(3));
-
-/// The data of a `put` event, excluding the value.
-#[derive(Serialize)]
-struct PutEvent<'a> {
-    key: &'a str,
-    revision: u64,
-    created_revision: u64,
-    created: bool,
-    content_type: Option<&'a str>,
-    size: usize,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires_in_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    session: Option<u64>,
-}
-
-/// The data of a `delete` or `expire` event.
-#[derive(Serialize)]
-struct DeleteEvent<'a> {
-    key: &'a str,
-    revision: u64,
-}
-
-/// The data of an `overflow` event.
-#[derive(Serialize)]
-struct OverflowEvent<'a> {
-    code: &'a str,
-    detail: &'a str,
-    resume_after: String,
-}
 
 /// An event that has been read but not completely written.
 struct PendingEvent {
@@ -124,8 +95,8 @@ impl EventStream {
 
     fn prepare(&self, Event { id, key, change }: Event) -> PendingEvent {
         let (mut preamble, mut value) = (String::new(), None);
-        let deletion = DeleteEvent {
-            key: &key,
+        let deletion = DeleteEventData {
+            key: (&*key).into(),
             revision: id.revision(),
         };
         match &change {
@@ -184,20 +155,22 @@ impl EventStream {
         }
     }
 
-    fn put_event<'a>(&self, key: &'a str, record: &'a Record, created: bool) -> PutEvent<'a> {
+    fn put_event<'a>(&self, key: &'a str, record: &'a Record, created: bool) -> PutEventData<'a> {
         let now_ms = || self.app.store.get().map_or(0, |store| store.now_ms());
-        PutEvent {
-            key,
+        PutEventData {
+            key: key.into(),
             revision: record.revision,
             created_revision: record.created_revision,
             created,
             content_type: Some(&*record.content_type)
-                .filter(|content_type| !content_type.is_empty()),
+                .filter(|content_type| !content_type.is_empty())
+                .map(Into::into),
             size: record.value().len(),
             expires_in_ms: record
                 .expires_at_ms()
                 .map(|at_ms| at_ms.saturating_sub(now_ms())),
             session: record.session(),
+            value: None,
         }
     }
 
@@ -228,11 +201,12 @@ impl EventStream {
         match outcome {
             WatchOutcome::Overflow => {
                 self.app.streams.record_overflow();
-                let data = OverflowEvent {
-                    code: "overflow",
+                let data = ErrorEventData {
+                    code: "overflow".into(),
                     detail: "events were evicted before the client read them. Read faster, or \
-                        raise watch.history_bytes or watch.backlog_bytes",
-                    resume_after: self.watcher.position().to_string(),
+                        raise watch.history_bytes or watch.backlog_bytes"
+                        .into(),
+                    resume_after: Some(self.watcher.position().to_string()),
                 };
                 let _ = write!(out, "event: overflow\ndata: {}\n\n", json(&data));
             }

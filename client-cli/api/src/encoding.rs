@@ -1,0 +1,109 @@
+//! The encoding of binary values in JSON and CBOR.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::display::Base64Display;
+use base64::prelude::BASE64_STANDARD;
+use serde::de::{Error, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Bytes that serialize as base64 (RFC 4648) in JSON, without an intermediate copy, and as a byte
+/// string in CBOR.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Base64<T>(pub T);
+
+impl<T: AsRef<[u8]>> Base64<T> {
+    /// Returns the length of the JSON encoding.
+    pub fn json_bytes(&self) -> usize {
+        self.0.as_ref().len().div_ceil(3) * 4 + 2
+    }
+}
+
+impl<T: AsRef<[u8]>> Serialize for Base64<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if !serializer.is_human_readable() {
+            return serializer.serialize_bytes(self.0.as_ref());
+        }
+        serializer.collect_str(&Base64Display::new(self.0.as_ref(), &BASE64_STANDARD))
+    }
+}
+
+impl<'de, T: From<Vec<u8>>> Deserialize<'de> for Base64<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // Serde buffers untagged enums before deserializing them, which loses the information about
+        // the original format.
+        let bytes = deserializer.deserialize_any(BytesVisitor)?;
+        Ok(Self(bytes.into()))
+    }
+}
+
+struct BytesVisitor;
+
+impl Visitor<'_> for BytesVisitor {
+    type Value = Vec<u8>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("bytes or a base64 string")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Vec<u8>, E> {
+        BASE64_STANDARD
+            .decode(text)
+            .map_err(|error| E::custom(format!("not base64: {error}")))
+    }
+
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
+        Ok(bytes.to_vec())
+    }
+
+    fn visit_byte_buf<E: Error>(self, bytes: Vec<u8>) -> Result<Vec<u8>, E> {
+        Ok(bytes)
+    }
+}
+
+/// Serde adapter that encodes a `Bytes` field like [`Base64`].
+pub(crate) mod base64_bytes {
+    use bytes::Bytes;
+
+    use super::{Base64, Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(
+        bytes: &Bytes,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        Base64(bytes).serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Bytes, D::Error> {
+        Base64::deserialize(deserializer).map(|bytes| bytes.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_bytes_matches_encoded_length() {
+        for bytes in 0..10_000 {
+            let value = Base64(vec![0xfb; bytes]);
+            let json = serde_json::to_string(&value).unwrap();
+            assert_eq!(json.len(), value.json_bytes());
+        }
+        assert_eq!(
+            serde_json::to_string(&Base64(b"\xfb\xf0")).unwrap(),
+            "\"+/A=\""
+        );
+    }
+
+    #[test]
+    fn parses_base64() {
+        let parse = serde_json::from_str::<Base64<Vec<u8>>>;
+        assert_eq!(parse(r#""AP8=""#).unwrap().0, [0, 255]);
+        let error = parse(r#""*""#).unwrap_err().to_string();
+        assert!(error.starts_with("not base64: "), "{error}");
+    }
+}

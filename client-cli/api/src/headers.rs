@@ -1,0 +1,35 @@
+//! Header names and media types.
+
+use http::HeaderName;
+
+/// Media type of CBOR (RFC 8949), which has the same fields as JSON but carries raw bytes.
+pub const CBOR: &str = "application/cbor";
+/// Media type of problem details (RFC 9457).
+pub const PROBLEM_JSON: &str = "application/problem+json";
+
+/// The store revision that a response reflects.
+pub const HEARTH_REVISION: HeaderName = HeaderName::from_static("hearth-revision");
+/// The name of the current leader.
+pub const HEARTH_LEADER: HeaderName = HeaderName::from_static("hearth-leader");
+/// On local reads, an upper bound on the staleness of the response, in milliseconds.
+pub const HEARTH_STALENESS_MS: HeaderName = HeaderName::from_static("hearth-staleness-ms");
+/// The time until a key expires, such as `1500ms`.
+pub const HEARTH_EXPIRES_IN: HeaderName = HeaderName::from_static("hearth-expires-in");
+/// The session that a key is attached to.
+pub const HEARTH_SESSION: HeaderName = HeaderName::from_static("hearth-session");
+/// Marks the cached response to an earlier request with the same idempotency key.
+pub const HEARTH_IDEMPOTENT_REPLAY: HeaderName =
+    HeaderName::from_static("hearth-idempotent-replay");
+/// On 410 `compacted`: the oldest revision after which the node can resume a watch.
+pub const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
+/// On 409 `risky_change`: the name that the client passes to accept the risk.
+pub const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
+/// Makes a write conditional on a lock, given as `name/token`.
+pub const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
+/// A client-chosen key under which a write is applied at most once.
+pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Seconds since a write was first sent with its idempotency key. A node that caches responses
+/// for a shorter time does not apply the write.
+pub const IDEMPOTENCY_KEY_AGE: HeaderName = HeaderName::from_static("idempotency-key-age");
+/// The ID of the last event received, after which a watch resumes.
+pub const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");

@@ -1,0 +1,73 @@
+//! `/v1/kv`: keys and pages of keys.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::Base64;
+
+/// Maximum number of keys per page.
+pub const PAGE_KEYS_MAX: u16 = 1000;
+
+/// The result of a put.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PutResponse {
+    /// The key that was written.
+    pub key: String,
+    /// The key's revision, which is also its ETag.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
+    pub revision: u64,
+    /// Whether the put created the key.
+    pub created: bool,
+}
+
+/// The result of a prefix delete.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DeletePrefixResponse {
+    /// Number of keys deleted.
+    pub deleted: u64,
+    /// The store revision after the delete.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
+    pub revision: u64,
+}
+
+/// A page of keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeyPage<'a> {
+    /// The store revision that the whole page reflects.
+    pub revision: u64,
+    /// The keys, in the requested order.
+    pub items: Vec<KeyItem<'a>>,
+    /// The value of `after` for the next page. Null on the last page.
+    pub next: Option<Cow<'a, str>>,
+}
+
+/// A key in a page.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeyItem<'a> {
+    /// The key.
+    pub key: Cow<'a, str>,
+    /// The revision of the key's last write, which is also its ETag.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
+    pub revision: u64,
+    /// The revision of the write that created the key.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
+    pub created_revision: u64,
+    /// The size of the value in bytes.
+    pub size: usize,
+    /// The stored media type. Null if the key was written without one.
+    pub content_type: Option<Cow<'a, str>>,
+    /// Milliseconds until the key expires. Null if the key has no TTL.
+    pub expires_in_ms: Option<u64>,
+    /// The session that the key is attached to. Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session: Option<u64>,
+    /// The value in Base64. Present only with `values=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub value: Option<Base64<Cow<'a, [u8]>>>,
+}

@@ -1,0 +1,25 @@
+//! The wire types of Hearth's HTTP API, shared by the server and the client.
+//!
+//! Request types reject unknown fields. Response types ignore them, and response enums have an
+//! `Unknown` variant, so that a client can talk to a newer server. Types with a lifetime borrow
+//! from the store when the server serializes them, and own their data when a client parses them.
+//!
+//! With the `openapi` feature, the doc comments also describe the schemas in `/openapi.json`.
+
+pub mod age;
+pub mod batch;
+pub mod diagnosis;
+pub mod encoding;
+pub mod error;
+pub mod headers;
+pub mod kv;
+pub mod locks;
+pub mod membership;
+mod open_enum;
+#[cfg(feature = "openapi")]
+pub mod schema;
+pub mod sessions;
+pub mod tokens;
+pub mod txn;
+pub mod verification;
+pub mod watch;

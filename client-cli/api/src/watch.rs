@@ -1,0 +1,56 @@
+//! The data of the server-sent events of a watch.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::Base64;
+
+/// The data of a `put` event.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PutEventData<'a> {
+    /// The key that was written.
+    pub key: Cow<'a, str>,
+    /// The revision of the write.
+    pub revision: u64,
+    /// The revision that created the key.
+    pub created_revision: u64,
+    /// Whether the write created the key.
+    pub created: bool,
+    /// The stored media type, if any.
+    pub content_type: Option<Cow<'a, str>>,
+    /// The size of the value in bytes.
+    pub size: usize,
+    /// Milliseconds until the key expires, if it has a TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_in_ms: Option<u64>,
+    /// The session that the key is attached to, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session: Option<u64>,
+    /// The value, if requested. The server leaves it unset and streams the value separately.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<Base64<Bytes>>,
+}
+
+/// The data of a `delete` or `expire` event.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DeleteEventData<'a> {
+    /// The key that was deleted.
+    pub key: Cow<'a, str>,
+    /// The revision of the deletion.
+    pub revision: u64,
+}
+
+/// The data of an `overflow` or `error` event, which ends the stream.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ErrorEventData<'a> {
+    /// The machine-readable reason.
+    pub code: Cow<'a, str>,
+    /// The reason and the remedy.
+    pub detail: Cow<'a, str>,
+    /// After an overflow, the position from which to resume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resume_after: Option<String>,
+}
