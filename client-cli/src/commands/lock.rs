@@ -25,7 +25,13 @@ pub struct Lock {
     #[command(flatten)]
     options: HoldOptions,
     /// Maximum number of concurrent holders. All contenders must specify the same value
-    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000), requires = "command")]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..=1000),
+        requires = "command"
+    )]
     pub permits: u32,
     /// Command to run, with its arguments
     #[arg(last = true, value_name = "COMMAND")]

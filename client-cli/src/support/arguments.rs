@@ -20,7 +20,12 @@ pub struct ConsistencyArgs {
     #[arg(long, value_enum, default_value_t)]
     pub consistency: ConsistencyLevel,
     /// Read the node's local state if it is at most this stale, e.g. 500ms or 2s
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "consistency")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = duration::parse,
+        conflicts_with = "consistency"
+    )]
     pub max_staleness: Option<Duration>,
 }
 

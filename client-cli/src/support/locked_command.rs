@@ -51,14 +51,30 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, clap::Args)]
 pub(crate) struct HoldOptions {
     /// Session TTL: how long the lock stays held if this machine fails, from 1s to 1d
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl, requires = "command")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "10s",
+        value_parser = parse_ttl,
+        requires = "command"
+    )]
     ttl: Duration,
     /// Maximum time to wait for the lock; 0 tries once [default: no limit, even during an outage]
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_or_zero, requires = "command")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = duration::parse_or_zero,
+        requires = "command"
+    )]
     wait: Option<Duration>,
     /// Maximum time between SIGTERM and SIGKILL. If given, also applies to a forwarded SIGTERM or
     /// SIGINT [default: a fifth of --ttl, up to 10s]
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_or_zero, requires = "command")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = duration::parse_or_zero,
+        requires = "command"
+    )]
     grace: Option<Duration>,
     /// Print no progress messages, and no error if the lock is taken
     #[arg(short, long, requires = "command")]

@@ -32,9 +32,11 @@ use crate::http::request::preconditions::{
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path, preconditions};
 
-errors!(AppendErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidName, InvalidAge, LockLost, BodyTooLarge,
-    IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
-errors!(ListErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFailed, Overloaded, NoLeader);
+errors!(AppendErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidName, InvalidAge,
+    LockLost, BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader,
+    OutcomeUnknown, StorageFull);
+errors!(ListErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFailed, Overloaded,
+    NoLeader);
 errors!(DeleteErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFailed, LockLost,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
@@ -109,7 +111,10 @@ impl AgeRows {
     put, path = "/age", tag = "ages", operation_id = "age_append",
     params(WriteHeaders),
     request_body(content = AppendRequest),
-    responses((status = 200, description = "The age was appended", body = AppendResponse), AppendErrors),
+    responses(
+        (status = 200, description = "The age was appended", body = AppendResponse),
+        AppendErrors
+    ),
 )]
 pub(crate) async fn append(
     caller: Caller,
@@ -147,15 +152,27 @@ pub(crate) async fn append(
 #[utoipa::path(
     get, path = "/age/{name}", tag = "ages", operation_id = "age_list",
     params(
-        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded", min_length = 1, max_length = 256),
-        ReadQuery, ReadConditions,
+        (
+            "name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded",
+            min_length = 1, max_length = 256
+        ),
+        ReadQuery, ReadConditions
     ),
     responses(
-        (status = 200, description = "The age list", body = Ages,
-            headers(("etag" = String, description = "The list's revision in quotes, if the list exists"))),
-        (status = 304, description = "Not modified: If-None-Match matches the list's revision",
-            headers(("etag" = String, description = "The list's revision in quotes"))),
-        ListErrors,
+        (
+            status = 200, description = "The age list", body = Ages,
+            headers(
+                (
+                    "etag" = String,
+                    description = "The list's revision in quotes, if the list exists"
+                )
+            )
+        ),
+        (
+            status = 304, description = "Not modified: If-None-Match matches the list's revision",
+            headers(("etag" = String, description = "The list's revision in quotes"))
+        ),
+        ListErrors
     ),
 )]
 pub(crate) async fn list(
@@ -221,8 +238,11 @@ pub(crate) async fn list(
 #[utoipa::path(
     delete, path = "/age/{name}", tag = "ages", operation_id = "age_delete",
     params(
-        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded", min_length = 1, max_length = 256),
-        WriteConditions, WriteHeaders,
+        (
+            "name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded",
+            min_length = 1, max_length = 256
+        ),
+        WriteConditions, WriteHeaders
     ),
     responses((status = 204, description = "The list was deleted or did not exist"), DeleteErrors),
 )]

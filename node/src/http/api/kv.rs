@@ -41,12 +41,14 @@ const UNCHARGED_BYTES_MAX: usize = 4096;
 /// Maximum TTL: 100 years.
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
 
-errors!(GetErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, PreconditionFailed, KeyTooLong, Overloaded, NoLeader);
-errors!(PutErrors: InvalidKey, InvalidParameter, InvalidHeader, InvalidBody, PreconditionFailed, LockLost, BodyTooLarge,
-    SessionNotFound, SessionFull,
-    KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
-errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, PreconditionFailed, LockLost, KeyTooLong,
-    IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
+errors!(GetErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, PreconditionFailed,
+    KeyTooLong, Overloaded, NoLeader);
+errors!(PutErrors: InvalidKey, InvalidParameter, InvalidHeader, InvalidBody, PreconditionFailed,
+    LockLost, BodyTooLarge, SessionNotFound, SessionFull, KeyTooLong, IdempotencyKeyReused,
+    IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
+errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, PreconditionFailed,
+    LockLost, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader,
+    OutcomeUnknown);
 
 /// The query parameters of a put.
 #[derive(IntoParams)]
@@ -72,23 +74,47 @@ pub(crate) struct PutQuery {
 #[utoipa::path(
     get, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_get",
     params(
-        ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 1024),
-        ReadQuery, ReadConditions,
+        (
+            "key" = String, Path,
+            description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
+            min_length = 1, max_length = 1024
+        ),
+        ReadQuery, ReadConditions
     ),
     responses(
-        (status = 200, description = "The value", body = serde_json::Value, content_type = "*/*",
+        (
+            status = 200, description = "The value", body = serde_json::Value, content_type = "*/*",
             headers(
                 ("etag" = String, description = "The key's revision in quotes"),
-                ("hearth-expires-in" = String, description = "Time until the key expires, such as `1500ms`. Absent if the key has no TTL"),
-                ("hearth-session" = u64, description = "The session that the key is attached to. Absent if there is none"),
-            )),
-        (status = 304, description = "The key's revision matches If-None-Match",
+                (
+                    "hearth-expires-in" = String,
+                    description = "Time until the key expires, such as `1500ms`. Absent if the key \
+                        has no TTL"
+                ),
+                (
+                    "hearth-session" = u64,
+                    description = "The session that the key is attached to. Absent if there is \
+                        none"
+                )
+            )
+        ),
+        (
+            status = 304, description = "The key's revision matches If-None-Match",
             headers(
                 ("etag" = String, description = "The key's revision in quotes"),
-                ("hearth-expires-in" = String, description = "Time until the key expires, such as `1500ms`. Absent if the key has no TTL"),
-                ("hearth-session" = u64, description = "The session that the key is attached to. Absent if there is none"),
-            )),
-        GetErrors,
+                (
+                    "hearth-expires-in" = String,
+                    description = "Time until the key expires, such as `1500ms`. Absent if the key \
+                        has no TTL"
+                ),
+                (
+                    "hearth-session" = u64,
+                    description = "The session that the key is attached to. Absent if there is \
+                        none"
+                )
+            )
+        ),
+        GetErrors
     ),
 )]
 pub(crate) async fn get(
@@ -161,16 +187,27 @@ pub(crate) async fn get(
 #[utoipa::path(
     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
     params(
-        ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 1024),
-        PutQuery, WriteConditions, WriteHeaders,
+        (
+            "key" = String, Path,
+            description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
+            min_length = 1, max_length = 1024
+        ),
+        PutQuery, WriteConditions, WriteHeaders
     ),
-    request_body(content_type = "application/octet-stream", description = "The value, with any Content-Type of up to 256 bytes"),
+    request_body(
+        content_type = "application/octet-stream",
+        description = "The value, with any Content-Type of up to 256 bytes"
+    ),
     responses(
-        (status = 200, description = "The key was overwritten", body = PutResponse,
-            headers(("etag" = String, description = "The key's revision in quotes"))),
-        (status = 201, description = "The key was created", body = PutResponse,
-            headers(("etag" = String, description = "The key's revision in quotes"))),
-        PutErrors,
+        (
+            status = 200, description = "The key was overwritten", body = PutResponse,
+            headers(("etag" = String, description = "The key's revision in quotes"))
+        ),
+        (
+            status = 201, description = "The key was created", body = PutResponse,
+            headers(("etag" = String, description = "The key's revision in quotes"))
+        ),
+        PutErrors
     ),
 )]
 pub(crate) async fn put(
@@ -255,8 +292,12 @@ pub(crate) async fn put(
 #[utoipa::path(
     delete, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_delete",
     params(
-        ("key" = String, Path, description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 1024),
-        WriteConditions, WriteHeaders,
+        (
+            "key" = String, Path,
+            description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
+            min_length = 1, max_length = 1024
+        ),
+        WriteConditions, WriteHeaders
     ),
     responses((status = 204, description = "The key was deleted"), DeleteErrors),
 )]

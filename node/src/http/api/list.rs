@@ -29,8 +29,8 @@ const ITEM_JSON_BYTES: usize = 200;
 const COUNTED_BEFORE_PACING: usize = 2048;
 
 errors!(ListErrors: InvalidParameter, KeyTooLong, Overloaded, NoLeader, RevisionNotReached);
-errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge, KeyTooLong, IdempotencyKeyReused,
-    IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
+errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge, KeyTooLong,
+    IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// The query parameters of a list request, in addition to [`ReadQuery`].
 #[derive(IntoParams)]
@@ -209,7 +209,10 @@ fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> Ke
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys", operation_id = "kv_delete_prefix",
     params(DeleteQuery, WriteHeaders),
-    responses((status = 200, description = "The keys were deleted", body = DeletePrefixResponse), DeleteErrors),
+    responses(
+        (status = 200, description = "The keys were deleted", body = DeletePrefixResponse),
+        DeleteErrors
+    ),
 )]
 pub(crate) async fn delete(
     caller: Caller,

@@ -32,12 +32,12 @@ const LIMIT_DEFAULT: u64 = 100;
 /// Skipping this many sessions costs about as much as one write.
 const SESSIONS_PER_COST: u64 = 64;
 
-errors!(OpenErrors: InvalidParameter, InvalidHeader, LockLost, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader,
-    OutcomeUnknown, StorageFull);
+errors!(OpenErrors: InvalidParameter, InvalidHeader, LockLost, IdempotencyKeyReused,
+    IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
 errors!(ListErrors: InvalidParameter, Overloaded, NoLeader);
 errors!(GetErrors: InvalidParameter, SessionNotFound, Overloaded, NoLeader);
-errors!(EndErrors: InvalidParameter, InvalidHeader, SessionNotFound, LockLost, IdempotencyKeyReused, IdempotencyFull, Overloaded,
-    NoLeader, OutcomeUnknown);
+errors!(EndErrors: InvalidParameter, InvalidHeader, SessionNotFound, LockLost, IdempotencyKeyReused,
+    IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// Query parameters for opening a session.
 #[derive(IntoParams)]
@@ -202,7 +202,10 @@ pub(crate) async fn open(
 #[utoipa::path(
     get, path = "/v1/sessions", tag = "sessions", operation_id = "session_list",
     params(ListQuery),
-    responses((status = 200, description = "A page of sessions", body = SessionPage<'static>), ListErrors),
+    responses(
+        (status = 200, description = "A page of sessions", body = SessionPage<'static>),
+        ListErrors
+    ),
 )]
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["after", "limit"])?;
@@ -263,7 +266,8 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 /// Extends the session to its full TTL, counted from the moment the request was sent. Renewals are
 /// cheap because they write nothing to the log.
 #[utoipa::path(
-    post, path = "/v1/sessions/{id}/keepalive", tag = "sessions", operation_id = "session_keepalive",
+    post, path = "/v1/sessions/{id}/keepalive", tag = "sessions",
+    operation_id = "session_keepalive",
     params(("id" = u64, Path, description = "The session ID")),
     responses((status = 204, description = "The session was renewed"), GetErrors),
 )]

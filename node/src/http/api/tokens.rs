@@ -31,10 +31,11 @@ const ITEM_BYTES: usize = 256;
 /// Maximum number of prefixes of one token.
 const PREFIXES_MAX: usize = 32;
 
-errors!(CreateErrors: InvalidParameter, InvalidBody, Impossible, NameTaken, TokensFull, BodyTooLarge, Overloaded, NoLeader,
-    OutcomeUnknown, StorageFull);
+errors!(CreateErrors: InvalidParameter, InvalidBody, Impossible, NameTaken, TokensFull,
+    BodyTooLarge, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
 errors!(ListErrors: InvalidParameter, Overloaded, NoLeader);
-errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigured, Overloaded, NoLeader, OutcomeUnknown);
+errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigured, Overloaded,
+    NoLeader, OutcomeUnknown);
 
 /// Create a token
 ///
@@ -42,7 +43,10 @@ errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigu
 #[utoipa::path(
     post, path = "/v1/tokens", tag = "cluster", operation_id = "token_create",
     request_body(content = NewToken),
-    responses((status = 201, description = "The token, with its secret", body = CreatedToken), CreateErrors),
+    responses(
+        (status = 201, description = "The token, with its secret", body = CreatedToken),
+        CreateErrors
+    ),
 )]
 pub(crate) async fn create(
     caller: Caller,

@@ -33,9 +33,9 @@ pub(crate) const OPERATION_BYTES: usize = 1024;
 /// The cost of attaching a key to a session, which requires counting the session's keys.
 pub(crate) const SESSION_PUT_COST: usize = 4;
 
-errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger, IntegerOverflow, BodyTooLarge,
-    ResultTooLarge, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown,
-    StorageFull, LockLost, SessionNotFound, SessionFull);
+errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger, IntegerOverflow,
+    BodyTooLarge, ResultTooLarge, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded,
+    NoLeader, OutcomeUnknown, StorageFull, LockLost, SessionNotFound, SessionFull);
 
 /// A transaction. `then` and `else` may have at most 128 operations in total.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -170,7 +170,10 @@ pub(crate) fn read_memory_bytes(value_bytes: u64) -> usize {
     post, path = "/v1/txn", tag = "keys", operation_id = "txn_apply",
     params(WriteHeaders),
     request_body(content = TxnRequest, description = "At most 4 MiB"),
-    responses((status = 200, description = "The transaction was applied", body = TxnResponse), ApplyErrors),
+    responses(
+        (status = 200, description = "The transaction was applied", body = TxnResponse),
+        ApplyErrors
+    ),
 )]
 pub(crate) async fn apply(
     caller: Caller,

@@ -39,7 +39,8 @@ use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
 use crate::http::response::data_headers;
 
-errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidAge, BodyTooLarge, KeyTooLong, Overloaded);
+errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidAge, BodyTooLarge,
+    KeyTooLong, Overloaded);
 
 /// A batch of operations.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -175,10 +176,16 @@ impl TryFrom<OperationFields> for BatchOperation {
 #[utoipa::path(
     post, path = "/v1/batch", tag = "keys", operation_id = "batch_apply",
     params(WriteHeaders),
-    request_body(content((BatchRequest = "application/json"), (BatchRequest = "application/cbor")), description = "At most 4 MiB"),
+    request_body(
+        content((BatchRequest = "application/json"), (BatchRequest = "application/cbor")),
+        description = "At most 4 MiB"
+    ),
     responses(
-        (status = 200, description = "The result of each operation", content((BatchResponse = "application/json"), (BatchResponse = "application/cbor"))),
-        ApplyErrors,
+        (
+            status = 200, description = "The result of each operation",
+            content((BatchResponse = "application/json"), (BatchResponse = "application/cbor"))
+        ),
+        ApplyErrors
     ),
 )]
 pub(crate) async fn apply(

@@ -12,8 +12,9 @@ use crate::http::request::RequestHead;
 use crate::http::request::body::read;
 use crate::http::request::caller::Caller;
 
-errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, Pointless, Impossible, NotCaughtUp,
-    MemberUnreachable, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader, NoQuorum, OutcomeUnknown);
+errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, Pointless, Impossible,
+    NotCaughtUp, MemberUnreachable, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,
+    NoQuorum, OutcomeUnknown);
 
 /// Transfer leadership
 ///
@@ -23,7 +24,10 @@ errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, Pointless
     post, path = "/v1/cluster/leader", tag = "cluster", operation_id = "cluster_transfer",
     params(ChangeQuery),
     request_body(content = NewLeader),
-    responses((status = 200, description = "Leadership was transferred", body = MembershipChangeResponse), TransferErrors),
+    responses(
+        (status = 200, description = "Leadership was transferred", body = MembershipChangeResponse),
+        TransferErrors
+    ),
 )]
 pub(crate) async fn transfer(
     caller: Caller,

@@ -19,14 +19,17 @@ use crate::http::request::path::percent_decode;
 /// The common prefix of all single-member paths.
 const MEMBER_PATH_PREFIX: &str = "/v1/cluster/members/";
 
-errors!(AddErrors: InvalidParameter, InvalidBody, MemberNotFound, NameTaken, AddressTaken, Pointless, Risky, Impossible,
-    ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader, NoQuorum, OutcomeUnknown);
-errors!(AddressErrors: InvalidParameter, InvalidName, InvalidBody, MemberNotFound, AddressTaken, Pointless, Impossible,
-    ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader, NoQuorum, OutcomeUnknown);
-errors!(PromoteErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible, NotCaughtUp,
-    MemberUnreachable, ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
-errors!(LeaveErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible, ChangeUnderway,
-    LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
+errors!(AddErrors: InvalidParameter, InvalidBody, MemberNotFound, NameTaken, AddressTaken,
+    Pointless, Risky, Impossible, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,
+    NoQuorum, OutcomeUnknown);
+errors!(AddressErrors: InvalidParameter, InvalidName, InvalidBody, MemberNotFound, AddressTaken,
+    Pointless, Impossible, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,
+    NoQuorum, OutcomeUnknown);
+errors!(PromoteErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible,
+    NotCaughtUp, MemberUnreachable, ChangeUnderway, LevelTooLow, NoLeader, NoQuorum,
+    OutcomeUnknown);
+errors!(LeaveErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible,
+    ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
 
 /// Add a member
 ///
@@ -35,7 +38,10 @@ errors!(LeaveErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, R
     post, path = "/v1/cluster/members", tag = "cluster", operation_id = "cluster_member_add",
     params(ChangeQuery),
     request_body(content = NewMember),
-    responses((status = 200, description = "The member ID was reserved", body = MembershipChangeResponse), AddErrors),
+    responses(
+        (status = 200, description = "The member ID was reserved", body = MembershipChangeResponse),
+        AddErrors
+    ),
 )]
 pub(crate) async fn add(
     caller: Caller,
@@ -108,9 +114,16 @@ fn parse_address_field(field: &str, text: &str) -> Result<String, Problem> {
 ///
 /// The learner must have caught up with the log.
 #[utoipa::path(
-    post, path = "/v1/cluster/members/{member}/promote", tag = "cluster", operation_id = "cluster_member_promote",
-    params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
-    responses((status = 200, description = "The member is now a voter", body = MembershipChangeResponse), PromoteErrors),
+    post, path = "/v1/cluster/members/{member}/promote", tag = "cluster",
+    operation_id = "cluster_member_promote",
+    params(
+        ("member" = String, Path, description = "Name or ID of the member", min_length = 1),
+        ChangeQuery
+    ),
+    responses(
+        (status = 200, description = "The member is now a voter", body = MembershipChangeResponse),
+        PromoteErrors
+    ),
 )]
 pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = member_from_path(&uri, "/promote")?;
@@ -122,9 +135,19 @@ pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Response, Proble
 /// The member stays in the cluster as a learner. If it is the leader, it transfers leadership
 /// first.
 #[utoipa::path(
-    post, path = "/v1/cluster/members/{member}/demote", tag = "cluster", operation_id = "cluster_member_demote",
-    params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
-    responses((status = 200, description = "The member is now a learner", body = MembershipChangeResponse), LeaveErrors),
+    post, path = "/v1/cluster/members/{member}/demote", tag = "cluster",
+    operation_id = "cluster_member_demote",
+    params(
+        ("member" = String, Path, description = "Name or ID of the member", min_length = 1),
+        ChangeQuery
+    ),
+    responses(
+        (
+            status = 200, description = "The member is now a learner",
+            body = MembershipChangeResponse
+        ),
+        LeaveErrors
+    ),
 )]
 pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = member_from_path(&uri, "/demote")?;
@@ -136,9 +159,16 @@ pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Response, Problem
 /// Removal is permanent: the member's data directory can never be used in this cluster again. If
 /// the member is the leader, it transfers leadership first.
 #[utoipa::path(
-    delete, path = "/v1/cluster/members/{member}", tag = "cluster", operation_id = "cluster_member_remove",
-    params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
-    responses((status = 200, description = "The member was removed", body = MembershipChangeResponse), LeaveErrors),
+    delete, path = "/v1/cluster/members/{member}", tag = "cluster",
+    operation_id = "cluster_member_remove",
+    params(
+        ("member" = String, Path, description = "Name or ID of the member", min_length = 1),
+        ChangeQuery
+    ),
+    responses(
+        (status = 200, description = "The member was removed", body = MembershipChangeResponse),
+        LeaveErrors
+    ),
 )]
 pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = member_from_path(&uri, "")?;
@@ -149,10 +179,17 @@ pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem
 ///
 /// Members advertise their own addresses at startup. Use this only for a member that cannot do so.
 #[utoipa::path(
-    put, path = "/v1/cluster/members/{member}/address", tag = "cluster", operation_id = "cluster_member_address",
-    params(("member" = String, Path, description = "Name or ID of the member", min_length = 1), ChangeQuery),
+    put, path = "/v1/cluster/members/{member}/address", tag = "cluster",
+    operation_id = "cluster_member_address",
+    params(
+        ("member" = String, Path, description = "Name or ID of the member", min_length = 1),
+        ChangeQuery
+    ),
     request_body(content = NewAddress),
-    responses((status = 200, description = "The addresses were updated", body = MembershipChangeResponse), AddressErrors),
+    responses(
+        (status = 200, description = "The addresses were updated", body = MembershipChangeResponse),
+        AddressErrors
+    ),
 )]
 pub(crate) async fn update_address(
     caller: Caller,

@@ -10,8 +10,8 @@ use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
 
-errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnreachable, ChangeUnderway, LevelTooLow,
-    NoLeader, NoQuorum, OutcomeUnknown);
+errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnreachable,
+    ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
 
 /// Raise the cluster's feature level
 ///
@@ -20,7 +20,13 @@ errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnr
 #[utoipa::path(
     post, path = "/v1/cluster/upgrade", tag = "cluster", operation_id = "cluster_upgrade",
     params(ChangeQuery),
-    responses((status = 200, description = "The feature level was raised", body = MembershipChangeResponse), UpgradeErrors),
+    responses(
+        (
+            status = 200, description = "The feature level was raised",
+            body = MembershipChangeResponse
+        ),
+        UpgradeErrors
+    ),
 )]
 pub(crate) async fn upgrade(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     execute_change(&caller, &uri, MemberChange::Upgrade).await

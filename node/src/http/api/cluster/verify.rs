@@ -19,7 +19,10 @@ errors!(VerifyErrors: InvalidParameter, Overloaded, NoLeader);
 /// quarantines itself.
 #[utoipa::path(
     post, path = "/v1/cluster/verify", tag = "cluster", operation_id = "cluster_verify",
-    responses((status = 200, description = "The result of the hash check", body = VerifyResponse), VerifyErrors),
+    responses(
+        (status = 200, description = "The result of the hash check", body = VerifyResponse),
+        VerifyErrors
+    ),
 )]
 pub(crate) async fn verify(caller: Caller, uri: Uri) -> Result<Json<VerifyResponse>, Problem> {
     reject_query(&uri)?;

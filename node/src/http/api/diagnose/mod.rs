@@ -41,8 +41,16 @@ errors!(DiagnoseErrors: InvalidParameter, Overloaded);
 /// unreachable, `error` is set and `files` is empty.
 #[utoipa::path(
     get, path = "/v1/diagnose", tag = "cluster", operation_id = "diagnose",
-    params(("node" = Option<String>, Query, description = "The name of the member. Defaults to the node that receives the request")),
-    responses((status = 200, description = "The member's diagnostics", body = Diagnosis), DiagnoseErrors),
+    params(
+        (
+            "node" = Option<String>, Query,
+            description = "The name of the member. Defaults to the node that receives the request"
+        )
+    ),
+    responses(
+        (status = 200, description = "The member's diagnostics", body = Diagnosis),
+        DiagnoseErrors
+    ),
 )]
 pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let app = &caller.app;

@@ -76,11 +76,21 @@ pub(crate) struct WatchQuery {
 #[utoipa::path(
     put, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_stand",
     params(
-        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 256),
-        CampaignQuery, WriteHeaders,
+        (
+            "name" = String, Path,
+            description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
+            min_length = 1, max_length = 256
+        ),
+        CampaignQuery, WriteHeaders
     ),
-    request_body(content = String, content_type = "text/plain", description = "The value to publish. May be empty"),
-    responses((status = 200, description = "The session is the leader", body = AcquiredLock), TakeErrors),
+    request_body(
+        content = String, content_type = "text/plain",
+        description = "The value to publish. May be empty"
+    ),
+    responses(
+        (status = 200, description = "The session is the leader", body = AcquiredLock),
+        TakeErrors
+    ),
 )]
 pub(crate) async fn put(
     caller: Caller,
@@ -106,10 +116,17 @@ pub(crate) async fn put(
 #[utoipa::path(
     delete, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_resign",
     params(
-        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 256),
-        ReleaseQuery, WriteHeaders,
+        (
+            "name" = String, Path,
+            description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
+            min_length = 1, max_length = 256
+        ),
+        ReleaseQuery, WriteHeaders
     ),
-    responses((status = 204, description = "The session is no longer the leader or a candidate"), LeaveErrors),
+    responses(
+        (status = 204, description = "The session is no longer the leader or a candidate"),
+        LeaveErrors
+    ),
 )]
 pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     super::delete(caller, head).await
@@ -119,12 +136,19 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
 #[utoipa::path(
     get, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_get",
     params(
-        ("name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 256),
-        WatchQuery,
+        (
+            "name" = String, Path,
+            description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
+            min_length = 1, max_length = 256
+        ),
+        WatchQuery
     ),
     responses(
-        (status = 200, description = "The current leader", content((ElectionLeader = "application/json"), (String = "text/event-stream"))),
-        GetErrors,
+        (
+            status = 200, description = "The current leader",
+            content((ElectionLeader = "application/json"), (String = "text/event-stream"))
+        ),
+        GetErrors
     ),
 )]
 pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {

@@ -41,11 +41,12 @@ const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
 const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
 
-errors!(TakeErrors: InvalidParameter, InvalidName, InvalidBody, SessionNotFound, SessionFull, LockTaken, LockLost, OtherPermits,
-    BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, WaitInterrupted, OutcomeUnknown, StorageFull);
+errors!(TakeErrors: InvalidParameter, InvalidName, InvalidBody, SessionNotFound, SessionFull,
+    LockTaken, LockLost, OtherPermits, BodyTooLarge, IdempotencyKeyReused, IdempotencyFull,
+    Overloaded, NoLeader, WaitInterrupted, OutcomeUnknown, StorageFull);
 errors!(GetErrors: InvalidParameter, InvalidName, Overloaded, NoLeader);
-errors!(LeaveErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, IdempotencyKeyReused, IdempotencyFull, Overloaded,
-    NoLeader, OutcomeUnknown);
+errors!(LeaveErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, IdempotencyKeyReused,
+    IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// Query parameters for acquiring a lock.
 #[derive(IntoParams)]
@@ -156,10 +157,18 @@ fn lock_size_bytes(lock: &Lock<'_>) -> usize {
 #[utoipa::path(
     put, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_take",
     params(
-        ("name" = String, Path, description = "Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 256),
-        AcquireQuery, WriteHeaders,
+        (
+            "name" = String, Path,
+            description = "Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not \
+                be encoded",
+            min_length = 1, max_length = 256
+        ),
+        AcquireQuery, WriteHeaders
     ),
-    responses((status = 200, description = "The session holds the lock", body = AcquiredLock), TakeErrors),
+    responses(
+        (status = 200, description = "The session holds the lock", body = AcquiredLock),
+        TakeErrors
+    ),
 )]
 pub(crate) async fn put(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let query = Parameters::parse(&head.uri, &["session", "wait", "keep", "permits"])?;
@@ -226,8 +235,22 @@ fn session(query: &Parameters) -> Result<u64, Problem> {
 /// Get a lock
 #[utoipa::path(
     get, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_get",
-    params(("name" = String, Path, description = "Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 256)),
-    responses((status = 200, description = "The holders and waiters. Both lists are empty if the lock is free", body = Lock<'static>), GetErrors),
+    params(
+        (
+            "name" = String, Path,
+            description = "Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not \
+                be encoded",
+            min_length = 1, max_length = 256
+        )
+    ),
+    responses(
+        (
+            status = 200,
+            description = "The holders and waiters. Both lists are empty if the lock is free",
+            body = Lock<'static>
+        ),
+        GetErrors
+    ),
 )]
 pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
@@ -247,10 +270,18 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 #[utoipa::path(
     delete, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_leave",
     params(
-        ("name" = String, Path, description = "Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded", min_length = 1, max_length = 256),
-        ReleaseQuery, WriteHeaders,
+        (
+            "name" = String, Path,
+            description = "Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not \
+                be encoded",
+            min_length = 1, max_length = 256
+        ),
+        ReleaseQuery, WriteHeaders
     ),
-    responses((status = 204, description = "The session no longer holds or waits for the lock"), LeaveErrors),
+    responses(
+        (status = 204, description = "The session no longer holds or waits for the lock"),
+        LeaveErrors
+    ),
 )]
 pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let RequestHead { uri, headers, sent } = head;

@@ -28,7 +28,8 @@ use crate::http::request::parameters::{Parameters, invalid};
 use crate::http::request::{RequestHead, path};
 use crate::http::response::{X_ACCEL_BUFFERING, data_headers};
 
-errors!(WatchErrors: InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Overloaded, NoLeader, RevisionNotReached);
+errors!(WatchErrors: InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Overloaded, NoLeader,
+    RevisionNotReached);
 
 /// The query parameters of a watch.
 #[derive(IntoParams)]
@@ -83,10 +84,19 @@ pub(crate) struct LastEventId {
     get, path = "/v1/watch", tag = "keys", operation_id = "watch",
     params(WatchQuery, LastEventId),
     responses(
-        (status = 200, description = "The event stream. It starts after the revision given in the response headers",
+        (
+            status = 200,
+            description = "The event stream. It starts after the revision given in the response \
+                headers",
             body = String, content_type = "text/event-stream",
-            headers(("x-accel-buffering" = String, description = "`no`: tells proxies to forward each event immediately"))),
-        WatchErrors,
+            headers(
+                (
+                    "x-accel-buffering" = String,
+                    description = "`no`: tells proxies to forward each event immediately"
+                )
+            )
+        ),
+        WatchErrors
     ),
 )]
 pub(crate) async fn watch(
