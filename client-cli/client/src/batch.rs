@@ -4,9 +4,10 @@
 //! batch is not atomic. For all-or-nothing semantics, use [`txn`](crate::txn).
 //!
 //! ```no_run
-//! # async fn example(client: crate::client::Client) -> Result<(), crate::error::Error> {
-//! use crate::batch::Operation;
-//! use crate::idempotency::IdempotencyKey;
+//! # use hearth_client::{client::Client, error::Error};
+//! # async fn example(client: Client) -> Result<(), Error> {
+//! use hearth_client::batch::Operation;
+//! use hearth_client::idempotency::IdempotencyKey;
 //!
 //! let operations = [Operation::put("a", "1"), Operation::add("visits", 1), Operation::get("b")];
 //! for result in client.batch(&operations, Some(&IdempotencyKey::random())).await? {

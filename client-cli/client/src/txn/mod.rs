@@ -2,7 +2,7 @@
 //!
 //! ```
 //! use std::time::Duration;
-//! use crate::txn::{Op, Compare, Txn};
+//! use hearth_client::txn::{Op, Compare, Txn};
 //!
 //! // Acquire a lock if it is free, and count the acquisitions.
 //! let txn = Txn::new()
@@ -10,7 +10,8 @@
 //!     .then(Op::put("lock", "me").ttl(Duration::from_secs(30)))
 //!     .then(Op::add("taken", 1))
 //!     .or_else(Op::get("lock"));
-//! # assert!(serde_json::to_string(&txn).unwrap().starts_with(r#"{"if":[{"key":"lock","exists":false}]"#));
+//! # let json = serde_json::to_string(&txn).unwrap();
+//! # assert!(json.starts_with(r#"{"if":[{"key":"lock","exists":false}]"#));
 //! ```
 
 use std::time::Duration;
