@@ -1,8 +1,8 @@
 //! Metrics for writes and reads that go through Raft.
 
-use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, Registry};
+use prometheus::{Histogram, IntCounter, IntCounterVec, Registry};
 
-use crate::telemetry::metrics::{counter, counter_vec, gauge, histogram};
+use crate::telemetry::metrics::{counter_vec, histogram};
 use crate::types::write_outcome::{ProposeError, ProposeResult};
 
 /// Metrics for requests to the store.
@@ -13,9 +13,6 @@ pub(crate) struct StoreMetrics {
     pub(crate) read_index_duration_seconds: Histogram,
     forwarded_applied: IntCounter,
     forwarded: IntCounterVec,
-    pub(crate) sessions: IntGauge,
-    pub(crate) renewed_sessions: IntCounter,
-    pub(crate) expired_sessions: IntCounter,
 }
 
 impl StoreMetrics {
@@ -50,27 +47,9 @@ impl StoreMetrics {
             )?,
             forwarded_applied: forwarded.with_label_values(&["applied"]),
             forwarded,
-            sessions: gauge(
-                registry,
-                "hearth_sessions",
-                "Number of sessions in the cluster. Reported by the leader; 0 on other nodes.",
-            )?,
-            renewed_sessions: counter(
-                registry,
-                "hearth_sessions_renewed_total",
-                "Number of session renewals that this node handled as the leader.",
-            )?,
-            expired_sessions: counter(
-                registry,
-                "hearth_sessions_expired_total",
-                "Number of sessions that this node expired as the leader because they were not \
-                 renewed within their TTL.",
-            )?,
         })
     }
-}
 
-impl StoreMetrics {
     pub(crate) fn count_proposal(&self, outcome: &ProposeResult) {
         let label = match outcome {
             Ok(_) => return self.applied.inc(),

@@ -1,4 +1,4 @@
-//! Operations that this node handles locally: leader duties and queries about its own state.
+//! Validates commands and proposes them to Raft on the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,26 +8,18 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::clock::cluster_clock::{Clock, ClockV1};
+use crate::clock::cluster_clock::Clock;
 use crate::command::check::InvalidCommand;
 use crate::command::level::LEVEL_OLDEST;
 use crate::command::{Command, DecodedCommand};
 use crate::consensus::batcher::ProposalBatcher;
-use crate::consensus::elections::ElectionGate;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::StoreMetrics;
 use crate::consensus::proposal::{Claim, Proposal};
-use crate::consensus::read_index::ReadIndex;
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::state::contents::State;
 use crate::storage::disk::space::DiskMonitor;
-use crate::storage::hash_check::{HashStatus, StateDigest};
 use crate::storage::log::in_flight_sync::StallDetector;
-use crate::storage::quarantine::Divergence;
-use crate::store::sessions::table::SessionTracker;
 use crate::telemetry::stages::{StageTracker, TracedWrite};
-use crate::transport::rpc::message::{StateHashV1, StatusV1};
-use crate::types::id_codec::VoteV1;
 use crate::types::member_change::cluster_feature_level;
 use crate::types::write_outcome::{ProposeError, ProposeResult};
 
@@ -44,41 +36,34 @@ pub(crate) struct ProposalLimits {
     pub(crate) idempotency: IdempotencyLimits,
 }
 
-/// The local Raft instance and its supporting components.
-pub(crate) struct LocalRaft {
-    pub(crate) raft: Raft,
-    pub(crate) published: StateHandle,
+/// Validates commands and proposes them while this node is the leader.
+pub(crate) struct Proposer {
+    raft: Raft,
+    state: StateHandle,
     limits: ProposalLimits,
     proposal_permits: Arc<Semaphore>,
     idempotency_quota: IdempotencyQuota,
     batcher: ProposalBatcher,
-    pub(crate) clock: Arc<Clock>,
+    clock: Arc<Clock>,
     metrics: Arc<StoreMetrics>,
-    pub(crate) read_index: ReadIndex,
-    pub(crate) disk: Arc<DiskMonitor>,
-    pub(crate) stall: StallDetector,
-    pub(crate) elections: Arc<ElectionGate>,
-    http_advertise: String,
-    pub(crate) sessions: SessionTracker,
+    disk: Arc<DiskMonitor>,
+    stall: StallDetector,
     /// Tracing of write stages, if enabled.
     stages: Option<Arc<StageTracker>>,
 }
 
-impl LocalRaft {
+impl Proposer {
     #[allow(
         clippy::too_many_arguments,
         reason = "called once, with the node's singleton components"
     )]
     pub(crate) fn new(
         raft: Raft,
-        published: StateHandle,
+        state: StateHandle,
         limits: ProposalLimits,
-        metrics: StoreMetrics,
-        read_index: ReadIndex,
+        metrics: Arc<StoreMetrics>,
         disk: Arc<DiskMonitor>,
         stall: StallDetector,
-        elections: Arc<ElectionGate>,
-        http_advertise: String,
         clock: Arc<Clock>,
         stages: Option<Arc<StageTracker>>,
     ) -> Arc<Self> {
@@ -90,30 +75,25 @@ impl LocalRaft {
             limits.request_timeout * 3 / 4,
         );
         let proposal_permits = Arc::new(Semaphore::new(limits.proposals_max));
-        let metrics = Arc::new(metrics);
         Arc::new(Self {
             raft,
-            published,
+            state,
             idempotency_quota: IdempotencyQuota::new(limits.idempotency),
             limits,
             proposal_permits,
             batcher,
             clock,
             metrics,
-            read_index,
             disk,
             stall,
-            elections,
-            http_advertise,
-            sessions: SessionTracker::default(),
             stages,
         })
     }
 
-    /// Calls [`LocalRaft::propose_until`] with a deadline of one request timeout.
+    /// Calls [`Proposer::propose_until`] with a deadline of one request timeout.
     ///
     /// # Errors
-    /// See [`LocalRaft::propose_until`].
+    /// See [`Proposer::propose_until`].
     pub(crate) async fn propose(&self, command: Command) -> ProposeResult {
         self.propose_until(command, Instant::now() + self.limits.request_timeout)
             .await
@@ -233,18 +213,17 @@ impl LocalRaft {
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
     fn check_capacity(&self, command: &Command) -> Result<(), ProposeError> {
         // This node is transferring leadership. The caller retries with the next leader.
-        if self.stall.stalled_for().is_some() || self.published.quarantine().get().is_some() {
+        if self.stall.stalled_for().is_some() || self.state.quarantine().get().is_some() {
             return Err(ProposeError::NotLeader(None));
         }
         self.idempotency_quota
-            .check(&self.published, &self.clock, command)?;
+            .check(&self.state, &self.clock, command)?;
         let data_bytes_max = self.limits.data_bytes_max;
         let disk_low = self.disk.is_low();
-        if !disk_low && self.published.data_bytes() + command.bytes().len() as u64 <= data_bytes_max
-        {
+        if !disk_low && self.state.data_bytes() + command.bytes().len() as u64 <= data_bytes_max {
             return Ok(());
         }
-        let view = self.published.view();
+        let view = self.state.view();
         let (growth, puts) = match command.decode() {
             // A retry of a write that was already applied only returns the cached response.
             Ok(DecodedCommand {
@@ -271,135 +250,5 @@ impl LocalRaft {
             return Err(ProposeError::StorageFull { data_bytes_max });
         }
         Ok(())
-    }
-
-    /// Records a write that this node forwarded to the leader.
-    pub(crate) fn record_forwarded(&self, result: &str) {
-        self.metrics.count_forwarded(result);
-    }
-
-    /// Records the latency of a read index request.
-    pub(crate) fn record_read_index(&self, elapsed: Duration) {
-        self.metrics
-            .read_index_duration_seconds
-            .observe(elapsed.as_secs_f64());
-    }
-
-    /// Renews sessions if this node is the leader, and returns the IDs of those that no longer
-    /// exist. `forwarder` is the node that forwarded the renewals, with the vote that it held after
-    /// they started.
-    pub(crate) async fn renew_sessions(
-        &self,
-        ids: &[u64],
-        forwarder: Option<(u64, VoteV1)>,
-    ) -> Option<Vec<u64>> {
-        let ttl = |state: &State, id: &u64| Some(Duration::from_millis(state.session(*id)?.ttl_ms));
-        let ttls = || {
-            self.published
-                .with_state(|state| ids.iter().map(|id| ttl(state, id)).collect())
-        };
-        let missing = self.sessions.renew(ids, ttls)?;
-        // Confirm leadership, because a leader deposed before the renewals started must not
-        // acknowledge them. Being deposed later is harmless: the next leader restarts every
-        // session's full TTL.
-        let is_confirmed = forwarder
-            .is_some_and(|(node, held)| self.read_index.get_with_vote(node, held).is_some());
-        if !is_confirmed {
-            self.read_index.get().await.ok()?;
-        }
-        self.metrics
-            .renewed_sessions
-            .inc_by((ids.len() - missing.len()) as u64);
-        Some(missing)
-    }
-
-    /// Records an expired session.
-    pub(crate) fn record_expired_session(&self) {
-        self.metrics.expired_sessions.inc();
-    }
-
-    /// Updates the session count gauge. Called before the metrics are read.
-    pub(crate) fn refresh_sessions(&self) {
-        let count = if self.sessions.is_active() {
-            self.published.with_state(|state| state.session_count())
-        } else {
-            0
-        };
-        self.metrics
-            .sessions
-            .set(i64::try_from(count).unwrap_or(i64::MAX));
-    }
-
-    /// Returns this node's view of the cluster clock.
-    pub(crate) fn clock(&self) -> ClockV1 {
-        self.clock.report(self.published.clock_ms())
-    }
-
-    /// Returns this node's state hash, or its progress, for the hash-check entry at `index`.
-    pub(crate) fn state_hash(&self, index: u64) -> StateHashV1 {
-        if let Some(difference) = self.published.quarantine().get() {
-            return StateHashV1::Quarantined {
-                index: difference.index,
-            };
-        }
-        // Read the applied index first: a hash check is registered before its index is published as
-        // applied.
-        let applied = self.published.applied_index();
-        match self.published.hash_checks().status_at(index) {
-            Some(HashStatus::Done(digest)) => StateHashV1::Hashed(digest.into()),
-            Some(HashStatus::InProgress) => StateHashV1::Hashing,
-            Some(HashStatus::Failed(reason)) => StateHashV1::Failed(reason),
-            None if applied < index => StateHashV1::Behind { applied },
-            None => StateHashV1::Missed,
-        }
-    }
-
-    /// Quarantines this node if its state at the hash-check entry `index` differs from the
-    /// majority's digest, `agreed`.
-    ///
-    /// # Errors
-    /// Fails if the digests are equal, or if this node has no digest for `index`.
-    pub(crate) fn quarantine_if_diverged(
-        &self,
-        index: u64,
-        agreed: StateDigest,
-    ) -> Result<(), String> {
-        match self.published.hash_checks().status_at(index) {
-            Some(HashStatus::Done(own)) if own != agreed => {
-                // If the contents match, then the incrementally maintained hash is what differs.
-                let own = if own.recomputed == agreed.recomputed {
-                    own.incremental
-                } else {
-                    own.recomputed
-                };
-                let difference = Divergence {
-                    index,
-                    local_hash: own,
-                    majority_hash: agreed.recomputed,
-                };
-                self.published.quarantine().enter(difference);
-                Ok(())
-            }
-            known => Err(format!(
-                "no mismatch with {agreed:?} at log index {index}: {known:?}"
-            )),
-        }
-    }
-
-    /// Returns this node's status.
-    pub(crate) fn status(&self) -> StatusV1 {
-        let metrics = self.raft.metrics().borrow_watched().clone();
-        self.published.with_state(|state| StatusV1 {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            http: self.http_advertise.clone(),
-            state: format!("{:?}", metrics.state).to_lowercase(),
-            term: metrics.current_term,
-            last_log_index: metrics.last_log_index.unwrap_or(0),
-            applied_index: state.revision(),
-            keys: state.keys.len() as u64,
-            data_bytes: state.data_bytes,
-            disk_free_bytes: self.disk.free_bytes(),
-            state_hash: state.hash,
-        })
     }
 }

@@ -12,7 +12,9 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::command::Command;
-use crate::consensus::proposer::LocalRaft;
+use crate::consensus::metrics::StoreMetrics;
+use crate::consensus::proposer::Proposer;
+use crate::consensus::read_index::ReadIndex;
 use crate::consensus::state_machine::Raft;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::metrics::RaftGauges;
@@ -51,7 +53,10 @@ pub(crate) struct Leadership {
 /// A router that sends writes and read index requests to the leader.
 pub(crate) struct LeaderRouter {
     pub(super) leadership: watch::Receiver<Leadership>,
-    pub(super) local: Arc<LocalRaft>,
+    pub(super) raft: Raft,
+    pub(super) proposer: Arc<Proposer>,
+    pub(super) read_index: Arc<ReadIndex>,
+    pub(super) metrics: Arc<StoreMetrics>,
     pub(super) peers: Arc<Peers>,
     /// The tracer that records the spans of traced requests.
     pub(super) tracer: Option<Arc<Tracer>>,
@@ -67,7 +72,9 @@ impl LeaderRouter {
         }
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
-            _ if leadership.is_leader => return self.local.propose_until(command, deadline).await,
+            _ if leadership.is_leader => {
+                return self.proposer.propose_until(command, deadline).await;
+            }
             Some(leader) => leader,
             None => return Err(ProposeError::NotLeader(None)),
         };
@@ -109,7 +116,7 @@ impl LeaderRouter {
                 (Err(ProposeError::OutcomeUnknown(reason)), "unknown")
             }
         };
-        self.local.record_forwarded(label);
+        self.metrics.count_forwarded(label);
         result
     }
 
@@ -151,12 +158,7 @@ impl LeaderRouter {
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
             _ if leadership.is_leader => {
-                return self
-                    .local
-                    .read_index
-                    .get_uncoalesced()
-                    .await
-                    .map_err(|_| ());
+                return self.read_index.get_uncoalesced().await.map_err(|_| ());
             }
             Some(leader) => leader,
             None => return Err(()),
@@ -165,7 +167,7 @@ impl LeaderRouter {
         match link
             .call(
                 &RequestV1::ReadIndex {
-                    sender_vote: self.local.read_index.held_vote(),
+                    sender_vote: self.read_index.held_vote(),
                 },
                 READ_INDEX_TIMEOUT,
             )
@@ -225,7 +227,6 @@ impl LeaderRouter {
     /// Waits until a member stops responding.
     pub(super) async fn wait_until_unreachable(&self, id: u64) {
         let member = self
-            .local
             .raft
             .metrics()
             .borrow_watched()

@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::clock::cluster_clock::Clock;
 use crate::codec::CodecError;
 use crate::command::Command;
 use crate::command::context::WriteContext;
@@ -41,7 +42,9 @@ use crate::state::contents::View;
 use crate::storage::backup::Backup;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::disk::data_dir::{DataDir, Identity};
+use crate::storage::disk::space::DiskMonitor;
 use crate::storage::log::LogStore;
+use crate::storage::log::in_flight_sync::StallDetector;
 use crate::store::errors::{CloseError, OpenError, ReadError, WriteError};
 use crate::store::leader_client::{LeaderRouter, Leadership};
 use crate::store::leadership_transfer::LeadershipTransfer;
@@ -49,7 +52,8 @@ use crate::store::metrics::RaftGauges;
 use crate::store::options::StoreOptions;
 use crate::store::read_barrier::{PROOF_REFRESH_AGE, ReadCoordinator};
 use crate::store::sessions::RenewalBatcher;
-use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus};
+use crate::store::sessions::manager::SessionManager;
+use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus, StatusReporter};
 use crate::store::verification::Verifier;
 use crate::threads::blocking::blocking;
 use crate::transport::rpc::admin::AdminDispatcher;
@@ -81,6 +85,11 @@ pub struct Store {
     coordinator: Arc<MembershipManager>,
     reads: Arc<ReadCoordinator>,
     renewals: RenewalBatcher,
+    sessions: Arc<SessionManager>,
+    clock: Arc<Clock>,
+    disk: Arc<DiskMonitor>,
+    stall: StallDetector,
+    reporter: Arc<StatusReporter>,
     queries: Arc<AdminDispatcher>,
     /// Signals shutdown to the tasks that handle forwarded writes.
     stopping: watch::Sender<bool>,
@@ -346,9 +355,7 @@ impl Store {
     }
 
     fn clock_ms_at_least(&self, stamp_ms: u64) -> u64 {
-        self.router
-            .local
-            .clock
+        self.clock
             .now_ms()
             .map_or(stamp_ms, |now_ms| now_ms.max(stamp_ms))
     }
@@ -404,8 +411,8 @@ impl Store {
             is_running: metrics.running_state.is_ok(),
             is_caught_up: *self.caught_up.borrow(),
             apply_lag: committed.saturating_sub(self.state.applied_index()),
-            is_disk_low: self.router.local.disk.is_low(),
-            fsync_stall: self.router.local.stall.stalled_for(),
+            is_disk_low: self.disk.is_low(),
+            fsync_stall: self.stall.stalled_for(),
             is_learner: metrics.state == ServerState::Learner && removed.is_none(),
             removed,
             quarantine: self.state.quarantine().get(),
@@ -423,7 +430,7 @@ impl Store {
         let voters: Vec<u64> = membership.voter_ids().collect();
         let reports = membership.nodes().map(|(id, member)| async {
             let report = if *id == self.identity.node_id {
-                Ok(self.router.local.status().into())
+                Ok(self.reporter.report().into())
             } else {
                 self.router.fetch_report(*id, member).await
             };
@@ -472,7 +479,7 @@ impl Store {
 
     /// Returns the free space in bytes on the data directory's disk.
     pub fn disk_free_bytes(&self) -> u64 {
-        self.router.local.disk.free_bytes()
+        self.disk.free_bytes()
     }
 
     /// Updates the gauges. Call this before reading them.
@@ -485,7 +492,7 @@ impl Store {
         self.gauges.history.observe(self.watches.history_stats());
         self.gauges.log.observe(self.log.disk_bytes());
         self.gauges.disk.observe(self.disk_free_bytes());
-        self.router.local.refresh_sessions();
+        self.sessions.refresh_metrics();
     }
 
     /// Returns the leader, if known.

@@ -35,7 +35,8 @@ impl ReadCoordinator {
                 // Record the latency only on success. A failure either is immediate or takes the
                 // full timeout.
                 if index.is_ok() {
-                    router.local.record_read_index(started.elapsed());
+                    let elapsed = started.elapsed().as_secs_f64();
+                    router.metrics.read_index_duration_seconds.observe(elapsed);
                 }
                 index
             }

@@ -1,7 +1,12 @@
 //! Status of the cluster and of this node.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
+
+use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::storage::disk::space::DiskMonitor;
 use crate::storage::quarantine::Divergence;
 use crate::transport::rpc::message::StatusV1;
 use crate::types::member::Member;
@@ -106,4 +111,31 @@ pub struct NodeStatus {
     pub removed: Option<String>,
     /// The cause of the quarantine, if this node's data differs from the majority's.
     pub quarantine: Option<Divergence>,
+}
+
+/// Produces the status that this node reports as a member.
+pub(super) struct StatusReporter {
+    pub(super) raft: Raft,
+    pub(super) state: StateHandle,
+    pub(super) disk: Arc<DiskMonitor>,
+    pub(super) http_advertise: String,
+}
+
+impl StatusReporter {
+    /// Returns this node's status.
+    pub(super) fn report(&self) -> StatusV1 {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        self.state.with_state(|state| StatusV1 {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            http: self.http_advertise.clone(),
+            state: format!("{:?}", metrics.state).to_lowercase(),
+            term: metrics.current_term,
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            applied_index: state.revision(),
+            keys: state.keys.len() as u64,
+            data_bytes: state.data_bytes,
+            disk_free_bytes: self.disk.free_bytes(),
+            state_hash: state.hash,
+        })
+    }
 }

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::command::Command;
 use crate::command::level::LEVEL_LATEST;
 use crate::command::op::{Op, Txn};
-use crate::consensus::elections::ElectionBlocker;
-use crate::consensus::proposer::LocalRaft;
+use crate::consensus::elections::{ElectionBlocker, ElectionGate};
+use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::Raft;
 use crate::membership::autopilot::Autopilot;
 use crate::membership::plan::{AddressConflict, ChangePlan, Members, MembershipView};
@@ -54,7 +54,8 @@ pub struct MemberOptions {
 pub(crate) struct MembershipManager {
     raft: Raft,
     peers: Arc<Peers>,
-    local: Arc<LocalRaft>,
+    proposer: Arc<Proposer>,
+    elections: Arc<ElectionGate>,
     options: MemberOptions,
     election_timeout_min: Duration,
     /// A member that has not responded for this long is considered unreachable.
@@ -72,7 +73,8 @@ impl MembershipManager {
     pub(crate) fn new(
         raft: Raft,
         peers: Arc<Peers>,
-        local: Arc<LocalRaft>,
+        proposer: Arc<Proposer>,
+        elections: Arc<ElectionGate>,
         options: MemberOptions,
         election_timeouts: (Duration, Duration),
     ) -> Arc<Self> {
@@ -80,7 +82,8 @@ impl MembershipManager {
         Arc::new(Self {
             raft,
             peers,
-            local,
+            proposer,
+            elections,
             options,
             election_timeout_min,
             reachable_within: 2 * election_timeout_max,
@@ -277,7 +280,7 @@ impl MembershipManager {
     pub(crate) async fn new_id(&self, deadline: Instant) -> Result<u64, ChangeError> {
         let noop = Command::encode(&Op::Txn(Txn::default()))
             .map_err(|error| ChangeError::Impossible(error.to_string()))?;
-        match self.local.propose_until(noop, deadline).await {
+        match self.proposer.propose_until(noop, deadline).await {
             Ok(written) => Ok(ID_MIN + written.revision),
             // Whether or not the entry was committed, no member has this ID.
             Err(_) => Err(ChangeError::NotLeader(None)),
@@ -439,8 +442,8 @@ impl MembershipManager {
             if is_member != self.removal_reason().is_none() {
                 is_member = !is_member;
                 match is_member {
-                    true => self.local.elections.unblock(ElectionBlocker::Removal),
-                    false => self.local.elections.block(ElectionBlocker::Removal),
+                    true => self.elections.unblock(ElectionBlocker::Removal),
+                    false => self.elections.block(ElectionBlocker::Removal),
                 }
                 match self.removal_reason() {
                     Some(reason) => {

@@ -9,7 +9,8 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::clock::anchor::ClockAnchor;
-use crate::clock::cluster_clock::{BootTime, ClockSample, wall_clock_ms};
+use crate::clock::cluster_clock::{BootTime, Clock, ClockSample, wall_clock_ms};
+use crate::consensus::state_machine::StateHandle;
 use crate::store::leader_client::LeaderRouter;
 use crate::threads::blocking::blocking;
 use crate::transport::handshake::message::Channel;
@@ -29,10 +30,16 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maintains this node's copy of the cluster clock and persists the clock anchor at `path`. `saved`
 /// is the anchor currently on disk.
-pub(crate) async fn run(router: Arc<LeaderRouter>, path: PathBuf, mut saved: Option<ClockAnchor>) {
+pub(crate) async fn run(
+    router: Arc<LeaderRouter>,
+    state: StateHandle,
+    clock: Arc<Clock>,
+    path: PathBuf,
+    mut saved: Option<ClockAnchor>,
+) {
     let mut leadership = router.leadership.clone();
     let mut delay = INITIAL_RETRY_DELAY;
-    while !initialize_clock(&router).await {
+    while !initialize_clock(&router, &state, &clock).await {
         // Retry whether leadership changed, the channel closed or the delay elapsed.
         drop(tokio::time::timeout(delay, leadership.changed()).await);
         delay = (delay * 2).min(SYNC_INTERVAL);
@@ -44,15 +51,12 @@ pub(crate) async fn run(router: Arc<LeaderRouter>, path: PathBuf, mut saved: Opt
         if let (false, Some((id, leader))) = (current.is_leader, &current.leader) {
             match query_clock(&router, *id, leader).await {
                 // Ignore the sample if this node has become the leader in the meantime.
-                Some(sample) if !router.leadership.borrow().is_leader => {
-                    router.local.clock.follow(sample)
-                }
+                Some(sample) if !router.leadership.borrow().is_leader => clock.follow(sample),
                 Some(_) => {}
                 None => next_sync = CLOCK_REQUEST_TIMEOUT,
             }
         }
-        if let Some(anchor) = current_anchor(&router).filter(|anchor| anchor.should_replace(saved))
-        {
+        if let Some(anchor) = current_anchor(&clock).filter(|anchor| anchor.should_replace(saved)) {
             match write_anchor(anchor, path.clone()).await {
                 Ok(()) => (saved, is_failing) = (Some(anchor), false),
                 // The old anchor remains on disk and is still usable, only less accurate.
@@ -71,11 +75,11 @@ pub(crate) async fn run(router: Arc<LeaderRouter>, path: PathBuf, mut saved: Opt
     }
 }
 
-fn current_anchor(router: &LeaderRouter) -> Option<ClockAnchor> {
+fn current_anchor(clock: &Clock) -> Option<ClockAnchor> {
     // Read the cluster clock first. Any delay between the two reads then makes the clock late after
     // a restart, never early.
     Some(ClockAnchor {
-        clock_ms: router.local.clock.now_ms()?,
+        clock_ms: clock.now_ms()?,
         wall_ms: wall_clock_ms(),
     })
 }
@@ -87,10 +91,9 @@ async fn write_anchor(anchor: ClockAnchor, path: PathBuf) -> std::io::Result<()>
 }
 
 /// Queries the other voters for the cluster clock. Returns `false` if it is still unknown.
-async fn initialize_clock(router: &LeaderRouter) -> bool {
-    let local = &router.local;
+async fn initialize_clock(router: &LeaderRouter, state: &StateHandle, clock: &Clock) -> bool {
     let membership = Arc::clone(
-        &local
+        &router
             .raft
             .server_metrics()
             .borrow_watched()
@@ -99,7 +102,7 @@ async fn initialize_clock(router: &LeaderRouter) -> bool {
     let others = membership
         .membership()
         .voter_ids()
-        .filter(|id| id != local.raft.node_id());
+        .filter(|id| id != router.raft.node_id());
     let voters = others.filter_map(|id| {
         membership
             .membership()
@@ -108,20 +111,18 @@ async fn initialize_clock(router: &LeaderRouter) -> bool {
     });
     let samples = join_all(voters.map(|(id, member)| query_clock(router, id, member))).await;
     let samples: Vec<ClockSample> = samples.into_iter().flatten().collect();
-    if local.clock.learn(&samples) {
+    if clock.learn(&samples) {
         return true;
     }
     if !router.leadership.borrow().is_leader {
         return false;
     }
-    let stamp_ms = local.published.clock_ms();
-    local
-        .clock
-        .set_from_estimates(local.clock.estimate_ms(stamp_ms), BootTime::now(), &samples);
-    local.clock.advance_to(stamp_ms);
+    let stamp_ms = state.clock_ms();
+    clock.set_from_estimates(clock.estimate_ms(stamp_ms), BootTime::now(), &samples);
+    clock.advance_to(stamp_ms);
     // A new cluster has no timestamp yet.
     if stamp_ms > 0 {
-        let since_write = local.clock.now_ms().unwrap_or(0).saturating_sub(stamp_ms);
+        let since_write = clock.now_ms().unwrap_or(0).saturating_sub(stamp_ms);
         tracing::info!(
             members = samples.len() + 1,
             since_write = ?Duration::from_millis(since_write),

@@ -5,16 +5,23 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use crate::clock::cluster_clock::Clock;
 use crate::command::Command;
 use crate::command::op::{EXPIRE_KEYS_MAX, Op};
-use crate::consensus::proposer::LocalRaft;
+use crate::consensus::proposer::Proposer;
+use crate::consensus::state_machine::StateHandle;
 use crate::store::leader_client::Leadership;
 
 /// Interval between checks for expired keys.
 const TICK: Duration = Duration::from_millis(100);
 
 /// Proposes the removal of expired keys while this node is the leader.
-pub(crate) async fn expire(local: Arc<LocalRaft>, leadership: watch::Receiver<Leadership>) {
+pub(crate) async fn expire(
+    proposer: Arc<Proposer>,
+    state: StateHandle,
+    clock: Arc<Clock>,
+    leadership: watch::Receiver<Leadership>,
+) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -22,15 +29,15 @@ pub(crate) async fn expire(local: Arc<LocalRaft>, leadership: watch::Receiver<Le
         if leadership.borrow().is_leader {
             // The cluster clock never goes backwards, so it would stall if the local clock lagged
             // the applied commands.
-            local.clock.advance_to(local.published.clock_ms());
+            clock.advance_to(state.clock_ms());
         }
-        while leadership.borrow().is_leader && has_expired_keys(&local) {
+        while leadership.borrow().is_leader && has_expired_keys(&state, &clock) {
             let Ok(command) = Command::encode(&Op::Expire {
                 keys_max: EXPIRE_KEYS_MAX,
             }) else {
                 break;
             };
-            if let Err(rejection) = local.propose(command).await {
+            if let Err(rejection) = proposer.propose(command).await {
                 // The node is overloaded or no longer the leader. Retry on the next tick.
                 tracing::debug!(?rejection, "failed to propose key expiry");
                 break;
@@ -39,9 +46,8 @@ pub(crate) async fn expire(local: Arc<LocalRaft>, leadership: watch::Receiver<Le
     }
 }
 
-fn has_expired_keys(local: &LocalRaft) -> bool {
-    local
-        .clock
+fn has_expired_keys(state: &StateHandle, clock: &Clock) -> bool {
+    clock
         .now_ms()
-        .is_some_and(|now_ms| local.published.next_expiry_ms() <= now_ms)
+        .is_some_and(|now_ms| state.next_expiry_ms() <= now_ms)
 }

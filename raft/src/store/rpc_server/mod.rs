@@ -26,14 +26,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
+use crate::clock::cluster_clock::Clock;
 use crate::command::Command;
 use crate::command::check::InvalidCommand;
-use crate::consensus::proposer::LocalRaft;
+use crate::consensus::proposer::Proposer;
+use crate::consensus::read_index::ReadIndex;
+use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::disk::data_dir::Identity;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
+use crate::store::sessions::manager::SessionManager;
+use crate::store::status::StatusReporter;
+use crate::store::verification::local::{quarantine_if_diverged, state_hash};
 use crate::threads::blocking::blocking;
 use crate::transport::frame;
 use crate::transport::frame::{Frame, invalid};
@@ -126,7 +132,13 @@ pub(crate) struct PeerService {
     pub(crate) membership: Arc<MembershipManager>,
     pub(crate) identity: Identity,
     pub(crate) admission: Arc<BootstrapAdmission>,
-    pub(crate) local: Arc<LocalRaft>,
+    pub(super) raft: Raft,
+    pub(super) state: StateHandle,
+    pub(super) proposer: Arc<Proposer>,
+    pub(super) read_index: Arc<ReadIndex>,
+    pub(super) sessions: Arc<SessionManager>,
+    pub(super) clock: Arc<Clock>,
+    pub(super) status: Arc<StatusReporter>,
     pub(crate) registry: Arc<PeerRegistry>,
     /// The store into which snapshots are received.
     pub(crate) checkpoints: Arc<Checkpoints>,
@@ -230,7 +242,6 @@ impl PeerService {
     fn is_member(&self, id: u64) -> bool {
         let replicated = Arc::clone(
             &self
-                .local
                 .raft
                 .server_metrics()
                 .borrow_watched()
@@ -244,7 +255,6 @@ impl PeerService {
     fn member(&self, id: u64) -> Option<Member> {
         let replicated = Arc::clone(
             &self
-                .local
                 .raft
                 .server_metrics()
                 .borrow_watched()
@@ -263,8 +273,7 @@ impl PeerService {
 
     /// Returns the log index of the latest membership in this node's log.
     fn membership_index(&self) -> u64 {
-        self.local
-            .raft
+        self.raft
             .server_metrics()
             .borrow_watched()
             .membership_config
@@ -274,7 +283,7 @@ impl PeerService {
 
     /// Checks that `from` may act as leader under `vote`. See [`PeerService::check_newcomer`].
     pub(crate) async fn check_leader(&self, from: u64, vote: VoteV1) -> io::Result<()> {
-        registry::check_leader(from, vote, self.local.read_index.held_vote())?;
+        registry::check_leader(from, vote, self.read_index.held_vote())?;
         self.check_newcomer(from, vote).await?;
         self.registry.clear_rejections();
         Ok(())
@@ -285,10 +294,10 @@ impl PeerService {
     /// Otherwise it may be a removed node that only claims to have a newer membership.
     async fn check_newcomer(&self, from: u64, vote: VoteV1) -> io::Result<()> {
         // A stale vote has no effect, and Raft responds with the newer one.
-        let is_harmless = self.is_member(from) || vote < self.local.read_index.held_vote();
+        let is_harmless = self.is_member(from) || vote < self.read_index.held_vote();
         if is_harmless
             || !self.has_other_leader(from).await
-            || self.local.read_index.has_quorum_for(vote).await
+            || self.read_index.has_quorum_for(vote).await
         {
             return Ok(());
         }
@@ -301,7 +310,7 @@ impl PeerService {
     /// period.
     async fn has_other_leader(&self, from: u64) -> bool {
         let stickiness = self.membership.leader_stickiness();
-        let metrics = self.local.raft.metrics().borrow_watched().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         // A leader's own vote is never refreshed, and a sole voter receives no acknowledgements, so
         // check both cases separately.
         let is_acknowledged = metrics
@@ -315,7 +324,7 @@ impl PeerService {
         if is_acknowledged || (metrics.state == ServerState::Leader && is_sole_voter) {
             return true;
         }
-        let heard = self.local.raft.with_raft_state(move |state| {
+        let heard = self.raft.with_raft_state(move |state| {
             let vote = state.vote_ref();
             let is_recent = state
                 .vote_last_modified()
@@ -326,7 +335,7 @@ impl PeerService {
     }
 
     async fn check_candidate(&self, from: u64, vote: VoteV1) -> io::Result<()> {
-        registry::check_candidate(from, vote, self.local.read_index.held_vote())?;
+        registry::check_candidate(from, vote, self.read_index.held_vote())?;
         // Raft enforces leader stickiness itself, except when the candidate claims a leadership
         // transfer.
         self.check_newcomer(from, vote).await
@@ -401,9 +410,9 @@ impl PeerService {
                 match Command::from_bytes(Bytes::copy_from_slice(command)) {
                     Ok(command) => {
                         if mutation::is("forwarded-twice") {
-                            self.local.propose_with(command.clone(), None, drop);
+                            self.proposer.propose_with(command.clone(), None, drop);
                         }
-                        self.local.propose_with(command, request, reply);
+                        self.proposer.propose_with(command, request, reply);
                     }
                     Err(error) => {
                         reply(Err(InvalidCommand::new("command", error.to_string()).into()))
@@ -474,10 +483,9 @@ impl PeerService {
         Ok(
             match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
                 RequestV1::CurrentVote => {
-                    Some(ResponseV1::CurrentVote(self.local.read_index.held_vote()))
+                    Some(ResponseV1::CurrentVote(self.read_index.held_vote()))
                 }
                 RequestV1::ReadIndex { sender_vote } => self
-                    .local
                     .read_index
                     .get_with_vote(from, sender_vote)
                     .map(|index| ResponseV1::ReadIndex(Ok(index))),
@@ -487,7 +495,7 @@ impl PeerService {
     }
 
     async fn handle_request(&self, from: u64, frame: Frame) -> io::Result<ResponseV1> {
-        let raft = &self.local.raft;
+        let raft = &self.raft;
         Ok(
             match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
                 RequestV1::Vote(request) => {
@@ -524,7 +532,7 @@ impl PeerService {
                     last_log_id,
                 } => {
                     self.check_leader(from, vote).await?;
-                    if let Some(difference) = self.local.published.quarantine().get() {
+                    if let Some(difference) = self.state.quarantine().get() {
                         return Err(io::Error::other(format!(
                             "this node cannot become the leader: {difference}"
                         )));
@@ -535,32 +543,25 @@ impl PeerService {
                         .map_err(io::Error::other)?;
                     ResponseV1::TransferLeader
                 }
-                RequestV1::ReadIndex { .. } => {
-                    ResponseV1::ReadIndex(self.local.read_index.get().await)
-                }
-                RequestV1::CurrentVote => {
-                    ResponseV1::CurrentVote(self.local.read_index.held_vote())
-                }
-                RequestV1::Status => ResponseV1::Status(Box::new(self.local.status())),
-                RequestV1::Clock => ResponseV1::Clock(self.local.clock()),
+                RequestV1::ReadIndex { .. } => ResponseV1::ReadIndex(self.read_index.get().await),
+                RequestV1::CurrentVote => ResponseV1::CurrentVote(self.read_index.held_vote()),
+                RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
+                RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
                 RequestV1::Change(request) => ResponseV1::Change(
                     self.membership
                         .execute(&request, Instant::now() + CHANGE_TIMEOUT)
                         .await,
                 ),
                 RequestV1::StateHash { index } => {
-                    ResponseV1::StateHash(self.local.state_hash(index))
+                    ResponseV1::StateHash(state_hash(&self.state, index))
                 }
                 RequestV1::StateDiffers { index, agreed } => {
-                    self.local
-                        .quarantine_if_diverged(index, agreed.into())
+                    quarantine_if_diverged(&self.state, index, agreed.into())
                         .map_err(io::Error::other)?;
                     ResponseV1::StateDiffers
                 }
                 RequestV1::RenewSessions { sender_vote, ids } => ResponseV1::RenewSessions(
-                    self.local
-                        .renew_sessions(&ids, Some((from, sender_vote)))
-                        .await,
+                    self.sessions.renew(&ids, Some((from, sender_vote))).await,
                 ),
                 RequestV1::Bootstrap(_)
                 | RequestV1::Admin { .. }
@@ -615,10 +616,7 @@ impl PeerService {
         };
         // This may write to disk, so it must run to completion even if the connection closes.
         let reply = blocking(move || {
-            let replicated = self
-                .local
-                .published
-                .with_state(|state| Arc::clone(&state.membership));
+            let replicated = self.state.with_state(|state| Arc::clone(&state.membership));
             self.admission
                 .handle_request(&name, version, &request, &replicated)
         });
@@ -647,7 +645,7 @@ impl PeerService {
         let queue = futures_util::stream::unfold(queue, |mut queue| async move {
             queue.recv().await.map(|request| (request, queue))
         });
-        let mut results = Box::pin(self.local.raft.stream_append(queue));
+        let mut results = Box::pin(self.raft.stream_append(queue));
         // Bounded by the in-flight budget. Each permit is held until its request is answered.
         let (permit_sender, mut permit_receiver) = mpsc::unbounded_channel();
         let read = async move {

@@ -77,7 +77,7 @@ impl PeerService {
             return Err(invalid("a snapshot transfer must start with SnapshotBegin"));
         };
         self.check_leader(from, vote).await?;
-        let current_vote = self.local.read_index.held_vote();
+        let current_vote = self.read_index.held_vote();
         if vote < current_vote {
             // Raft would return the same response after receiving the whole snapshot.
             return Ok(SnapshotResponse::new(current_vote.into()));
@@ -132,8 +132,7 @@ impl PeerService {
             snapshot: SnapshotData::Incoming(incoming),
         };
         let vote = Vote::from(vote);
-        self.local
-            .raft
+        self.raft
             .install_full_snapshot(vote, snapshot)
             .await
             .map_err(io::Error::other)

@@ -16,7 +16,7 @@ use crate::consensus::elections::{ElectionBlocker, ElectionGate};
 use crate::consensus::idempotency_quota::IdempotencyLimits;
 use crate::consensus::metrics::StoreMetrics;
 use crate::consensus::network::NetworkFactory;
-use crate::consensus::proposer::{LocalRaft, ProposalLimits};
+use crate::consensus::proposer::{ProposalLimits, Proposer};
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::consensus::state_machine::{Raft, StateHandle, StateMachine};
@@ -45,10 +45,13 @@ use crate::store::read_barrier::ReadCoordinator;
 use crate::store::rpc_server::PeerService;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::sessions::RenewalBatcher;
+use crate::store::sessions::manager::SessionManager;
+use crate::store::sessions::metrics::SessionMetrics;
 use crate::store::startup::storage::OpenedStorage;
+use crate::store::status::StatusReporter;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
-use crate::store::{Store, background, leader_client, rpc_server, sessions, verification};
+use crate::store::{Store, background, leader_client, rpc_server, verification};
 use crate::telemetry::stages::StageTracker;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::transport::handshake::server::serve_handshakes;
@@ -185,7 +188,8 @@ impl Store {
         }
 
         let state_metrics = StateMetrics::register(registry)?;
-        let metrics = StoreMetrics::register(registry)?;
+        let metrics = Arc::new(StoreMetrics::register(registry)?);
+        let session_metrics = SessionMetrics::register(registry)?;
         let gauges = RaftGauges::register(registry)?;
         let peer_metrics = PeerMetrics::register(registry)?;
         let OpenedStorage {
@@ -252,27 +256,39 @@ impl Store {
             },
         };
         let stall = StallDetector::new(log.in_flight_sync(), options.stall_timeout);
-        let read_index = ReadIndex::new(
+        let read_index = Arc::new(ReadIndex::new(
             raft.clone(),
             log.current_vote(),
             Arc::clone(&peers),
             state.clone(),
-        );
+        ));
         let clock_anchor_path = data_dir.path().join(CLOCK);
         let clock_anchor = ClockAnchor::read(&clock_anchor_path).map_err(marker_read_error)?;
-        let local = LocalRaft::new(
+        let clock = Arc::new(Clock::new(clock_anchor));
+        let proposer = Proposer::new(
             raft.clone(),
             state.clone(),
             limits,
-            metrics,
-            read_index,
+            Arc::clone(&metrics),
             Arc::clone(&disk),
             stall.clone(),
-            Arc::clone(&elections),
-            options.http_advertise.clone(),
-            Arc::new(Clock::new(clock_anchor)),
+            Arc::clone(&clock),
             stages,
         );
+        let sessions = Arc::new(SessionManager::new(
+            raft.clone(),
+            state.clone(),
+            Arc::clone(&proposer),
+            Arc::clone(&read_index),
+            stall.clone(),
+            session_metrics,
+        ));
+        let reporter = Arc::new(StatusReporter {
+            raft: raft.clone(),
+            state: state.clone(),
+            disk: Arc::clone(&disk),
+            http_advertise: options.http_advertise.clone(),
+        });
 
         let mut tasks = Vec::new();
         let (leadership, leadership_task) =
@@ -281,7 +297,7 @@ impl Store {
         let new_transfer =
             || LeadershipTransfer::new(raft.clone(), Arc::clone(&peers), leadership.clone());
         tasks.push(tokio::spawn(disk_stall::watch(
-            stall,
+            stall.clone(),
             raft.clone(),
             Arc::clone(&elections),
             new_transfer(),
@@ -308,7 +324,8 @@ impl Store {
         let coordinator = MembershipManager::new(
             raft.clone(),
             Arc::clone(&peers),
-            Arc::clone(&local),
+            Arc::clone(&proposer),
+            Arc::clone(&elections),
             options.members.clone(),
             (options.election_timeout_min, options.election_timeout_max),
         );
@@ -319,7 +336,13 @@ impl Store {
             membership: Arc::clone(&coordinator),
             identity: identity.clone(),
             admission: Arc::clone(&bootstrap_task),
-            local: Arc::clone(&local),
+            raft: raft.clone(),
+            state: state.clone(),
+            proposer: Arc::clone(&proposer),
+            read_index: Arc::clone(&read_index),
+            sessions: Arc::clone(&sessions),
+            clock: Arc::clone(&clock),
+            status: Arc::clone(&reporter),
             registry: processes,
             checkpoints: Arc::clone(&checkpoints),
             snapshot_slot: SnapshotSlot::new(),
@@ -342,13 +365,16 @@ impl Store {
             raft.clone(),
             log.clone(),
             Arc::clone(&checkpoints),
-            disk,
+            Arc::clone(&disk),
             options.clone(),
         )));
 
         let router = Arc::new(LeaderRouter {
             leadership,
-            local,
+            raft: raft.clone(),
+            proposer: Arc::clone(&proposer),
+            read_index,
+            metrics,
             peers,
             tracer: options.tracer.clone(),
         });
@@ -386,10 +412,14 @@ impl Store {
             background::catch_up(&task_raft, &task_state, &caught_up_sender).await
         }));
         tasks.push(tokio::spawn(expiry::expire(
-            Arc::clone(&router.local),
+            proposer,
+            state.clone(),
+            Arc::clone(&clock),
             router.leadership.clone(),
         )));
-        tasks.push(tokio::spawn(sessions::run_expiry(Arc::clone(&router))));
+        tasks.push(tokio::spawn(
+            Arc::clone(&sessions).run_expiry(router.leadership.clone()),
+        ));
         tasks.push(tokio::spawn(staleness::monitor(
             Arc::clone(&watches),
             Arc::clone(&reads),
@@ -399,11 +429,14 @@ impl Store {
         )));
         tasks.push(tokio::spawn(clock_sync::run(
             Arc::clone(&router),
+            state.clone(),
+            Arc::clone(&clock),
             clock_anchor_path,
             clock_anchor,
         )));
         let verifier = Arc::new(verification::verifier(
             Arc::clone(&router),
+            state.clone(),
             verify_metrics,
             options.request_timeout,
         ));
@@ -413,7 +446,7 @@ impl Store {
             options.verify_interval,
         )));
 
-        let renewals = RenewalBatcher::new(Arc::clone(&router));
+        let renewals = RenewalBatcher::new(Arc::clone(&router), Arc::clone(&sessions));
         Ok(Self {
             identity,
             options,
@@ -425,6 +458,11 @@ impl Store {
             coordinator,
             reads,
             renewals,
+            sessions,
+            clock,
+            disk,
+            stall,
+            reporter,
             queries,
             stopping,
             verifier,

@@ -23,6 +23,7 @@
 //! unoptimised build. At one run every ten minutes, that is 0.05% of one CPU, and less than 1% with
 //! 4 GiB of small values.
 
+pub(super) mod local;
 pub(crate) mod metrics;
 pub(crate) mod quarantine;
 pub(crate) mod verdict;
@@ -37,6 +38,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::command::{Command, HASH_CHECK};
+use crate::consensus::state_machine::StateHandle;
 use crate::storage::hash_check::StateDigest;
 use crate::store::errors::WriteError;
 use crate::store::leader_client::{LeaderRouter, Leadership};
@@ -69,14 +71,15 @@ pub(super) type Verifier = Coalescer<Result<Verification, WriteError>>;
 /// Creates the verifier. `timeout` applies to writing the hash-check entry.
 pub(super) fn verifier(
     router: Arc<LeaderRouter>,
+    state: StateHandle,
     metrics: VerifyMetrics,
     timeout: Duration,
 ) -> Verifier {
     Coalescer::new(move || {
-        let (router, metrics) = (Arc::clone(&router), metrics.clone());
+        let (router, state, metrics) = (Arc::clone(&router), state.clone(), metrics.clone());
         async move {
             let started = Instant::now();
-            let verification = compare(&router, timeout).await?;
+            let verification = compare(&router, &state, timeout).await?;
             metrics.observe(&verification, started.elapsed());
             Ok(verification)
         }
@@ -108,20 +111,23 @@ pub(super) async fn verify_periodically(
 /// Each member's hash at a hash-check entry, by member ID.
 type MemberHashes = BTreeMap<u64, Result<StateHashV1, String>>;
 
-async fn compare(router: &LeaderRouter, timeout: Duration) -> Result<Verification, WriteError> {
+async fn compare(
+    router: &LeaderRouter,
+    state: &StateHandle,
+    timeout: Duration,
+) -> Result<Verification, WriteError> {
     let mut attempts = 1;
     let (index, membership, hashes) = loop {
         let index = write_hash_check(router, timeout).await?;
         let membership = Arc::clone(
             &router
-                .local
                 .raft
                 .server_metrics()
                 .borrow_watched()
                 .membership_config,
         );
         let requests = membership.nodes().map(|(id, member)| async {
-            let hashes = poll_hash(router, *id, member, index).await;
+            let hashes = poll_hash(router, state, *id, member, index).await;
             (*id, hashes)
         });
         let hashes: MemberHashes = join_all(requests).await.into_iter().collect();
@@ -134,7 +140,7 @@ async fn compare(router: &LeaderRouter, timeout: Duration) -> Result<Verificatio
             break (index, membership, hashes);
         }
         attempts += 1;
-        wait_for_other_verification(router).await;
+        wait_for_other_verification(state).await;
     };
     let (verification, majority_digest) = verdict::evaluate(index, &membership, &hashes);
     let differing = verification
@@ -148,7 +154,9 @@ async fn compare(router: &LeaderRouter, timeout: Duration) -> Result<Verificatio
             break;
         };
         tracing::error!(%member, index, "a member's data differs from the majority's");
-        if let Err(reason) = notify_divergence(router, id, member, index, majority_digest).await {
+        if let Err(reason) =
+            notify_divergence(router, state, id, member, index, majority_digest).await
+        {
             tracing::error!(%member, reason, "failed to notify the member, which may keep serving wrong data. Stop it manually");
         }
     }
@@ -167,11 +175,11 @@ async fn compare(router: &LeaderRouter, timeout: Duration) -> Result<Verificatio
 
 /// Waits until the hash check of a concurrent verification has finished and that verification has
 /// had time to collect the results.
-async fn wait_for_other_verification(router: &LeaderRouter) {
+async fn wait_for_other_verification(state: &StateHandle) {
     let started = Instant::now();
     let mut delay = POLL_DELAYS.0;
     loop {
-        let is_in_progress = router.local.published.hash_checks().is_in_progress();
+        let is_in_progress = state.hash_checks().is_in_progress();
         // The other verification polls with the same backoff.
         tokio::time::sleep(2 * delay).await;
         if !is_in_progress || started.elapsed() >= HASHING_MAX {
@@ -210,6 +218,7 @@ async fn write_hash_check(router: &LeaderRouter, timeout: Duration) -> Result<u6
 /// Polls a member for its hash at the hash-check entry until there is a final result or a timeout.
 async fn poll_hash(
     router: &LeaderRouter,
+    state: &StateHandle,
     id: u64,
     member: &Member,
     index: u64,
@@ -217,7 +226,7 @@ async fn poll_hash(
     let started = Instant::now();
     let (mut delay, mut failed) = (POLL_DELAYS.0, 0);
     loop {
-        let response = request_hash(router, id, member, index).await;
+        let response = request_hash(router, state, id, member, index).await;
         let is_last = match &response {
             Ok(StateHashV1::Hashing) => started.elapsed() >= HASHING_MAX,
             Ok(StateHashV1::Behind { .. }) => started.elapsed() >= CATCH_UP_MAX,
@@ -237,12 +246,13 @@ async fn poll_hash(
 
 async fn request_hash(
     router: &LeaderRouter,
+    state: &StateHandle,
     id: u64,
     member: &Member,
     index: u64,
 ) -> Result<StateHashV1, String> {
-    if id == *router.local.raft.node_id() {
-        return Ok(router.local.state_hash(index));
+    if id == *router.raft.node_id() {
+        return Ok(local::state_hash(state, index));
     }
     match call(router, id, member, &RequestV1::StateHash { index }).await? {
         ResponseV1::StateHash(hash) => Ok(hash),
@@ -253,13 +263,14 @@ async fn request_hash(
 /// Notifies a member that its state differs from the majority's.
 async fn notify_divergence(
     router: &LeaderRouter,
+    state: &StateHandle,
     id: u64,
     member: &Member,
     index: u64,
     agreed: StateDigest,
 ) -> Result<(), String> {
-    if id == *router.local.raft.node_id() {
-        return router.local.quarantine_if_diverged(index, agreed);
+    if id == *router.raft.node_id() {
+        return local::quarantine_if_diverged(state, index, agreed);
     }
     let agreed = DigestV1::from(agreed);
     match call(

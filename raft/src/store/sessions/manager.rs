@@ -1,0 +1,275 @@
+//! The leader's side of sessions: records renewals and proposes expirations.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::command::Command;
+use crate::command::op::{Op, SESSION_KEYS_MAX};
+use crate::command::reply::Reply;
+use crate::consensus::proposer::Proposer;
+use crate::consensus::read_index::ReadIndex;
+use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::state::contents::State;
+use crate::storage::log::in_flight_sync::StallDetector;
+use crate::store::leader_client::Leadership;
+use crate::store::sessions::metrics::SessionMetrics;
+use crate::store::sessions::table::{SessionTracker, TICK};
+use crate::types::id_codec::VoteV1;
+
+/// Maximum number of sessions whose expiry is proposed in one batch.
+const EXPIRY_BATCH_SESSIONS_MAX: usize = 512;
+/// Maximum total number of keys attached to the sessions of one expiry batch. At least two sessions
+/// always fit.
+const EXPIRY_BATCH_KEYS_MAX: usize = 2 * SESSION_KEYS_MAX;
+/// Session timers are paused if the leader has not heard from a majority for this long.
+const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of sessions that are looked up while apply is blocked.
+const SCAN_SESSIONS: usize = 1024;
+
+/// Renews and expires sessions while this node is the leader.
+pub(crate) struct SessionManager {
+    raft: Raft,
+    state: StateHandle,
+    proposer: Arc<Proposer>,
+    read_index: Arc<ReadIndex>,
+    stall: StallDetector,
+    table: SessionTracker,
+    metrics: SessionMetrics,
+}
+
+impl SessionManager {
+    pub(crate) fn new(
+        raft: Raft,
+        state: StateHandle,
+        proposer: Arc<Proposer>,
+        read_index: Arc<ReadIndex>,
+        stall: StallDetector,
+        metrics: SessionMetrics,
+    ) -> Self {
+        Self {
+            raft,
+            state,
+            proposer,
+            read_index,
+            stall,
+            table: SessionTracker::default(),
+            metrics,
+        }
+    }
+
+    /// Renews sessions if this node is the leader, and returns the IDs of those that no longer
+    /// exist. `forwarder` is the node that forwarded the renewals, with the vote that it held after
+    /// they started.
+    pub(crate) async fn renew(
+        &self,
+        ids: &[u64],
+        forwarder: Option<(u64, VoteV1)>,
+    ) -> Option<Vec<u64>> {
+        let ttl = |state: &State, id: &u64| Some(Duration::from_millis(state.session(*id)?.ttl_ms));
+        let ttls = || {
+            self.state
+                .with_state(|state| ids.iter().map(|id| ttl(state, id)).collect())
+        };
+        let missing = self.table.renew(ids, ttls)?;
+        // Confirm leadership, because a leader deposed before the renewals started must not
+        // acknowledge them. Being deposed later is harmless: the next leader restarts every
+        // session's full TTL.
+        let is_confirmed = forwarder
+            .is_some_and(|(node, held)| self.read_index.get_with_vote(node, held).is_some());
+        if !is_confirmed {
+            self.read_index.get().await.ok()?;
+        }
+        self.metrics
+            .renewed_sessions
+            .inc_by((ids.len() - missing.len()) as u64);
+        Some(missing)
+    }
+
+    /// Updates the session count gauge. Called before the metrics are read.
+    pub(crate) fn refresh_metrics(&self) {
+        let count = if self.table.is_active() {
+            self.state.with_state(|state| state.session_count())
+        } else {
+            0
+        };
+        self.metrics
+            .sessions
+            .set(i64::try_from(count).unwrap_or(i64::MAX));
+    }
+
+    /// Expires the sessions that are not renewed in time, whenever this node is the leader.
+    pub(crate) async fn run_expiry(self: Arc<Self>, mut leadership: watch::Receiver<Leadership>) {
+        while leadership
+            .wait_for(|current| current.is_leader)
+            .await
+            .is_ok()
+        {
+            let term = leadership.borrow().term;
+            self.run_expiry_for_term(leadership.clone(), term).await;
+            self.table.deactivate();
+            // Wait before retrying: this node may still be the leader without a majority having
+            // confirmed it yet.
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    async fn run_expiry_for_term(&self, mut leadership: watch::Receiver<Leadership>, term: u64) {
+        // Renewals must see every session that earlier leaders committed.
+        let Ok(index) = self.read_index.get().await else {
+            return;
+        };
+        self.state.view_at(index).await;
+        self.table.activate();
+        let ticked = Notify::new();
+        // Separate loops, so that slow commits do not slow down the sessions' clock.
+        tokio::select! {
+            biased;
+            _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
+            () = self.track(&ticked) => {}
+            () = self.expire(&ticked) => {}
+        }
+    }
+
+    /// Keeps the session table in sync with the state, and advances its clock.
+    async fn track(&self, ticked: &Notify) {
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut newest_id, mut last_tick, mut was_healthy) = (0, Instant::now(), true);
+        loop {
+            tick.tick().await;
+            self.discover(&mut newest_id).await;
+            self.prune().await;
+            let elapsed = std::mem::replace(&mut last_tick, Instant::now()).elapsed();
+            match (was_healthy, self.is_healthy()) {
+                (_, false) => was_healthy = false,
+                (false, true) => {
+                    was_healthy = true;
+                    self.table.renew_all();
+                }
+                (true, true) => {
+                    self.table.advance(elapsed);
+                    ticked.notify_one();
+                }
+            }
+        }
+    }
+
+    /// Adds the sessions opened after `newest_id`. IDs are log indexes, so none can be missed.
+    async fn discover(&self, newest_id: &mut u64) {
+        loop {
+            let opened: Vec<(u64, u64)> = self.state.with_state(|state| {
+                state
+                    .sessions_after(*newest_id)
+                    .take(SCAN_SESSIONS)
+                    .map(|new| (new.id, new.ttl_ms))
+                    .collect()
+            });
+            for &(id, ttl_ms) in &opened {
+                self.table.insert(id, Duration::from_millis(ttl_ms));
+                *newest_id = id;
+            }
+            if opened.len() < SCAN_SESSIONS {
+                return;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Removes the sessions that clients have closed, once they make up half of the table.
+    async fn prune(&self) {
+        let open = self.state.with_state(|state| state.session_count());
+        if self.table.len() as u64 <= 2 * open {
+            return;
+        }
+        for ids in self.table.ids().chunks(SCAN_SESSIONS) {
+            self.remove_closed(ids);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Removes from the table those of `ids` that are no longer in the state, and returns the rest.
+    fn remove_closed(&self, ids: &[u64]) -> Vec<u64> {
+        let (open, closed): (Vec<u64>, Vec<u64>) = self
+            .state
+            .with_state(|state| ids.iter().partition(|id| state.session(**id).is_some()));
+        closed.into_iter().for_each(|id| self.table.remove(id));
+        open
+    }
+
+    /// Returns whether this leader can both receive renewals and commit expirations.
+    fn is_healthy(&self) -> bool {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        // A sole voter never receives acknowledgements.
+        let is_sole_voter = metrics
+            .membership_config
+            .membership()
+            .voter_ids()
+            .all(|id| id == metrics.id);
+        let has_quorum = metrics
+            .last_quorum_acked
+            .is_some_and(|at| at.into_inner().elapsed() <= QUORUM_SILENCE_MAX);
+        (is_sole_voter || has_quorum) && self.stall.stalled_for().is_none()
+    }
+
+    /// Proposes the removal of expired sessions in batches of limited size.
+    async fn expire(&self, ticked: &Notify) {
+        loop {
+            let due = self.table.take_expired(EXPIRY_BATCH_SESSIONS_MAX);
+            if due.is_empty() {
+                ticked.notified().await;
+                continue;
+            }
+            let mut due = self.remove_closed(&due);
+            due.truncate(self.state.with_state(|state| {
+                let mut keys = 0;
+                let fitting = due.iter().take_while(|id| {
+                    keys += state.attached_keys(**id).count();
+                    keys <= EXPIRY_BATCH_KEYS_MAX
+                });
+                fitting.count()
+            }));
+            if let Some(first) = due.first() {
+                tracing::info!(
+                    sessions = due.len(),
+                    first,
+                    "expiring sessions that were not renewed within their TTL"
+                );
+            }
+            if join_all(due.into_iter().map(|id| self.expire_session(id)))
+                .await
+                .contains(&false)
+            {
+                ticked.notified().await;
+            }
+        }
+    }
+
+    /// Proposes the removal of an expired session, and returns whether it was applied.
+    async fn expire_session(&self, session: u64) -> bool {
+        let Ok(command) = Command::encode(&Op::EndSession {
+            session,
+            expired: true,
+        }) else {
+            return false;
+        };
+        match self.proposer.propose(command).await {
+            Ok(written) => {
+                self.table.remove(session);
+                if written.reply == (Reply::Deleted { existed: true }) {
+                    self.metrics.expired_sessions.inc();
+                }
+                true
+            }
+            Err(rejection) => {
+                tracing::debug!(session, ?rejection, "failed to expire a session; retrying");
+                false
+            }
+        }
+    }
+}

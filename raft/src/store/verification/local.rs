@@ -1,0 +1,57 @@
+//! This node's side of a verification, whichever node runs it.
+
+use crate::consensus::state_machine::StateHandle;
+use crate::storage::hash_check::{HashStatus, StateDigest};
+use crate::storage::quarantine::Divergence;
+use crate::transport::rpc::message::StateHashV1;
+
+/// Returns this node's state hash, or its progress, for the hash-check entry at `index`.
+pub(crate) fn state_hash(state: &StateHandle, index: u64) -> StateHashV1 {
+    if let Some(difference) = state.quarantine().get() {
+        return StateHashV1::Quarantined {
+            index: difference.index,
+        };
+    }
+    // Read the applied index first: a hash check is registered before its index is published as
+    // applied.
+    let applied = state.applied_index();
+    match state.hash_checks().status_at(index) {
+        Some(HashStatus::Done(digest)) => StateHashV1::Hashed(digest.into()),
+        Some(HashStatus::InProgress) => StateHashV1::Hashing,
+        Some(HashStatus::Failed(reason)) => StateHashV1::Failed(reason),
+        None if applied < index => StateHashV1::Behind { applied },
+        None => StateHashV1::Missed,
+    }
+}
+
+/// Quarantines this node if its state at the hash-check entry `index` differs from the
+/// majority's digest, `agreed`.
+///
+/// # Errors
+/// Fails if the digests are equal, or if this node has no digest for `index`.
+pub(crate) fn quarantine_if_diverged(
+    state: &StateHandle,
+    index: u64,
+    agreed: StateDigest,
+) -> Result<(), String> {
+    match state.hash_checks().status_at(index) {
+        Some(HashStatus::Done(own)) if own != agreed => {
+            // If the contents match, then the incrementally maintained hash is what differs.
+            let own = if own.recomputed == agreed.recomputed {
+                own.incremental
+            } else {
+                own.recomputed
+            };
+            let difference = Divergence {
+                index,
+                local_hash: own,
+                majority_hash: agreed.recomputed,
+            };
+            state.quarantine().enter(difference);
+            Ok(())
+        }
+        known => Err(format!(
+            "no mismatch with {agreed:?} at log index {index}: {known:?}"
+        )),
+    }
+}
