@@ -12,6 +12,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 use prometheus::Registry;
 
 use crate::command::op::INTERNAL_KEY_PREFIX;
+use crate::consensus::state_machine::apply_entry;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{self, NewCluster, TokenPolicy};
@@ -93,8 +94,7 @@ impl Survivor {
         while state.revision() + 1 < end {
             let entries = log.limited_get_log_entries(state.revision() + 1, end).await;
             for entry in entries.map_err(OpenError::Storage)? {
-                state
-                    .apply(entry, &mut changes)
+                apply_entry(&mut state, entry, &mut changes)
                     .map_err(|error| OpenError::Damaged(error.into()))?;
             }
             // There are no watchers, so discard the events.

@@ -5,6 +5,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::consensus::state_machine::apply_entry;
 use crate::state::event::Change;
 
 const LARGE_LIMITS: HistoryLimits = HistoryLimits {
@@ -378,9 +379,7 @@ fn soak_history_cost_per_put() {
                 .with_clock(index);
             let log_id = LogId::new_term_index(1, index);
             let payload = openraft::EntryPayload::Normal(command);
-            state
-                .apply(Entry { log_id, payload }, &mut changes)
-                .unwrap();
+            apply_entry(&mut state, Entry { log_id, payload }, &mut changes).unwrap();
             if index.is_multiple_of(BATCH) {
                 match &watches {
                     Some(watches) => watches.record(index, &mut changes).wake(),

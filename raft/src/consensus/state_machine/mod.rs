@@ -24,7 +24,8 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
 
-use crate::command::reply::Reply;
+use crate::codec::CodecError;
+use crate::command::reply::{ApplyResult, Reply};
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::mutation;
@@ -37,7 +38,7 @@ use crate::storage::quarantine::Quarantine;
 use crate::telemetry::stages::StageTracker;
 use crate::threads::background;
 use crate::threads::blocking::blocking;
-use crate::types::raft::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::raft::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::watch::Watches;
 
 /// Maximum number of entries applied in one batch before their replies are sent. This limits how
@@ -307,7 +308,7 @@ impl StateMachine {
                         .fetch_add(bytes, Ordering::Relaxed);
                     is_hash_check = command.is_hash_check() && is_new;
                 }
-                let reply = state.apply(entry, &mut self.changes)?;
+                let reply = apply_entry(&mut state, entry, &mut self.changes)?;
                 if let Reply::Expired { keys } = reply.reply
                     && is_new
                 {
@@ -339,6 +340,25 @@ impl StateMachine {
         wakeups.wake();
         Ok(())
     }
+}
+
+/// Applies one log entry to `state`, records its key changes in `changes`, and returns the reply.
+///
+/// # Errors
+/// See [`State::apply_command`].
+pub(crate) fn apply_entry(
+    state: &mut State,
+    entry: Entry,
+    changes: &mut Changes,
+) -> Result<ApplyResult, CodecError> {
+    match entry.payload {
+        EntryPayload::Normal(command) => {
+            return state.apply_command(entry.log_id, &command, changes);
+        }
+        EntryPayload::Membership(membership) => state.apply_membership(entry.log_id, membership),
+        EntryPayload::Blank => state.apply_empty(entry.log_id),
+    }
+    Ok(Reply::Nothing.into())
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {

@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, HashSet};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use openraft::EntryPayload;
 use smol_str::SmolStr;
 
 use crate::codec::CodecError;
@@ -19,7 +18,7 @@ use crate::state::event::{Change, Changes};
 use crate::state::locks::LockRequest;
 use crate::state::record::{Metadata, Record};
 use crate::state::{hash, sessions};
-use crate::types::raft::{Entry, StoredMembership};
+use crate::types::raft::{LogId, Membership, StoredMembership};
 
 /// Maximum number of expired cached responses that one `Expire` operation removes.
 const EXPIRED_RESPONSES_MAX: usize = 1024;
@@ -33,35 +32,44 @@ const GROWTH_SLACK_BYTES: u64 = 8 * 1024;
 const RESPONSE_EXPIRY_GRACE_MS: u64 = 10_000;
 
 impl State {
-    /// Applies one entry, records the resulting key changes in `changes`, and returns the reply.
+    /// Applies the command at `log_id`, records the resulting key changes in `changes`, and returns
+    /// the reply.
     ///
     /// # Errors
     /// Fails if the command cannot be decoded. The node must then stop, because skipping the
     /// command would make the replicas diverge.
-    pub(crate) fn apply(
+    pub(crate) fn apply_command(
         &mut self,
-        entry: Entry,
+        log_id: LogId,
+        command: &Command,
         changes: &mut Changes,
     ) -> Result<ApplyResult, CodecError> {
-        let log_id = entry.log_id;
         changes.begin(log_id.index);
-        let applied = match entry.payload {
-            EntryPayload::Blank => Reply::Nothing.into(),
-            EntryPayload::Membership(membership) => {
-                self.membership = Arc::new(StoredMembership::new(Some(log_id), membership));
-                Reply::Nothing.into()
-            }
-            EntryPayload::Normal(command) => self.apply_command(changes, &command)?,
-        };
+        let result = self.execute(changes, command)?;
+        self.mark_applied(log_id);
+        Ok(result)
+    }
+
+    /// Applies the membership entry at `log_id`.
+    pub(crate) fn apply_membership(&mut self, log_id: LogId, membership: Membership) {
+        self.membership = Arc::new(StoredMembership::new(Some(log_id), membership));
+        self.mark_applied(log_id);
+    }
+
+    /// Applies the empty entry at `log_id`, which only advances the revision.
+    pub(crate) fn apply_empty(&mut self, log_id: LogId) {
+        self.mark_applied(log_id);
+    }
+
+    fn mark_applied(&mut self, log_id: LogId) {
         self.last_applied = Some(log_id);
         self.dirty
             .enforce_limit(self.keys.len() + self.ages.len() + self.cached_responses.len());
-        Ok(applied)
     }
 
     /// Checks a command's principal, idempotency key, fences and quota, in this order, and applies
     /// it.
-    fn apply_command(
+    fn execute(
         &mut self,
         changes: &mut Changes,
         command: &Command,

@@ -7,6 +7,7 @@ use super::*;
 use crate::command::Command;
 use crate::command::op::{Condition, Predicate, Txn, TxnOp};
 use crate::command::reply::{ApplyResult, TxnError, TxnReply, TxnResult};
+use crate::consensus::state_machine::apply_entry;
 use crate::state::tests::{age, apply, apply_at, put, state_after};
 use crate::types::raft::{Entry, LogId};
 
@@ -562,15 +563,15 @@ fn records_each_key_change_once() {
         index += 1;
         let payload = EntryPayload::Normal(command.with_clock(clock_ms));
         let mut changes = Changes::default();
-        state
-            .apply(
-                Entry {
-                    log_id: LogId::new_term_index(1, index),
-                    payload,
-                },
-                &mut changes,
-            )
-            .unwrap();
+        apply_entry(
+            &mut state,
+            Entry {
+                log_id: LogId::new_term_index(1, index),
+                payload,
+            },
+            &mut changes,
+        )
+        .unwrap();
         let descriptions = changes.list.into_iter().map(|changed| {
             assert_eq!(changed.revision, index);
             let description = match changed.change {

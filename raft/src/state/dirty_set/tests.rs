@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::command::Command;
 use crate::command::op::Op;
+use crate::consensus::state_machine::apply_entry;
 use crate::state::contents::{State, View};
 use crate::state::event::Changes;
 use crate::state::tests::{age, apply, content, put, sample_state, state_after};
@@ -69,7 +70,7 @@ fn checkpoint_captures_all_changes() {
                 log_id: LogId::new_term_index(1, index),
                 payload,
             };
-            state.apply(entry, &mut Changes::default()).unwrap();
+            apply_entry(&mut state, entry, &mut Changes::default()).unwrap();
         }
         let frozen = state.freeze();
         assert!(

@@ -12,6 +12,7 @@ use crate::command::Command;
 use crate::command::context::{Fence, Principal, WriteContext};
 use crate::command::op::{Condition, Op, Precondition, Predicate, Txn, TxnOp};
 use crate::command::reply::{ApplyResult, Reply};
+use crate::consensus::state_machine::apply_entry;
 use crate::state::contents::{State, View};
 use crate::state::event::Changes;
 use crate::state::record::Metadata;
@@ -44,7 +45,7 @@ pub(crate) fn apply_at(
         log_id: LogId::new_term_index(1, index),
         payload,
     };
-    state.apply(entry, &mut Changes::default()).unwrap()
+    apply_entry(state, entry, &mut Changes::default()).unwrap()
 }
 
 /// Returns the context of a restricted principal whose token has `name` as both its name and its
@@ -106,7 +107,7 @@ pub(crate) fn sample_state() -> State {
         log_id: LogId::new_term_index(1, 7),
         payload: EntryPayload::Membership(membership),
     };
-    state.apply(entry, &mut Changes::default()).unwrap();
+    apply_entry(&mut state, entry, &mut Changes::default()).unwrap();
     state
 }
 
@@ -222,7 +223,7 @@ fn cluster_clock_is_monotonic() {
             log_id: LogId::new_term_index(1, index),
             payload: EntryPayload::Normal(command),
         };
-        state.apply(entry, &mut Changes::default()).unwrap();
+        apply_entry(&mut state, entry, &mut Changes::default()).unwrap();
         assert_eq!(state.clock_ms, expected);
     }
 }

@@ -16,6 +16,7 @@ use crate::command::op::{Condition, INTERNAL_KEY_PREFIX, Precondition, Predicate
 use crate::command::reply::{
     ApplyResult, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
 };
+use crate::consensus::state_machine::apply_entry;
 use crate::state::contents::{State, View};
 use crate::state::event::Changes;
 use crate::state::locks::{LockEntry, LockRequest};
@@ -788,7 +789,7 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                 };
                 let expected = model.apply(revision, clock_ms, key.as_deref(), &op);
                 assert_eq!(
-                    state.apply(entry, &mut Changes::default()).unwrap(),
+                    apply_entry(&mut state, entry, &mut Changes::default()).unwrap(),
                     expected,
                     "{op:?} with idempotency key {key:?}"
                 );
