@@ -4,51 +4,21 @@ use std::future::Future;
 use std::io;
 use std::thread::JoinHandle;
 
-#[cfg(test)]
-use futures_util::future::Either;
-
 use crate::sys;
+
+// `run_streaming` is for work that consumes input while it runs. All input must have been supplied
+// by the time its future is awaited.
+#[cfg(not(test))]
+pub(crate) use self::{spawn as run, spawn as run_streaming, spawn_drop as dispose};
+#[cfg(test)]
+pub(crate) use crate::testing::simulation::background::{dispose, run, run_streaming};
 
 /// Runs `work` on a dedicated low-priority thread. The returned future resolves when the work is
 /// done. Dropping it does not stop the work.
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned, and propagates errors from `work`.
-pub(crate) fn run<T: Send + 'static>(
-    name: &str,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> impl Future<Output = io::Result<T>> + Send + 'static {
-    #[cfg(test)]
-    if turmoil::in_simulation() {
-        let done = tokio::spawn(async { work() });
-        return Either::Left(async { done.await.map_err(io::Error::other)? });
-    }
-    let done = spawn_thread(name, work);
-    #[cfg(test)]
-    let done = Either::Right(done);
-    done
-}
-
-/// Like [`run`], but for work that consumes input while it runs. All input must have been supplied
-/// by the time the future is awaited.
-///
-/// # Errors
-/// See [`run`].
-pub(crate) fn run_streaming<T: Send + 'static>(
-    name: &str,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> impl Future<Output = io::Result<T>> + Send + 'static {
-    #[cfg(test)]
-    if turmoil::in_simulation() {
-        return Either::Left(async { work() });
-    }
-    let done = spawn_thread(name, work);
-    #[cfg(test)]
-    let done = Either::Right(done);
-    done
-}
-
-fn spawn_thread<T: Send + 'static>(
+pub(crate) fn spawn<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> impl Future<Output = io::Result<T>> + Send + 'static {
@@ -92,11 +62,7 @@ pub(crate) fn with_low_priority<T: Send>(
 
 /// Drops `value` on a low-priority thread, because freeing a large state or deleting files is slow.
 /// Returns the thread, or `None` if none could be spawned and the value was dropped immediately.
-pub(crate) fn dispose<T: Send + 'static>(value: T) -> Option<JoinHandle<()>> {
-    #[cfg(test)]
-    if turmoil::in_simulation() {
-        return None;
-    }
+pub(crate) fn spawn_drop<T: Send + 'static>(value: T) -> Option<JoinHandle<()>> {
     let spawned = std::thread::Builder::new()
         .name("dispose".to_owned())
         .spawn(move || {

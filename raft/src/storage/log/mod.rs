@@ -237,27 +237,11 @@ impl LogStore {
             segment,
             ballast,
         };
-        #[cfg(test)]
-        if turmoil::in_simulation() {
-            tokio::spawn(writer.run_simulated(Arc::clone(&shared)));
-            return Ok(Self {
-                shared: Arc::new(LogStoreInner {
-                    shared,
-                    writer: None,
-                    _lock: lock,
-                }),
-            });
-        }
-        let writer = std::thread::Builder::new()
-            .name("raft-log".to_owned())
-            .spawn({
-                let shared = Arc::clone(&shared);
-                move || writer.run(&shared)
-            })?;
+        let writer = writer.spawn(Arc::clone(&shared))?;
         Ok(Self {
             shared: Arc::new(LogStoreInner {
                 shared,
-                writer: Some(writer),
+                writer,
                 _lock: lock,
             }),
         })

@@ -3,7 +3,8 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::mutation;
@@ -30,8 +31,21 @@ pub(super) struct Writer {
 }
 
 impl Writer {
+    /// Starts the writer and returns its thread. In a simulation, it runs as a task instead.
+    pub(super) fn spawn(self, shared: Arc<SharedLog>) -> io::Result<Option<JoinHandle<()>>> {
+        #[cfg(test)]
+        if turmoil::in_simulation() {
+            tokio::spawn(self.run_simulated(shared));
+            return Ok(None);
+        }
+        std::thread::Builder::new()
+            .name("raft-log".to_owned())
+            .spawn(move || self.run(&shared))
+            .map(Some)
+    }
+
     /// Runs until the log is closed or a write fails.
-    pub(super) fn run(mut self, shared: &SharedLog) {
+    fn run(mut self, shared: &SharedLog) {
         let _exit_guard = WriterExitGuard(shared);
         let mut wal = shared.lock();
         let mut yielded = false;

@@ -21,6 +21,7 @@
 //! HEARTH_SIMULATION=SEED HEARTH_SIMULATION_LOG=1 cargo test --workspace --lib no_seed_breaks -- --nocapture
 //! ```
 
+pub(crate) mod background;
 mod clients;
 mod faults;
 mod faulty_clients;
