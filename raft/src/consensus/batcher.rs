@@ -65,7 +65,9 @@ impl InFlightBatches {
     }
 
     fn start(self: &Arc<Self>, commands: usize) -> Arc<BatchGuard> {
-        self.batches.fetch_add(1, Ordering::AcqRel);
+        debug_assert!((1..=BATCH_COMMANDS_MAX).contains(&commands));
+        let batches_before = self.batches.fetch_add(1, Ordering::AcqRel);
+        debug_assert!(batches_before < BATCHES_IN_FLIGHT_MAX);
         self.commands.fetch_add(commands, Ordering::AcqRel);
         Arc::new(BatchGuard {
             in_flight: Arc::clone(self),
@@ -82,10 +84,12 @@ struct BatchGuard {
 
 impl Drop for BatchGuard {
     fn drop(&mut self) {
-        self.in_flight
+        let commands_before = self
+            .in_flight
             .commands
             .fetch_sub(self.commands, Ordering::AcqRel);
-        self.in_flight.batches.fetch_sub(1, Ordering::AcqRel);
+        let batches_before = self.in_flight.batches.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(commands_before >= self.commands && batches_before > 0);
         self.in_flight.completed.notify_one();
     }
 }
@@ -101,6 +105,7 @@ impl ProposalBatcher {
             let mut ticker = tokio::time::interval(CHECK_INTERVAL);
             ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
             while let Some(first) = queue.recv().await {
+                debug_assert!(pending.is_empty(), "the previous batch left proposals");
                 pending.push(first);
                 // A peer frame carries many commands, and connections are read one after another.
                 // Yield so that all commands that are ready join this batch.

@@ -107,7 +107,8 @@ impl State {
         self.cached_responses
             .by_revision
             .insert(ByRevision(response.clone()));
-        self.cached_responses.by_key.insert(response.clone());
+        let replaced = self.cached_responses.by_key.insert(response.clone());
+        assert!(replaced.is_none(), "a cached response was counted twice");
         Ok(response)
     }
 

@@ -198,6 +198,7 @@ impl State {
                 Some(_) => (changes.revision(), false),
             },
         };
+        debug_assert!(granted || wait, "only a waiting request may be queued");
         let key = lock_entry_key(lock, token).into();
         self.put_until(
             changes,
@@ -206,6 +207,7 @@ impl State {
             "",
             Some(session_expiry(request.session)),
         );
+        debug_assert_eq!(self.holds_lock(lock, token), Some(granted));
         Ok(Reply::Lock { token, granted })
     }
 

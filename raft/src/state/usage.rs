@@ -41,6 +41,7 @@ impl Usage {
     }
 
     pub(super) fn subtract(&mut self, principal: &str, amount: u64) {
+        assert!(self.total >= amount, "the amount was not counted");
         self.total -= amount;
         if let Some(used) = self.by_principal.get_mut(principal) {
             *used -= amount;

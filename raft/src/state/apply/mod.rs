@@ -45,7 +45,10 @@ impl State {
         changes: &mut Changes,
     ) -> Result<ApplyResult, CodecError> {
         changes.begin(log_id.index);
+        let clock_before_ms = self.clock_ms;
         let result = self.execute(changes, command)?;
+        debug_assert!(self.clock_ms >= clock_before_ms, "the clock went backwards");
+        debug_assert_eq!(changes.revision(), log_id.index);
         self.mark_applied(log_id);
         Ok(result)
     }
@@ -149,6 +152,7 @@ impl State {
                     dirty: std::mem::take(&mut self.dirty),
                     ..before
                 };
+                debug_assert!(changes.list.len() >= changes_before);
                 changes.list.truncate(changes_before);
                 reply
             }
@@ -293,7 +297,9 @@ impl State {
     /// Removes an age list.
     pub(crate) fn remove_ages(&mut self, name: &str) {
         if let Some(old) = self.ages.remove(name) {
-            self.data_bytes -= (name.len() + old.len()) as u64;
+            let bytes = (name.len() + old.len()) as u64;
+            assert!(self.data_bytes >= bytes, "the age list was not counted");
+            self.data_bytes -= bytes;
             self.hash = self.hash.wrapping_sub(old.hash);
             self.dirty.mark_ages(name, Some(&old));
         }
@@ -401,13 +407,16 @@ impl State {
 
     /// Reverses [`State::track_record`].
     pub(crate) fn untrack_record(&mut self, key: &str, record: &Record) {
-        self.data_bytes -= record_bytes(key, record);
+        let bytes = record_bytes(key, record);
+        assert!(self.data_bytes >= bytes, "the record was not counted");
+        self.data_bytes -= bytes;
         self.hash = self.hash.wrapping_sub(record.hash);
         if let Some(owner) = sessions::owner_of(key, record) {
             self.session_usage.subtract(owner, 1);
         }
         if let Some(expires_at_ms) = record.expires_at_ms {
-            self.expiries.remove(&(expires_at_ms, SmolStr::from(key)));
+            let removed = self.expiries.remove(&(expires_at_ms, SmolStr::from(key)));
+            debug_assert!(removed.is_some(), "{key:?} is not in the expiry index");
         }
     }
 
@@ -464,6 +473,7 @@ impl State {
         for key in &keys {
             self.remove(changes, key, Change::Expired);
         }
+        debug_assert!(keys.len() <= keys_max as usize);
         self.evict_expired_responses(EXPIRED_RESPONSES_MAX);
         Reply::Expired {
             keys: keys.len() as u64,

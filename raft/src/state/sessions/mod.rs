@@ -214,6 +214,7 @@ impl State {
         for key in &keys {
             self.remove_attached(changes, key, change());
         }
+        debug_assert!(self.session(session).is_none());
         Reply::Deleted { existed }
     }
 }

@@ -79,6 +79,7 @@ impl<'a> BaseBuilder<'a> {
     /// Finishes the last base and makes it durable.
     pub(super) fn finish(mut self) -> io::Result<StagedBases> {
         self.finish_base()?;
+        debug_assert!(self.staged.bases.is_sorted_by_key(|base| &base.from));
         Ok(self.staged)
     }
 

@@ -343,6 +343,10 @@ impl Checkpoints {
             // A snapshot was installed in the meantime.
             return Ok(());
         }
+        assert!(
+            frozen.view.last_applied > self.last().last_applied,
+            "a journal must advance the checkpoint"
+        );
         let number = live.newest_journal() + 1;
         journal::commit(&self.dir, number)?;
         live.journals.push(Journal { number, bytes });
@@ -469,6 +473,11 @@ impl Checkpoints {
         live: &mut LiveFiles,
         manifest: ManifestV2,
     ) -> io::Result<Vec<RemoveOnDrop>> {
+        assert!(!manifest.bases.is_empty(), "a manifest must list a base");
+        assert!(
+            manifest.journal >= live.newest_journal(),
+            "journal numbers must not be reused"
+        );
         while let Err(error) = manifest.write(&self.dir) {
             if !is_out_of_space(&error) || !self.wait_for_space(&error, 0) {
                 return Err(error);

@@ -132,6 +132,7 @@ impl EntryIndex {
         self.recent_bytes += payload_bytes(&entry.payload);
         self.recent.push_back(entry);
         self.evict_over_budget();
+        self.check_invariants();
         Ok(())
     }
 
@@ -147,6 +148,8 @@ impl EntryIndex {
             self.evict_one(VecDeque::pop_back);
         }
         self.first = self.first.min(index);
+        debug_assert!(self.next() <= index, "truncation left entries behind");
+        self.check_invariants();
     }
 
     /// Removes the entries up to and including `index`.
@@ -161,6 +164,7 @@ impl EntryIndex {
             self.evict_one(VecDeque::pop_front);
         }
         self.first = self.first.max(index + 1);
+        self.check_invariants();
         // Release the excess capacity (24 bytes per entry) left by a burst or a long catch-up.
         if self.slots.capacity() > 4 * self.slots.len().max(1024) {
             self.slots.shrink_to(2 * self.slots.len());
@@ -189,6 +193,16 @@ impl EntryIndex {
     fn evict_one(&mut self, pop: impl FnOnce(&mut VecDeque<Entry>) -> Option<Entry>) {
         if let Some(entry) = pop(&mut self.recent) {
             self.recent_bytes -= payload_bytes(&entry.payload);
+        }
+    }
+
+    /// Checks that the cached entries are a suffix of the log.
+    fn check_invariants(&self) {
+        debug_assert!(self.recent.len() <= self.slots.len());
+        debug_assert!(!self.recent.is_empty() || self.recent_bytes == 0);
+        if let (Some(oldest), Some(newest)) = (self.recent.front(), self.recent.back()) {
+            debug_assert_eq!(oldest.log_id.index, self.next() - self.recent.len() as u64);
+            debug_assert_eq!(newest.log_id.index, self.next() - 1);
         }
     }
 
@@ -225,6 +239,7 @@ impl EntryIndex {
                 if exceeds_limit(payload_bytes(&entry.payload)) {
                     break;
                 }
+                assert_eq!(entry.log_id.index, index, "the entry cache is misaligned");
                 found.recent.push(entry.clone());
             } else {
                 let Some(slot) = self.slots.get(slot_index) else {

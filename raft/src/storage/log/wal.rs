@@ -249,6 +249,10 @@ impl Wal {
             &prior,
             buffer,
         )?;
+        assert!(
+            (next.segment, next.frame.offset) >= (self.open.segment, self.open.frame.end()),
+            "log frames must not overlap"
+        );
         self.closed
             .push_back(std::mem::replace(&mut self.open, next));
         Ok(())

@@ -110,12 +110,17 @@ impl Writer {
         let mut unused = Vec::new();
         {
             let mut wal = shared.lock();
+            debug_assert_eq!(
+                (end.segment, end.offset),
+                (self.segment.number, self.segment.end)
+            );
             wal.entries.set_written(end);
             self.segment.last_index = self.segment.last_index.max(group.last_index);
             match wal.segments.back_mut() {
                 Some(last) if last.number == self.segment.number => *last = self.segment.clone(),
                 previous => {
                     if let Some(previous) = previous {
+                        debug_assert!(previous.number < self.segment.number);
                         previous.bytes = previous.end;
                     }
                     wal.segments.push_back(self.segment.clone());
@@ -141,6 +146,8 @@ impl Writer {
     fn write(&mut self, group: &Group, shared: &SharedLog) -> io::Result<()> {
         let is_new = group.segment != self.segment.number;
         if is_new {
+            // Creating a segment truncates the file, and recovery requires consecutive numbers.
+            assert_eq!(group.segment, self.segment.number + 1);
             let next = self.retry_while_disk_full(shared, |writer| {
                 Segment::create(&writer.dir, group.segment)
             })?;
@@ -168,6 +175,10 @@ impl Writer {
     }
 
     fn append(&mut self, group: &Group, shared: &SharedLog) -> io::Result<()> {
+        assert!(
+            group.frame.offset >= self.segment.end,
+            "a frame must not overwrite a durable one"
+        );
         let end = group.frame.end();
         if end > self.segment.bytes {
             // Preallocate first so that the frame write cannot run out of space. A failed frame

@@ -53,6 +53,7 @@ impl Table {
             },
         );
         self.deadlines.insert((deadline, id));
+        debug_assert_eq!(self.deadlines.len(), self.sessions.len());
         true
     }
 }
@@ -95,6 +96,11 @@ impl SessionTracker {
         // Look up the TTLs under the lock. A session leaves the state before it leaves this table,
         // so a closed one cannot be re-added.
         let ttls = ttls();
+        assert_eq!(
+            ttls.len(),
+            ids.len(),
+            "a session would be reported as renewed"
+        );
         let ended = ids
             .iter()
             .zip(ttls)
@@ -115,6 +121,7 @@ impl SessionTracker {
             && let Some(entry) = table.sessions.remove(&id)
         {
             table.deadlines.remove(&(entry.deadline, id));
+            debug_assert_eq!(table.deadlines.len(), table.sessions.len());
         }
     }
 
@@ -166,6 +173,7 @@ impl SessionTracker {
                 due.next()
             };
             let Some(&(_, id)) = next else { break };
+            debug_assert!(table.sessions.contains_key(&id));
             table
                 .sessions
                 .entry(id)

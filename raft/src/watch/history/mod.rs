@@ -145,6 +145,10 @@ impl Cursor {
     }
 
     fn deliver(&mut self, event: Event, events: &mut VecDeque<Event>) {
+        debug_assert!(
+            event.id > self.delivered,
+            "events must be delivered once, in order"
+        );
         self.delivered = event.id;
         if let Change::Put { record, .. } = &event.change {
             self.delivered_bytes += record.value().len();
@@ -220,6 +224,12 @@ impl History {
                 "revision {revision} is not after the history floor {}",
                 self.floor
             );
+            debug_assert!(
+                self.events
+                    .back()
+                    .is_none_or(|newest| newest.revision <= revision),
+                "events must be recorded in revision order"
+            );
             let position = match self.events.back() {
                 Some(newest) if newest.revision == revision => newest.position + 1,
                 _ => 1,
@@ -286,6 +296,8 @@ impl History {
                 self.first += 1;
                 self.bytes -= event.bytes();
             }
+            debug_assert!(oldest > self.floor, "the floor must only rise");
+            debug_assert_eq!(self.events.is_empty(), self.bytes == 0);
             self.floor = oldest;
         }
     }
@@ -404,6 +416,10 @@ impl History {
     /// Advances the delivered position to the end of the history. No undelivered event may match
     /// the watcher.
     pub(crate) fn mark_caught_up(&self, cursor: &mut Cursor) {
+        debug_assert!(
+            cursor.pending.is_none(),
+            "the pending event would be skipped"
+        );
         cursor.delivered = cursor.delivered.max(EventId::end_of(self.revision));
     }
 }
