@@ -21,8 +21,8 @@ pub(crate) const FORMAT_V2: u8 = 2;
 pub const RECORD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// The remedy in every error about data or peers that are too old for this build.
-pub(crate) const MIGRATION_ADVICE: &str = "Run `hearth backup save` against the old cluster, then `hearth backup restore` into an empty \
-    data directory with the new version";
+pub(crate) const MIGRATION_ADVICE: &str = "Run `hearth backup save` against the old cluster, \
+    then `hearth backup restore` into an empty data directory with the new version";
 
 /// Error from encoding or decoding a record.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +34,8 @@ pub enum CodecError {
         what: &'static str,
     },
     /// The record has a format that this build does not support.
-    #[error("{what}: format {found} is not supported (expected {known}); {}", format_advice(*.found, *.known))]
+    #[error("{what}: format {found} is not supported (expected {known}); {}",
+        format_advice(*.found, *.known))]
     UnknownFormat {
         /// Name of the expected record type.
         what: &'static str,

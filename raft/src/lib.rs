@@ -2,11 +2,31 @@
 //! checkpointed to sled.
 //!
 //! **Design.** openraft implements consensus. This crate provides it with a log that uses group
-//! commit (`log`), a state machine built on immutable maps (`state`), and a network layer with one
-//! connection per purpose (`peer`). [`Store`] is the interface to the rest of the node.
+//! commit, a state machine built on immutable maps, and a transport with one connection per
+//! purpose. [`Store`] is the interface to the rest of the node.
+//!
+//! **Layers.** Each module imports only those listed above it. A test enforces this.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `sys` | operating system calls |
+//! | `threads` | background threads, throttling and request coalescing |
+//! | `telemetry` | helpers for metrics and traces |
+//! | `codec` | versioned bincode encoding |
+//! | `command` | operations, their validation and encoding, and their replies |
+//! | `types` | members, log IDs and openraft's type configuration |
+//! | `state` | the state machine as pure functions: keys, transactions, sessions, locks, tokens |
+//! | `watch` | the history of key changes, and its watchers |
+//! | `storage` | the data directory, log, checkpoints, snapshots and backups |
+//! | `clock` | the cluster clock and view freshness |
+//! | `transport` | peer connections: TLS, handshake, framing and RPC messages |
+//! | `consensus` | the openraft adapters, proposal batching and the read index |
+//! | `membership` | bootstrap, join, reconfiguration and autopilot |
+//! | `store` | the [`Store`] facade, its RPC server and its background tasks |
+//! | `recovery` | offline restore, recovery from a survivor, and rejoin |
 //!
 //! **Write path.** [`Store::write`] encodes the command once and passes it to the leader, either
-//! locally or over the forwarding connection. The leader timestamps and proposes it (`local`).
+//! locally or over the forwarding connection. The leader timestamps and proposes it.
 //! openraft appends it to the log, and the leader's fdatasync overlaps with those of the followers.
 //! Once a majority has the entry on disk, every node applies it and publishes a new view, and the
 //! leader responds.
@@ -16,7 +36,7 @@
 //! published view, without locking or copying.
 //!
 //! **Watch path.** Once the changes of an entry are visible in the published view, they are
-//! appended to a bounded history (`state::history`), which wakes the watchers of those keys. Each
+//! appended to a bounded history (`watch::history`), which wakes the watchers of those keys. Each
 //! [`Watcher`] reads the history from its own position.
 //!
 //! **Invariants** (each is restated next to the code that maintains it).

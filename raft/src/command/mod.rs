@@ -12,7 +12,7 @@
 //! | 8 | the leader's clock, in milliseconds since the Unix epoch |
 //! | 8 | the leader's data quota, in bytes |
 //! | 2 | length of the envelope |
-//! | … | envelope: the [`WriteContext`] and the idempotency key; empty if both have their defaults |
+//! | … | envelope: the [`WriteContext`] and the idempotency key, unless both are defaults |
 //! | … | operation |
 //!
 //! The clock and the quota have fixed offsets, so the leader can set them in a command that another

@@ -120,13 +120,18 @@ impl ProposalBatcher {
                     }
                     tokio::select! {
                         () = in_flight.completed.notified() => {}
-                        Some(next) = queue.recv(), if pending.len() < BATCH_COMMANDS_MAX => pending.push(next),
+                        Some(next) = queue.recv(), if pending.len() < BATCH_COMMANDS_MAX => {
+                            pending.push(next)
+                        },
                         _ = ticker.tick() => {
                             // In-flight batches may have to wait for the next leader to resolve
                             // them, but queued commands can be retried there immediately. Dropping
                             // a proposal reports that it was not proposed.
-                            let is_leader = raft.server_metrics().borrow_watched().state == ServerState::Leader;
-                            pending.retain(|proposal: &Proposal| is_leader && proposal.age() < waiting_max);
+                            let is_leader =
+                                raft.server_metrics().borrow_watched().state == ServerState::Leader;
+                            pending.retain(|proposal: &Proposal| {
+                                is_leader && proposal.age() < waiting_max
+                            });
                         }
                     }
                 }

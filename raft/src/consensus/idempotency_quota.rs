@@ -131,10 +131,12 @@ impl IdempotencyQuota {
     }
 }
 
-const NEARLY_FULL_WARNING: &str = "idempotency.bytes_max or idempotency.keys_max is nearly reached; writes with an \
-    Idempotency-Key will soon be rejected. Raise the limit or shorten idempotency.window";
-const FULL_WARNING: &str = "idempotency.bytes_max or idempotency.keys_max has been reached; writes with an \
-    Idempotency-Key are rejected until cached responses expire after idempotency.window";
+const NEARLY_FULL_WARNING: &str = "idempotency.bytes_max or idempotency.keys_max is nearly \
+    reached; writes with an Idempotency-Key will soon be rejected. Raise the limit or shorten \
+    idempotency.window";
+const FULL_WARNING: &str = "idempotency.bytes_max or idempotency.keys_max has been reached; \
+    writes with an Idempotency-Key are rejected until cached responses expire after \
+    idempotency.window";
 
 /// Returns the milliseconds from `clock_ms` until the oldest cached response expires, or `None` if
 /// the write is a retry whose response is already cached.

@@ -6,7 +6,7 @@ use crate::telemetry::metrics::{counter_vec, histogram};
 use crate::types::write_outcome::{ProposeError, ProposeResult};
 
 /// Metrics for requests to the store.
-pub(crate) struct StoreMetrics {
+pub(crate) struct ConsensusMetrics {
     applied: IntCounter,
     proposals: IntCounterVec,
     pub(crate) propose_duration_seconds: Histogram,
@@ -15,7 +15,7 @@ pub(crate) struct StoreMetrics {
     forwarded: IntCounterVec,
 }
 
-impl StoreMetrics {
+impl ConsensusMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let proposals = counter_vec(
             registry,

@@ -2,15 +2,17 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `types`, `member`, `ids`, `memberships`, `payload` | Raft types and their layouts |
-//! | `local` | validates and proposes commands on this node |
-//! | `proposal`, `batcher`, `outcome` | batches proposals and delivers their results |
+//! | `proposer` | validates and proposes commands on the leader |
+//! | `proposal`, `batcher` | batches proposals and delivers their results |
 //! | `idempotency_quota` | enforces the capacity of the idempotency table |
 //! | `read_index` | determines the log index that a linearizable read must wait for |
-//! | `elections` | controls whether this node may campaign |
+//! | `election_gate` | controls whether this node may campaign |
+//! | `state_machine` | adapts the state and its checkpoints to openraft |
+//! | `network` | adapts the peer transport to openraft |
+//! | `snapshot_data`, `snapshot_sender` | snapshots as openraft sees them, and their transfer |
 
 mod batcher;
-pub(crate) mod elections;
+pub(crate) mod election_gate;
 pub(crate) mod idempotency_quota;
 pub(crate) mod metrics;
 pub(crate) mod network;
@@ -18,5 +20,5 @@ mod proposal;
 pub(crate) mod proposer;
 pub(crate) mod read_index;
 pub(crate) mod snapshot_data;
-pub(crate) mod snapshot_sender;
+mod snapshot_sender;
 pub(crate) mod state_machine;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::command::Command;
 use crate::command::reply::ApplyResult;
-use crate::consensus::metrics::StoreMetrics;
+use crate::consensus::metrics::ConsensusMetrics;
 use crate::telemetry::stages::TracedWrite;
 use crate::types::raft::{Responder, TypeConfig};
 use crate::types::write_outcome::{CommittedWrite, ProposeError, ProposeResult};
@@ -34,7 +34,7 @@ pub(crate) struct Proposal {
     command: Option<Command>,
     respond: Option<Box<dyn FnOnce(ProposeResult) + Send>>,
     started: Instant,
-    metrics: Arc<StoreMetrics>,
+    metrics: Arc<ConsensusMetrics>,
     /// Lets the caller withdraw the command. `None` if it cannot be withdrawn.
     claim: Option<Claim>,
     /// Whether the command was passed to openraft, after which this node no longer controls its
@@ -49,7 +49,7 @@ impl Proposal {
         command: Command,
         respond: impl FnOnce(ProposeResult) + Send + 'static,
         claim: Option<Claim>,
-        metrics: Arc<StoreMetrics>,
+        metrics: Arc<ConsensusMetrics>,
         traced: Option<Box<TracedWrite>>,
         permit: OwnedSemaphorePermit,
     ) -> Self {

@@ -14,7 +14,7 @@ use crate::command::level::LEVEL_OLDEST;
 use crate::command::{Command, DecodedCommand};
 use crate::consensus::batcher::ProposalBatcher;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
-use crate::consensus::metrics::StoreMetrics;
+use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Claim, Proposal};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::disk::space::DiskMonitor;
@@ -45,7 +45,7 @@ pub(crate) struct Proposer {
     idempotency_quota: IdempotencyQuota,
     batcher: ProposalBatcher,
     clock: Arc<Clock>,
-    metrics: Arc<StoreMetrics>,
+    metrics: Arc<ConsensusMetrics>,
     disk: Arc<DiskMonitor>,
     stall: StallDetector,
     /// Tracing of write stages, if enabled.
@@ -61,7 +61,7 @@ impl Proposer {
         raft: Raft,
         state: StateHandle,
         limits: ProposalLimits,
-        metrics: Arc<StoreMetrics>,
+        metrics: Arc<ConsensusMetrics>,
         disk: Arc<DiskMonitor>,
         stall: StallDetector,
         clock: Arc<Clock>,

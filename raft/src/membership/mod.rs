@@ -12,7 +12,7 @@
 //! **Member IDs** are derived from log indexes: the leader proposes a no-op entry and uses its
 //! index. IDs are never reused, even after a member is removed.
 //!
-//! **Joining.** The leader first reserves an ID by adding a learner marked `awaited`. The new node
+//! **Joining.** The leader first reserves an ID by adding a learner marked `reserved`. The new node
 //! persists the reservation and sends a second request to claim it. A node that has claimed an ID
 //! and returns with an empty disk has lost its votes and its log, and is rejected. It must join as
 //! a new member that replaces the old one.
@@ -20,6 +20,14 @@
 //! **Feature levels.** Each member record stores the cluster's feature level. The features of a
 //! level are used only after `hearth cluster upgrade --commit` has raised the cluster to it, which
 //! requires every member to support it.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `bootstrap` | forms a new cluster |
+//! | `join` | adds a new node to an existing cluster |
+//! | `plan` | validates a change and computes the resulting membership |
+//! | `reconfiguration` | executes changes on the leader |
+//! | `autopilot` | decides which changes the leader makes automatically |
 
 mod autopilot;
 pub(crate) mod bootstrap;

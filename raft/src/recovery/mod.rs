@@ -3,7 +3,7 @@
 //! | Operation | Source | Result |
 //! |---|---|---|
 //! | [`restore`] | a backup | a new cluster with one member |
-//! | [`Survivor::recover`](crate::recovery::survivor::Survivor::recover) | a node of a cluster that has lost its quorum | a new cluster with one member |
+//! | [`survivor`] | a node of a cluster that has lost its quorum | a new cluster with one member |
 //! | [`rejoin`] | a cluster that has a quorum | a new member that replaces a corrupt one |
 //!
 //! The first two share [`new_cluster`]. The new cluster has a new ID, so that nodes of the old one

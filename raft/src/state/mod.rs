@@ -10,18 +10,15 @@
 //! [`crate::watch::history`], a bounded list of recent changes from which [`crate::watch`] serves
 //! all watchers.
 //!
-//! **Persistence.** [`checkpoint`] writes the changes since the last checkpoint ([`dirty_set`]) to
-//! a journal, and periodically compacts a range of keys into a new base file. [`snapshot`] streams
-//! the same contents to a follower. At startup, the node loads the base files, applies the
-//! journals, and replays the rest of the log.
+//! **Persistence.** This module does no I/O. It only records what has changed ([`dirty_set`]), for
+//! [`crate::storage::checkpoint`] to write. [`crate::consensus::state_machine`] passes it the log's
+//! entries.
 //!
 //! **Invariants.**
 //! - Applying is deterministic: the state never depends on a clock, randomness or an I/O result
 //!   (invariant 3).
 //! - A view includes every entry whose reply was sent before the view was taken, so an acknowledged
 //!   write is visible to all later reads on this node.
-//! - A checkpoint is reported to openraft only once it is durable, and openraft purges only the
-//!   entries that it covers (invariant 4).
 
 pub(crate) mod ages;
 mod apply;

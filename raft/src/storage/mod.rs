@@ -1,4 +1,13 @@
 //! Durable storage: the data directory, the Raft log, checkpoints, snapshots and backups.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `disk` | the data directory and free space |
+//! | `log` | the Raft log and the vote |
+//! | `snapshot` | the state as a stream of items |
+//! | `checkpoint` | the state on disk |
+//! | `backup` | the state in a single file |
+//! | `hash_check`, `quarantine` | detects and isolates a corrupt state |
 
 pub(crate) mod backup;
 pub(crate) mod checkpoint;

@@ -8,7 +8,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 
 use crate::consensus::state_machine::Raft;
-use crate::store::leader_client::{LeaderRouter, Leadership};
+use crate::store::leader_router::{LeaderRouter, Leadership};
 use crate::transport::peers::Peers;
 
 /// Maximum time that a stopping leader waits for its successor. This is the timeout of

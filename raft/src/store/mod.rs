@@ -4,17 +4,29 @@
 //! forwarded over the peer connection otherwise. A write that was definitely not proposed is
 //! retried against the current leader until the caller's deadline. A write that may have been
 //! proposed is never retried unless it has an idempotency key.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `startup`, `options` | opens the store and connects its components |
+//! | `api` | further public methods |
+//! | `leader_router` | sends requests to the leader |
+//! | `read_barrier` | linearizable reads |
+//! | `rpc_server` | handles requests from peers |
+//! | `sessions` | session renewal and expiry |
+//! | `verification` | compares the replicas' states |
+//! | `leadership_transfer` | hands leadership to another voter |
+//! | `background` | checkpoints, log purging, key expiry, clock sync and failure detection |
 
 pub(crate) mod api;
 pub(crate) mod background;
 pub(crate) mod errors;
-mod leader_client;
+mod leader_router;
 pub(crate) mod leadership_transfer;
 mod metrics;
 pub(crate) mod options;
 mod read_barrier;
-pub(crate) mod rpc_server;
-pub(crate) mod sessions;
+mod rpc_server;
+mod sessions;
 pub(crate) mod startup;
 pub(crate) mod status;
 pub(crate) mod verification;
@@ -46,11 +58,11 @@ use crate::storage::disk::space::DiskMonitor;
 use crate::storage::log::LogStore;
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::store::errors::{CloseError, OpenError, ReadError, WriteError};
-use crate::store::leader_client::{LeaderRouter, Leadership};
+use crate::store::leader_router::{LeaderRouter, Leadership};
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::metrics::RaftGauges;
 use crate::store::options::StoreOptions;
-use crate::store::read_barrier::{PROOF_REFRESH_AGE, ReadCoordinator};
+use crate::store::read_barrier::{PROOF_REFRESH_AGE, ReadBarrier};
 use crate::store::sessions::RenewalBatcher;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus, StatusReporter};
@@ -83,7 +95,7 @@ pub struct Store {
     checkpoints: Arc<Checkpoints>,
     router: Arc<LeaderRouter>,
     coordinator: Arc<MembershipManager>,
-    reads: Arc<ReadCoordinator>,
+    reads: Arc<ReadBarrier>,
     renewals: RenewalBatcher,
     sessions: Arc<SessionManager>,
     clock: Arc<Clock>,
@@ -545,7 +557,10 @@ impl Store {
         };
         let written = tokio::time::timeout_at(deadline, last).await;
         if let Err(error) = written.map_err(timed_out("the final checkpoint"))? {
-            tracing::warn!(%error, "the final checkpoint failed; the missing changes remain in the log");
+            tracing::warn!(
+                %error,
+                "the final checkpoint failed; the missing changes remain in the log"
+            );
         }
         // openraft's tasks briefly outlive its shutdown and must not write anything then.
         let checkpoints = Arc::clone(&self.checkpoints);

@@ -11,21 +11,21 @@ use crate::clock::freshness::Freshness;
 use crate::consensus::state_machine::StateHandle;
 use crate::mutation;
 use crate::state::contents::View;
-use crate::store::leader_client::{LeaderRouter, READ_INDEX_TIMEOUT};
+use crate::store::leader_router::{LeaderRouter, READ_INDEX_TIMEOUT};
 use crate::threads::coalesce::Coalescer;
 
 /// A local read requests a new proof of freshness if the last one is older than this.
 pub(super) const PROOF_REFRESH_AGE: Duration = Duration::from_millis(250);
 
 /// Serves linearizable reads and tracks the freshness that they prove.
-pub(crate) struct ReadCoordinator {
+pub(crate) struct ReadBarrier {
     read_index: Coalescer<Result<u64, ()>>,
     state: StateHandle,
     pub(super) freshness: Freshness,
     is_proving: AtomicBool,
 }
 
-impl ReadCoordinator {
+impl ReadBarrier {
     pub(super) fn new(router: Arc<LeaderRouter>, state: StateHandle) -> Self {
         let read_index = Coalescer::new(move || {
             let router = Arc::clone(&router);

@@ -4,12 +4,11 @@ use std::future::Future;
 use std::io;
 use std::thread::JoinHandle;
 
-use crate::sys;
-
 // `run_streaming` is for work that consumes input while it runs. All input must have been supplied
 // by the time its future is awaited.
 #[cfg(not(test))]
 pub(crate) use self::{spawn as run, spawn as run_streaming, spawn_drop as dispose};
+use crate::sys;
 #[cfg(test)]
 pub(crate) use crate::testing::simulation::background::{dispose, run, run_streaming};
 

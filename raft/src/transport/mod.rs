@@ -8,12 +8,12 @@
 //!
 //! | Channel | Traffic | Ordering |
 //! |---|---|---|
-//! | control | votes, appends without entries, read index, status, leadership transfer | unordered; many in flight |
+//! | control | votes, heartbeats, read index, status, leadership transfer | unordered |
 //! | append | pipelined log entries; one replication session per connection | in order |
-//! | forward | writes that a follower forwards to the leader | unordered; many in flight |
+//! | forward | writes that a follower forwards to the leader | unordered |
 //! | snapshot | one snapshot per connection | in order |
 //! | bootstrap | the one-time cluster bootstrap | a single request |
-//! | admin | requests unrelated to Raft, such as log lines and diagnostics | unordered; a few in flight |
+//! | admin | requests unrelated to Raft, such as diagnostics | unordered |
 //!
 //! **Invariants.**
 //! - If peer authentication is enabled, nothing is read before it succeeds. See

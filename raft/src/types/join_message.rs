@@ -1,4 +1,4 @@
-//! Messages between a joining node and the leader. See [`crate::membership::prepare_join`].
+//! Messages between a joining node and the leader. See [`crate::membership::join`].
 
 use serde::{Deserialize, Serialize};
 

@@ -287,10 +287,13 @@ proptest! {
                         revision += 1;
                         changes.begin(revision);
                         for (prefix, all) in prefixes.iter().zip(&mut all) {
-                            let keys: Vec<&String> = keys.iter().filter(|key| key.starts_with(prefix)).collect();
+                            let keys: Vec<&String> =
+                                keys.iter().filter(|key| key.starts_with(prefix)).collect();
                             all.extend(keys.iter().map(|key| format!("{revision} {key}")));
                         }
-                        keys.iter().for_each(|key| changes.record(key.as_str().into(), Change::Deleted));
+                        for key in &keys {
+                            changes.record(key.as_str().into(), Change::Deleted);
+                        }
                     }
                     watches.record(revision, &mut changes).wake();
                 }

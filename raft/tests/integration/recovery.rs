@@ -231,7 +231,11 @@ async fn rejects_outdated_data_directory_without_modifying_it() {
         let dir = dir.path();
         fs::create_dir(dir.join(extra_dir)).unwrap();
         let identity = format!(
-            r#"{{"format":{format},"cluster_id":"ab","node_id":1,"name":"n1","initial_members":[],"to_found":[]}}"#
+            concat!(
+                r#"{{"format":{},"cluster_id":"ab","node_id":1,"name":"n1","#,
+                r#""initial_members":[],"to_found":[]}}"#
+            ),
+            format
         );
         let identity_path = dir.join(node_dir).join("identity.json");
         fs::write(&identity_path, &identity).unwrap();

@@ -40,6 +40,64 @@ fn modules_have_no_import_cycles() {
     }
 }
 
+/// The top-level modules of `raft/src`, lowest layer first. See the table in its `lib.rs`.
+const RAFT_LAYERS: &str = "sys threads telemetry codec command types state watch storage clock \
+                           transport consensus membership store recovery";
+
+#[test]
+fn raft_modules_import_only_lower_layers() {
+    let rank = |name: &str| RAFT_LAYERS.split(' ').position(|layer| layer == name);
+    for (module, code) in raft_production_code() {
+        let layer = module.split("::").nth(1).unwrap();
+        assert!(rank(layer).is_some(), "add {layer} to RAFT_LAYERS");
+        for path in code.split("crate::").skip(1) {
+            // `crate::{a, b::c}` names several modules.
+            let paths = match path.strip_prefix('{') {
+                Some(group) => group.split(';').next().unwrap().split(',').collect(),
+                None => vec![path],
+            };
+            for path in paths {
+                let target = path
+                    .trim()
+                    .split(|c: char| !c.is_alphanumeric() && c != '_')
+                    .next()
+                    .unwrap();
+                assert!(
+                    rank(target) <= rank(layer),
+                    "{module} imports {target}, a higher layer"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn raft_state_uses_neither_openraft_nor_io() {
+    for (module, code) in raft_production_code() {
+        if module.split("::").nth(1) == Some("state") {
+            for name in [
+                "openraft", "tokio", "sled", "std::fs", "std::io", "std::net",
+            ] {
+                assert!(!code.contains(name), "{module} uses {name}");
+            }
+        }
+    }
+}
+
+/// Returns the modules of the raft crate, without their comments and tests.
+fn raft_production_code() -> Sources {
+    let mut sources = Sources::new();
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft/src");
+    read_sources(&directory, "crate", &mut sources);
+    sources.retain(|module, _| module != "crate" && !module.starts_with("crate::testing"));
+    for text in sources.values_mut() {
+        let code = text.split("\nmod tests {").next().unwrap().lines();
+        let code: Vec<&str> = code.filter(|line| !line.trim().starts_with("//")).collect();
+        *text = code.join("\n");
+    }
+    sources
+}
+
 #[test]
 fn detects_import_cycle() {
     let texts = [

@@ -79,7 +79,7 @@ fn session_info<'a>(view: &'a State, session: &hearth_raft::Session<'a>) -> Sess
             None => keys += 1,
         }
     }
-    let name = String::from_utf8_lossy(session.about);
+    let name = String::from_utf8_lossy(session.metadata);
     SessionInfo {
         id: session.id,
         ttl_ms: session.ttl_ms,

@@ -427,7 +427,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                         self.record_match(term, last);
                         self.reachability.record_success(Channel::Snapshot);
                     }
-                    Err(error) => tracing::warn!(peer = %self.reachability.member, %error, "failed to send a snapshot"),
+                    Err(error) => {
+                        let peer = &self.reachability.member;
+                        tracing::warn!(%peer, %error, "failed to send a snapshot");
+                    }
                 }
                 sent.map_err(|error| StreamingError::Network(NetworkError::from_string(error)))
             }

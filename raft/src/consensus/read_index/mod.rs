@@ -17,7 +17,7 @@
 //! - The index covers everything that any node may have exposed: the entries that this leader has
 //!   applied, and hence acknowledged, and those that it advertised as committed, which followers
 //!   may have applied first
-//!   ([`AdvertisedCommitIndex`](crate::transport::peers::advertised_commit::AdvertisedCommitIndex)).
+//!   ([`crate::transport::peers::advertised_commit`]).
 //! - Entries committed by earlier leaders are covered by an entry that this leader committed in its
 //!   own term, with the same vote and in the same process ([`TermCommit`]). A restarted node still
 //!   holds its old vote, but does not lead with it and has no such confirmation.
@@ -220,14 +220,17 @@ impl QuorumChecker {
                     if vote.is_some_and(|vote| vote.same_term_and_candidate(&term_commit.vote)) {
                         votes.insert(id);
                         if is_quorum(&membership, &votes) {
-                            *self.last_quorum.lock().unwrap_or_else(PoisonError::into_inner) = votes;
+                            *self.last_quorum.lock().unwrap_or_else(PoisonError::into_inner) =
+                                votes;
                             return Ok(index);
                         }
                     } else {
                         pending.extend(rest.drain(..).map(query));
                     }
                 }
-                () = &mut hedge_timer, if !rest.is_empty() => pending.extend(rest.drain(..).map(query)),
+                () = &mut hedge_timer, if !rest.is_empty() => {
+                    pending.extend(rest.drain(..).map(query))
+                },
                 else => return Err(ReadRejectionV1::NoQuorum),
             }
         }
@@ -242,7 +245,11 @@ impl QuorumChecker {
         match link.call(&RequestV1::CurrentVote, VOTES_TIMEOUT).await {
             Ok(ResponseV1::CurrentVote(vote)) => (id, Some(vote)),
             other => {
-                tracing::debug!(%member, response = ?other, "failed to get a voter's vote for a read index");
+                tracing::debug!(
+                    %member,
+                    response = ?other,
+                    "failed to get a voter's vote for a read index"
+                );
                 (id, None)
             }
         }

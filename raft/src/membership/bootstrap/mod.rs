@@ -273,7 +273,10 @@ impl EmptyNode {
 
     /// Polls the bootstrap node until it admits this node. Runs on every other node.
     async fn join(&self, bootstrap_node: &Member) -> Result<Identity, BootstrapError> {
-        tracing::info!(%bootstrap_node, "data_dir is empty; waiting for the bootstrap node to form the cluster");
+        tracing::info!(
+            %bootstrap_node,
+            "data_dir is empty; waiting for the bootstrap node to form the cluster"
+        );
         let mut invited_to = self.invited_to;
         let mut last_warning = Instant::now();
         loop {
@@ -463,7 +466,8 @@ impl EmptyNode {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, _)) => {
-                        connections.push(tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handle_connection(stream)));
+                        let connection = self.handle_connection(stream);
+                        connections.push(tokio::time::timeout(HANDSHAKE_TIMEOUT, connection));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a peer connection");

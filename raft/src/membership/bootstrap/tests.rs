@@ -78,8 +78,8 @@ async fn waiting_node_reports_missing_members() {
         never = bootstrap_node.serve_status(&n1.listener) => match never {},
         message = other.describe_join_wait(&list[0], None) => message,
     };
-    let expected = "first start: waiting for a majority, all 3 nodes must be up; missing=n3 at 127.0.0.1:1: \
-        Connection refused";
+    let expected = "first start: waiting for a majority, all 3 nodes must be up; missing=n3 at \
+        127.0.0.1:1: Connection refused";
     assert!(
         message.starts_with(expected) && !message.contains("n1"),
         "{message}"
@@ -250,7 +250,9 @@ async fn bootstrapped_cluster() -> ([Node; 3], Vec<Member>, u128) {
     let [n1, n2, n3] = &nodes;
     let formed = tokio::select! {
         formed = n1.bootstrap(&list) => formed.unwrap(),
-        early = n2.bootstrap(&list) => panic!("{early:?}"),
+        early = n2.bootstrap(&list) => {
+            panic!("{early:?}")
+        },
         early = n3.bootstrap(&list) => panic!("{early:?}"),
     };
     assert_eq!(
@@ -288,7 +290,9 @@ async fn invited_node_joins_after_crash() {
     let ([n1, n2, _], list, cluster_id) = bootstrapped_cluster().await;
     // n2 persists its invitation, and the bootstrap node crashes before responding again.
     tokio::select! {
-        ((), early) = async { tokio::join!(n1.serve(1), n2.bootstrap(&list)) } => panic!("{early:?}"),
+        ((), early) = async {
+            tokio::join!(n1.serve(1), n2.bootstrap(&list))
+        } => panic!("{early:?}"),
         () = async {
             while n2.disk.path().join("identity.json").metadata().is_err() {
                 tokio::task::yield_now().await;

@@ -1,7 +1,7 @@
 //! The protocol by which an empty node joins an existing cluster.
 //!
 //! **Protocol.** The node contacts any member and is redirected to the leader.
-//! 1. *Reserve.* The leader reserves a member ID by adding a learner marked `awaited`. The node
+//! 1. *Reserve.* The leader reserves a member ID by adding a learner marked `reserved`. The node
 //!    persists the reservation but does not participate in Raft yet. Every request without a
 //!    reservation gets a new ID, even if one is already reserved under the same name.
 //! 2. *Claim.* The node repeats the request with its reserved ID. The leader replicates the claim

@@ -455,8 +455,8 @@ impl MembershipView {
             );
             (Risk::Quorum, explanation)
         } else if voters.len() == 2 && (after < before || self.members.voters.len() == 1) {
-            let explanation = "a cluster with two voters becomes unavailable if either one fails. Use one or \
-                three voters";
+            let explanation = "a cluster with two voters becomes unavailable if either one \
+                fails. Use one or three voters";
             (Risk::EvenVoters, explanation.to_owned())
         } else {
             return Ok(());

@@ -343,8 +343,8 @@ fn raises_feature_level_only_if_all_members_support_it() {
     );
     view.outdated.insert(2);
     let outcome = plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade));
-    let expected = "some members are unreachable or run an older release: n2. Upgrade every member first, \
-        and remove any that are permanently lost";
+    let expected = "some members are unreachable or run an older release: n2. Upgrade every \
+        member first, and remove any that are permanently lost";
     assert_eq!(outcome, expected);
     view.outdated.clear();
     // n2 supported the latest level, but may have been stopped for a downgrade.

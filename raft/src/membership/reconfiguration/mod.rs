@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::command::Command;
 use crate::command::level::LEVEL_LATEST;
 use crate::command::op::{Op, Txn};
-use crate::consensus::elections::{ElectionBlocker, ElectionGate};
+use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::Raft;
 use crate::membership::autopilot::Autopilot;

@@ -226,14 +226,11 @@ impl State {
                     .map_or_else(Reply::SessionFailed, |created| Reply::Written { created }),
                 Err(failed) => failed,
             },
-            Op::OpenSession {
-                ttl_ms,
-                metadata: about,
-            } => self.open_session(
+            Op::OpenSession { ttl_ms, metadata } => self.open_session(
                 changes,
                 principal.map_or("", |principal| &principal.name),
                 ttl_ms,
-                &about,
+                &metadata,
             ),
             Op::EndSession { session, expired } => self.end_session(changes, session, expired),
             Op::AcquireLock {

@@ -41,7 +41,7 @@ pub struct Session<'a> {
     /// The name of the principal that opened the session. Empty if authentication is disabled.
     pub owner: &'a str,
     /// The client's description of the session.
-    pub about: &'a [u8],
+    pub metadata: &'a [u8],
 }
 
 /// Returns the expiry value that attaches a key to `session`.
@@ -80,13 +80,13 @@ fn decode_session(record: &Record) -> Session<'_> {
     let Row {
         number: ttl_ms,
         label: owner,
-        data: about,
+        data: metadata,
     } = Row::decode(record);
     Session {
         id: record.created_revision,
         ttl_ms,
         owner,
-        about,
+        metadata,
     }
 }
 
@@ -180,7 +180,7 @@ impl State {
         changes: &mut Changes,
         owner: &str,
         ttl_ms: u64,
-        about: &[u8],
+        metadata: &[u8],
     ) -> Reply {
         if let Some(limit) = self.session_usage.limit_reached(owner, SESSIONS_MAX) {
             return Reply::Rejected(Rejection::TooManySessions(limit));
@@ -188,7 +188,7 @@ impl State {
         let value = Row {
             number: ttl_ms,
             label: owner,
-            data: about,
+            data: metadata,
         }
         .encode();
         Reply::Written {

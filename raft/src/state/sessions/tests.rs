@@ -6,14 +6,14 @@ use crate::state::event::KeyChange;
 use crate::state::tests::{apply, put};
 
 fn open(state: &mut State, index: u64) -> u64 {
-    let about = Bytes::from_static(b"{}");
+    let metadata = Bytes::from_static(b"{}");
     assert_eq!(
         apply(
             state,
             index,
             Op::OpenSession {
                 ttl_ms: 5000,
-                metadata: about
+                metadata
             }
         ),
         Reply::Written { created: true }
@@ -103,7 +103,7 @@ fn attached_keys_are_removed_with_session() {
             id: first,
             ttl_ms: 5000,
             owner: "",
-            about: b"{}"
+            metadata: b"{}"
         })
     );
 

@@ -453,7 +453,10 @@ fn golden_bytes_on_disk() {
     };
     let idempotent =
         Command::encode_once(&context, &put("a", b"v"), &key, Duration::from_millis(258)).unwrap();
-    line("command once", idempotent.with_clock(258).bytes().to_vec());
+    line(
+        "command idempotent",
+        idempotent.with_clock(258).bytes().to_vec(),
+    );
     for (name, op) in ops {
         // No wildcard arm: a new operation fails to compile here, as a reminder to add it to the
         // list above.
@@ -492,8 +495,8 @@ fn golden_bytes_on_disk() {
         reply,
     };
     line(
-        "answer row",
-        encode_v2("answer row", &CachedResponseV1::from(&response)).unwrap(),
+        "cached response row",
+        encode_v2("cached response row", &CachedResponseV1::from(&response)).unwrap(),
     );
     let mut stream = Vec::new();
     let small = state_after([put("a", b"1"), age("n", 9)]);

@@ -239,7 +239,8 @@ impl Model {
                     return Reply::Deleted { existed: false };
                 };
                 let granted = index < queue[index].permits as usize;
-                if matches!(op, Op::CancelWait { revision, .. } if granted || *revision != queue[index].revision)
+                if matches!(op, Op::CancelWait { revision, .. }
+                    if granted || *revision != queue[index].revision)
                 {
                     return Reply::Lock {
                         token: queue[index].token,
@@ -695,23 +696,27 @@ fn op() -> impl Strategy<Value = Op> {
     let name = || prop::sample::select(vec!["p", "q"]).prop_map(String::from);
     prop_oneof![
         4 => (key(), value(), content_type())
-            .prop_map(|(key, value, content_type)| Op::Put { key: key.into(), value, content_type }),
+            .prop_map(|(key, value, content_type)|
+                Op::Put { key: key.into(), value, content_type }),
         4 => (key(), value(), content_type(), ttl(), vec(expect(), 0..2)).prop_map(
             |(key, value, content_type, ttl_ms, only_if)| Op::PutWith {
                 key: key.into(), value, content_type, ttl_ms, only_if
             }
         ),
         2 => key().prop_map(|key| Op::Delete { key: key.into() }),
-        2 => (key(), vec(expect(), 1..3)).prop_map(|(key, only_if)| Op::DeleteIf { key: key.into(), only_if }),
+        2 => (key(), vec(expect(), 1..3))
+            .prop_map(|(key, only_if)| Op::DeleteIf { key: key.into(), only_if }),
         1 => prop::sample::select(vec!["a", "a/", "b", "zz"])
             .prop_map(|prefix| Op::DeletePrefix { prefix: prefix.into() }),
         2 => (name(), 0..=150u8).prop_map(|(name, age)| Op::AgeAppend { name, age }),
         1 => name().prop_map(|name| Op::AgeDelete { name }),
-        1 => (name(), vec(expect(), 1..3)).prop_map(|(name, only_if)| Op::AgeDeleteIf { name, only_if }),
+        1 => (name(), vec(expect(), 1..3))
+            .prop_map(|(name, only_if)| Op::AgeDeleteIf { name, only_if }),
         4 => (vec(condition(), 0..3), vec(txn_op(), 0..6), vec(txn_op(), 0..6))
             .prop_map(|(conditions, then, or_else)| Op::Txn(Txn { conditions, then, or_else })),
         2 => (1..3u32).prop_map(|keys_max| Op::Expire { keys_max }),
-        1 => (key(), -9..9i64, vec(expect(), 0..2)).prop_map(|(key, by, only_if)| Op::Add { key, by, only_if }),
+        1 => (key(), -9..9i64, vec(expect(), 0..2))
+            .prop_map(|(key, by, only_if)| Op::Add { key, by, only_if }),
         8 => session_op(),
     ]
 }
@@ -721,7 +726,8 @@ fn session_op() -> impl Strategy<Value = Op> {
     let session = || 0..40u64;
     prop_oneof![
         3 => (1000..5000u64).prop_map(|ttl_ms| Op::OpenSession { ttl_ms, metadata: Bytes::new() }),
-        1 => (session(), any::<bool>()).prop_map(|(session, expired)| Op::EndSession { session, expired }),
+        1 => (session(), any::<bool>())
+            .prop_map(|(session, expired)| Op::EndSession { session, expired }),
         3 => (key(), value(), content_type(), session(), vec(expect(), 0..2)).prop_map(
             |(key, value, content_type, session, only_if)| Op::PutInSession {
                 key: key.into(), value, content_type, session, only_if
@@ -852,7 +858,9 @@ proptest! {
         let mut checkpoints = Some(open(dir.path()).0);
         let mut number = 0;
         run_steps(steps, |mut state| {
-            let Some(current) = checkpoints.take() else { unreachable!("every path restores the handle") };
+            let Some(current) = checkpoints.take() else {
+                unreachable!("every path restores the handle")
+            };
             // There is nothing to write.
             if state.last_applied == current.last().last_applied {
                 checkpoints = Some(current);

@@ -11,7 +11,7 @@
 //! hearth-backup 1                             format version
 //! {"hearth":"0.1.0","cluster_id":"…",…}       see [`BackupHeader`]
 //! …                                           items
-//! xxh3 2d06800538d394c20000000000000000       128-bit XXH3 of all bytes before the preceding newline
+//! xxh3 2d06800538d394c20000000000000000       128-bit XXH3 of all before the preceding newline
 //! ```
 //!
 //! The first and last lines have the same form in every format version, so any release can check

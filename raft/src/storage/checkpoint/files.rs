@@ -59,7 +59,11 @@ impl Drop for RemoveOnDrop {
             && error.kind() != io::ErrorKind::NotFound
         {
             // The next startup removes it.
-            tracing::warn!(%error, path = %path.display(), "failed to remove obsolete checkpoint data");
+            tracing::warn!(
+                %error,
+                path = %path.display(),
+                "failed to remove obsolete checkpoint data"
+            );
         }
     }
 }

@@ -507,8 +507,11 @@ impl Checkpoints {
     /// Waits until `bytes` may fit on the disk. Returns `false` if the node shuts down first.
     fn wait_for_space(&self, error: &io::Error, bytes: u64) -> bool {
         if !self.is_disk_full.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, "not enough disk space for a checkpoint; waiting for free space while the log \
-                keeps growing");
+            tracing::error!(
+                %error,
+                "not enough disk space for a checkpoint; waiting for free space while the log \
+                 keeps growing"
+            );
         }
         let started = Instant::now();
         while !self.urgency.is_disabled() {

@@ -36,7 +36,10 @@ pub fn restrict_to_owner(path: &Path) -> io::Result<()> {
     match fs::set_permissions(path, Permissions::from_mode(mode & !0o077)) {
         Ok(()) => tracing::info!("{dir} had mode {mode:o}; restricted access to its owner"),
         Err(error) => {
-            tracing::warn!(%error, "{dir} has mode {mode:o}; other users may be able to read its contents")
+            tracing::warn!(
+                %error,
+                "{dir} has mode {mode:o}; other users may be able to read its contents"
+            )
         }
     }
     Ok(())

@@ -607,7 +607,10 @@ mod tests {
         let json = identity().to_json();
         assert_eq!(
             json.split_whitespace().collect::<String>(),
-            r#"{"format":5,"cluster_id":"00000000000000000000000000000abc","node_id":1,"name":"n1","initial_members":[{"id":1,"name":"n1","peer":"h:1"}],"to_found":[]}"#
+            concat!(
+                r#"{"format":5,"cluster_id":"00000000000000000000000000000abc","node_id":1,"name":"n1","#,
+                r#""initial_members":[{"id":1,"name":"n1","peer":"h:1"}],"to_found":[]}"#
+            )
         );
         assert_eq!(Identity::from_json(&json).unwrap(), identity());
         let newer = Identity {

@@ -89,7 +89,11 @@ impl Drop for StagingDir {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.path) {
             // The next attempt removes it.
-            tracing::warn!(%error, path = %self.path.display(), "cannot remove the staging directory");
+            tracing::warn!(
+                %error,
+                path = %self.path.display(),
+                "cannot remove the staging directory"
+            );
         }
     }
 }

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `frame` | record framing that distinguishes a torn write from corruption |
 //! | `records` | record types and their encoding |
-//! | `segment`, `newest` | segment files, and the marker that identifies the newest one |
+//! | `segment`, `segment_marker` | segment files, and the marker that identifies the newest one |
 //! | `entries` | entry positions and the cache of recent entries |
 //! | `wal` | in-memory log state and the groups waiting to be written |
 //! | `writer` | the thread that writes the groups |
@@ -37,8 +37,8 @@
 //!   directory records a segment and its durable length. The marker is written before anything in
 //!   the next segment is reported durable.
 //! - The log is purged only as far as openraft requests, and openraft only purges entries covered
-//!   by a durable checkpoint (invariant 4, see [`crate::state`]). A segment is deleted only after
-//!   the purge record is durable.
+//!   by a durable checkpoint (invariant 4, see [`crate::storage::checkpoint`]). A segment is
+//!   deleted only after the purge record is durable.
 //!
 //! **Deliberate omissions.** `save_committed` does not trigger a write. Its record is included in
 //! the next group, and losing it only delays applying entries after a restart. Segments are not

@@ -267,7 +267,7 @@ mod tests {
         let entry = |entry: &Entry| bytes(|frame| put_entry(frame, entry).map(drop));
         vec![
             (
-                "log record before",
+                "log record prior state",
                 Record::PriorState(prior_state.clone()),
                 bytes(|frame| put_prior_state(frame, &prior_state)),
             ),

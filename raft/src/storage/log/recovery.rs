@@ -243,12 +243,15 @@ impl Replay {
                     torn_end: None,
                 });
             }
-            let reason = "invalid segment header: the file is corrupt or was written by a different \
-                version of Hearth";
+            let reason = "invalid segment header: the file is corrupt or was written by a \
+                different version of Hearth";
             return Err(segment.corruption_error(0, reason));
         };
         if number != segment.number {
-            return Err(segment.corruption_error(0, &format!("the file name does not match its header, which identifies it as segment {number}")));
+            let reason = format!(
+                "the file name does not match its header, which identifies it as segment {number}"
+            );
+            return Err(segment.corruption_error(0, &reason));
         }
         // The first frame is written together with the preamble, so it counts as starting at offset
         // 0.

@@ -137,7 +137,11 @@ impl Writer {
         }
         for segment in unused {
             if let Err(error) = fs::remove_file(&*segment.path) {
-                tracing::warn!(file = %segment.path.display(), %error, "failed to remove a log segment");
+                tracing::warn!(
+                    file = %segment.path.display(),
+                    %error,
+                    "failed to remove a log segment"
+                );
             }
         }
         true
@@ -155,7 +159,11 @@ impl Writer {
             // Release the unused preallocated space. This is best effort, since every frame in the
             // segment is already durable.
             if let Err(error) = previous.file.set_len(previous.end) {
-                tracing::debug!(file = %previous.path.display(), %error, "failed to truncate unused preallocated space");
+                tracing::debug!(
+                    file = %previous.path.display(),
+                    %error,
+                    "failed to truncate unused preallocated space"
+                );
             }
         }
         let result = self.append(group, shared).and_then(|()| {

@@ -145,13 +145,10 @@ impl StateBuilder {
                 self.state
                     .restore_ages(name, created_revision, revision, ages);
             }
-            ItemV1::CachedResponse {
-                key,
-                response: answer,
-            } => {
+            ItemV1::CachedResponse { key, response } => {
                 self.state.remove_cached_response(key);
                 if !mutation::is("forgotten-answers") {
-                    self.state.insert_cached_response(key, &answer.into())?;
+                    self.state.insert_cached_response(key, &response.into())?;
                 }
             }
             ItemV1::KeyRemoved { key } => self.state.discard_key(key),
@@ -187,15 +184,15 @@ impl StateBuilder {
             let describe = |meta: &MetaV2| {
                 let MetaV2 {
                     keys,
-                    age_lists: names,
-                    cached_responses: answers,
+                    age_lists,
+                    cached_responses,
                     data_bytes,
                     hash,
                     ..
                 } = meta;
                 format!(
-                    "{keys} keys, {names} age lists, {answers} cached responses, {data_bytes} \
-                     bytes and hash {hash:016x}"
+                    "{keys} keys, {age_lists} age lists, {cached_responses} cached responses, \
+                     {data_bytes} bytes and hash {hash:016x}"
                 )
             };
             let reason = format!(

@@ -12,7 +12,7 @@ use crate::types::write_outcome::CommittedWrite;
 impl Store {
     /// Performs an idempotent write through the leader. Repeated calls with the same `key` and
     /// operation return the first call's response for as long as it is cached (see
-    /// [`StoreOptions::idempotency_window`](crate::store::options::StoreOptions::idempotency_window)).
+    /// [`StoreOptions::idempotency_window`](crate::StoreOptions::idempotency_window)).
     /// `age` is the time since the caller first sent the write.
     ///
     /// An attempt with an unknown outcome is retried until the timeout, which is safe here.

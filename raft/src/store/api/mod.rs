@@ -1,9 +1,9 @@
 //! Further public methods of [`Store`](crate::Store), one feature per file.
 
-pub(crate) mod admin;
-pub(crate) mod idempotent_write;
+mod admin;
+mod idempotent_write;
 #[cfg(test)]
 pub(crate) mod introspection;
-pub(crate) mod sessions;
-pub(crate) mod verify;
-pub(crate) mod watch;
+mod sessions;
+mod verify;
+mod watch;

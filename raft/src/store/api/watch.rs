@@ -30,7 +30,7 @@ impl Store {
     }
 
     /// Stops all current and future watchers with
-    /// [`Watched::Stopped`](crate::watch::Watched::Stopped).
+    /// [`WatchOutcome::Stopped`](crate::watch::WatchOutcome::Stopped).
     pub fn stop_watchers(&self) {
         self.watches.stop();
     }

@@ -11,7 +11,7 @@ use openraft::async_runtime::WatchReceiver;
 use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::{BootTime, Clock, ClockSample, wall_clock_ms};
 use crate::consensus::state_machine::StateHandle;
-use crate::store::leader_client::LeaderRouter;
+use crate::store::leader_router::LeaderRouter;
 use crate::threads::blocking::blocking;
 use crate::transport::handshake::message::Channel;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
@@ -62,7 +62,11 @@ pub(crate) async fn run(
                 // The old anchor remains on disk and is still usable, only less accurate.
                 Err(error) if !is_failing => {
                     is_failing = true;
-                    tracing::warn!(%error, path = %path.display(), "failed to write the clock anchor");
+                    tracing::warn!(
+                        %error,
+                        path = %path.display(),
+                        "failed to write the clock anchor"
+                    );
                 }
                 Err(_) => {}
             }
@@ -147,7 +151,11 @@ async fn query_clock(router: &LeaderRouter, id: u64, member: &Member) -> Option<
             received_at: BootTime::now(),
         }),
         other => {
-            tracing::debug!(%member, response = ?other, "failed to get the cluster clock from a member");
+            tracing::debug!(
+                %member,
+                response = ?other,
+                "failed to get the cluster clock from a member"
+            );
             None
         }
     }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::consensus::elections::{ElectionBlocker, ElectionGate};
+use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::Raft;
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::store::leadership_transfer::LeadershipTransfer;
@@ -64,7 +64,11 @@ pub(crate) async fn watch(
                 && is_core_responsive(&raft).await
             {
                 if let Some(successor) = transfer.start(&tried).await {
-                    tracing::warn!(successor, after = ?started.elapsed(), "transferring leadership because of a disk stall");
+                    tracing::warn!(
+                        successor,
+                        after = ?started.elapsed(),
+                        "transferring leadership because of a disk stall"
+                    );
                     gauges.stall_transfers.inc();
                     tried.push(successor);
                 } else {

@@ -10,7 +10,7 @@ use crate::command::Command;
 use crate::command::op::{EXPIRE_KEYS_MAX, Op};
 use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::StateHandle;
-use crate::store::leader_client::Leadership;
+use crate::store::leader_router::Leadership;
 
 /// Interval between checks for expired keys.
 const TICK: Duration = Duration::from_millis(100);

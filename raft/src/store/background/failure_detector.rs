@@ -32,9 +32,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::consensus::elections::ElectionGate;
+use crate::consensus::election_gate::ElectionGate;
 use crate::consensus::state_machine::Raft;
-use crate::store::leader_client::LeaderRouter;
+use crate::store::leader_router::LeaderRouter;
 use crate::transport::frame;
 use crate::transport::frame::KEEPALIVE;
 use crate::transport::handshake::client::{ConnectError, Connection};
@@ -120,11 +120,14 @@ impl FailureDetector {
                     tokio::select! {
                         changed = leadership.changed() => changed,
                         process = self.wait_until_dead(id, &member) => {
-                            let dead = DeadLeader { leader: Leader { id, term: current.term }, process };
+                            let leader = Leader { id, term: current.term };
+                            let dead = DeadLeader { leader, process };
                             self.detected.send_replace(Some(dead));
                             let failover = self.run_failover(dead, &member);
                             let changed = tokio::select! {
-                                changed = timeout(FAILOVER_TIMEOUT, leadership.changed()) => changed.unwrap_or(Ok(())),
+                                changed = timeout(FAILOVER_TIMEOUT, leadership.changed()) => {
+                                    changed.unwrap_or(Ok(()))
+                                },
                                 // The leader turned out to be alive.
                                 () = failover => Ok(()),
                             };
@@ -329,7 +332,10 @@ impl FailureDetector {
         if vote.leader_id.term != leader.term || vote.leader_id.voted_for != leader.id {
             return;
         }
-        tracing::info!(leader = %member, "the leader's process has died; starting an election immediately");
+        tracing::info!(
+            leader = %member,
+            "the leader's process has died; starting an election immediately"
+        );
         // Pass no log ID. openraft 0.10.0-alpha.37 would wait for that entry to be durable, and it
         // considers nothing durable between startup and the first message from a leader. The voters
         // still compare logs, as in any election.
@@ -382,7 +388,8 @@ fn is_refused(error: &io::Error) -> bool {
 /// Returns whether the error shows that no process accepted the connection, although a middlebox
 /// may have.
 fn is_not_listening(error: &ConnectError) -> bool {
-    matches!(error, ConnectError::Io { source, .. } if is_refused(source) || is_closed_by_peer(source))
+    matches!(error, ConnectError::Io { source, .. }
+        if is_refused(source) || is_closed_by_peer(source))
 }
 
 fn is_closed_by_peer(error: &io::Error) -> bool {

@@ -24,7 +24,7 @@ use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::disk::space::DiskMonitor;
 use crate::storage::log::LogStore;
-use crate::store::leader_client::READ_INDEX_TIMEOUT;
+use crate::store::leader_router::READ_INDEX_TIMEOUT;
 use crate::store::options::StoreOptions;
 use crate::types::raft::TypeConfig;
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use crate::membership::reconfiguration::MembershipManager;
 use crate::mutation;
-use crate::store::leader_client::LeaderRouter;
-use crate::store::read_barrier::ReadCoordinator;
+use crate::store::leader_router::LeaderRouter;
+use crate::store::read_barrier::ReadBarrier;
 use crate::watch::Watches;
 
 /// Maximum duration of a proof, in election timeouts. Replacing a silent leader takes two, and a
@@ -21,7 +21,7 @@ const PROOF_TIMEOUTS: u32 = 5;
 /// Interrupts the open watchers whenever a proof fails. Runs until it is aborted.
 pub(crate) async fn monitor(
     watches: Arc<Watches>,
-    reads: Arc<ReadCoordinator>,
+    reads: Arc<ReadBarrier>,
     router: Arc<LeaderRouter>,
     coordinator: Arc<MembershipManager>,
     election_timeout: Duration,

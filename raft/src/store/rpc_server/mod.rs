@@ -7,7 +7,7 @@
 //! [`crate::transport::handshake::registry`]. In-flight requests are limited in bytes per
 //! connection.
 
-pub(crate) mod snapshot_receiver;
+mod snapshot_receiver;
 pub(crate) mod snapshot_slot;
 
 use std::collections::VecDeque;
@@ -87,7 +87,7 @@ impl UnidentifiedConnection {
 }
 
 /// Accepts peer connections until the future is dropped.
-pub(crate) async fn serve(listener: TcpListener, service: Arc<PeerService>) {
+pub(crate) async fn serve(listener: TcpListener, service: Arc<RpcServer>) {
     let mut tasks = JoinSet::new();
     let mut unidentified: VecDeque<UnidentifiedConnection> = VecDeque::new();
     loop {
@@ -128,10 +128,10 @@ pub(crate) async fn serve(listener: TcpListener, service: Arc<PeerService>) {
 }
 
 /// The state needed to handle peer requests.
-pub(crate) struct PeerService {
-    pub(crate) membership: Arc<MembershipManager>,
-    pub(crate) identity: Identity,
-    pub(crate) admission: Arc<BootstrapAdmission>,
+pub(crate) struct RpcServer {
+    pub(super) membership: Arc<MembershipManager>,
+    pub(super) identity: Identity,
+    pub(super) admission: Arc<BootstrapAdmission>,
     pub(super) raft: Raft,
     pub(super) state: StateHandle,
     pub(super) proposer: Arc<Proposer>,
@@ -139,18 +139,18 @@ pub(crate) struct PeerService {
     pub(super) sessions: Arc<SessionManager>,
     pub(super) clock: Arc<Clock>,
     pub(super) status: Arc<StatusReporter>,
-    pub(crate) registry: Arc<PeerRegistry>,
+    pub(super) registry: Arc<PeerRegistry>,
     /// The store into which snapshots are received.
-    pub(crate) checkpoints: Arc<Checkpoints>,
-    pub(crate) snapshot_slot: SnapshotSlot,
-    pub(crate) admin: Arc<AdminDispatcher>,
+    pub(super) checkpoints: Arc<Checkpoints>,
+    pub(super) snapshot_slot: SnapshotSlot,
+    pub(super) admin: Arc<AdminDispatcher>,
     /// Whether this node is shutting down and no longer accepts forwarded writes. Each forward
     /// connection stays subscribed until it has responded to all accepted writes.
-    pub(crate) stopping: watch::Sender<bool>,
-    pub(crate) metrics: PeerMetrics,
+    pub(super) stopping: watch::Sender<bool>,
+    pub(super) metrics: PeerMetrics,
 }
 
-impl PeerService {
+impl RpcServer {
     async fn serve_connection(
         self: Arc<Self>,
         stream: TcpStream,
@@ -200,7 +200,9 @@ impl PeerService {
         };
         tokio::select! {
             served = served => served,
-            () = permit.superseded() => Err(io::Error::other("another process has taken over as this member")),
+            () = permit.superseded() => {
+                Err(io::Error::other("another process has taken over as this member"))
+            },
         }
     }
 
@@ -281,7 +283,7 @@ impl PeerService {
             .map_or(0, |id| id.index)
     }
 
-    /// Checks that `from` may act as leader under `vote`. See [`PeerService::check_newcomer`].
+    /// Checks that `from` may act as leader under `vote`. See [`RpcServer::check_newcomer`].
     pub(crate) async fn check_leader(&self, from: u64, vote: VoteV1) -> io::Result<()> {
         registry::check_leader(from, vote, self.read_index.held_vote())?;
         self.check_newcomer(from, vote).await?;

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::codec;
 use crate::consensus::snapshot_data::SnapshotData;
-use crate::store::rpc_server::PeerService;
+use crate::store::rpc_server::RpcServer;
 use crate::threads::background;
 use crate::transport::frame;
 use crate::transport::frame::{FrameReader, KEEPALIVE, invalid};
@@ -27,7 +27,7 @@ use crate::types::raft::{TypeConfig, Vote};
 /// Maximum number of snapshot chunks queued for decoding.
 const CHUNKS_QUEUED: usize = 4;
 
-impl PeerService {
+impl RpcServer {
     pub(crate) async fn receive_snapshot(self: Arc<Self>, caller: Caller) -> io::Result<()> {
         let Caller {
             handshake: hello,

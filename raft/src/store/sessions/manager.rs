@@ -17,9 +17,9 @@ use crate::consensus::read_index::ReadIndex;
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::state::contents::State;
 use crate::storage::log::in_flight_sync::StallDetector;
-use crate::store::leader_client::Leadership;
+use crate::store::leader_router::Leadership;
 use crate::store::sessions::metrics::SessionMetrics;
-use crate::store::sessions::table::{SessionTracker, TICK};
+use crate::store::sessions::tracker::{SessionTracker, TICK};
 use crate::types::id_codec::VoteV1;
 
 /// Maximum number of sessions whose expiry is proposed in one batch.

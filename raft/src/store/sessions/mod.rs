@@ -1,6 +1,6 @@
 //! Session renewal and expiry, both of which go through the leader.
 //!
-//! **Design.** Opening and closing a session are log entries (see `sessions` in [`crate::state`]).
+//! **Design.** Opening and closing a session are log entries (see [`crate::state::sessions`]).
 //! In between, the client sends periodic renewals, which the leader records only in memory. They
 //! need no log entry and no disk write, and concurrent renewals share one leadership confirmation.
 //! The leader proposes a session's expiry once its client has been silent for the full TTL.
@@ -19,7 +19,7 @@
 
 pub(super) mod manager;
 pub(super) mod metrics;
-mod table;
+mod tracker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
-use crate::store::leader_client::{LeaderRouter, READ_INDEX_TIMEOUT};
+use crate::store::leader_router::{LeaderRouter, READ_INDEX_TIMEOUT};
 use crate::store::sessions::manager::SessionManager;
 use crate::transport::handshake::message::Channel;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};

@@ -1,6 +1,6 @@
 //! Store startup: establishes the node's identity, loads its data and spawns the background tasks.
 
-pub(crate) mod cluster_id_check;
+mod cluster_id_check;
 pub(crate) mod storage;
 
 use std::sync::{Arc, Mutex};
@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::Clock;
 use crate::command::level::LEVEL_LATEST;
-use crate::consensus::elections::{ElectionBlocker, ElectionGate};
+use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::idempotency_quota::IdempotencyLimits;
-use crate::consensus::metrics::StoreMetrics;
+use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::network::NetworkFactory;
 use crate::consensus::proposer::{ProposalLimits, Proposer};
 use crate::consensus::read_index::ReadIndex;
@@ -37,12 +37,12 @@ use crate::store::background::{
     clock_sync, disk_stall, expiry, log_regression, staleness, superseded,
 };
 use crate::store::errors::{OpenError, marker_read_error};
-use crate::store::leader_client::LeaderRouter;
+use crate::store::leader_router::LeaderRouter;
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::metrics::RaftGauges;
 use crate::store::options::{self, StoreOptions};
-use crate::store::read_barrier::ReadCoordinator;
-use crate::store::rpc_server::PeerService;
+use crate::store::read_barrier::ReadBarrier;
+use crate::store::rpc_server::RpcServer;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::sessions::RenewalBatcher;
 use crate::store::sessions::manager::SessionManager;
@@ -51,7 +51,7 @@ use crate::store::startup::storage::OpenedStorage;
 use crate::store::status::StatusReporter;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
-use crate::store::{Store, background, leader_client, rpc_server, verification};
+use crate::store::{Store, background, leader_router, rpc_server, verification};
 use crate::telemetry::stages::StageTracker;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::transport::handshake::server::serve_handshakes;
@@ -158,7 +158,9 @@ impl Store {
             // Serve handshakes meanwhile, because the other nodes may be starting too and running
             // the same check.
             tokio::select! {
-                checked = cluster_id_check::check(&options, identity, &data_dir, &processes) => checked?,
+                checked = cluster_id_check::check(&options, identity, &data_dir, &processes) => {
+                    checked?
+                },
                 never = serve_handshakes(&listener, &own, &processes) => match never {},
             }
         }
@@ -188,7 +190,7 @@ impl Store {
         }
 
         let state_metrics = StateMetrics::register(registry)?;
-        let metrics = Arc::new(StoreMetrics::register(registry)?);
+        let metrics = Arc::new(ConsensusMetrics::register(registry)?);
         let session_metrics = SessionMetrics::register(registry)?;
         let gauges = RaftGauges::register(registry)?;
         let peer_metrics = PeerMetrics::register(registry)?;
@@ -292,7 +294,7 @@ impl Store {
 
         let mut tasks = Vec::new();
         let (leadership, leadership_task) =
-            leader_client::watch_leadership(&raft, &gauges, last_term);
+            leader_router::watch_leadership(&raft, &gauges, last_term);
         tasks.push(leadership_task);
         let new_transfer =
             || LeadershipTransfer::new(raft.clone(), Arc::clone(&peers), leadership.clone());
@@ -332,7 +334,7 @@ impl Store {
         tasks.push(tokio::spawn(Arc::clone(&coordinator).run_maintenance()));
         let queries = Arc::new(AdminDispatcher::default());
         let stopping = watch::Sender::new(false);
-        let service = Arc::new(PeerService {
+        let service = Arc::new(RpcServer {
             membership: Arc::clone(&coordinator),
             identity: identity.clone(),
             admission: Arc::clone(&bootstrap_task),
@@ -384,7 +386,7 @@ impl Store {
             let failure_detector = Arc::clone(&failure_detector);
             Box::pin(async move { failure_detector.handle_request(&request).await })
         }));
-        let reads = Arc::new(ReadCoordinator::new(Arc::clone(&router), state.clone()));
+        let reads = Arc::new(ReadBarrier::new(Arc::clone(&router), state.clone()));
         let (failure_sender, failure) = watch::channel(None);
         tasks.push(tokio::spawn(log_regression::watch(
             Arc::clone(&router.peers.registry),

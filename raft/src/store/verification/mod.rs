@@ -3,12 +3,12 @@
 //! **Protocol.** Any node can run a verification. The leader runs one automatically every
 //! `cluster.verify_interval`.
 //! 1. The node writes a hash-check entry, which changes nothing. Every member takes a view right
-//!    after applying it and hashes the view in the background (the `hash_check` module of
-//!    [`crate::state`]).
+//!    after applying it and hashes the view in the background
+//!    ([`crate::storage::hash_check`]).
 //! 2. The node requests that hash from every member.
 //! 3. If a majority of the voters agree ([`verdict`]), the node notifies the members that differ.
-//!    They check their own hash again and take themselves out of service (the `quarantine` module
-//!    of [`crate::state`]).
+//!    They check their own hash again and take themselves out of service
+//!    ([`crate::storage::quarantine`]).
 //!
 //! **Deciding which state is correct.** It takes a majority of the voters, and at least two
 //! members. Without such a majority, no member is quarantined: the correct state is unknown, and
@@ -41,7 +41,7 @@ use crate::command::{Command, HASH_CHECK};
 use crate::consensus::state_machine::StateHandle;
 use crate::storage::hash_check::StateDigest;
 use crate::store::errors::WriteError;
-use crate::store::leader_client::{LeaderRouter, Leadership};
+use crate::store::leader_router::{LeaderRouter, Leadership};
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::verdict::{Finding, Verification};
 use crate::threads::coalesce::Coalescer;
@@ -157,7 +157,11 @@ async fn compare(
         if let Err(reason) =
             notify_divergence(router, state, id, member, index, majority_digest).await
         {
-            tracing::error!(%member, reason, "failed to notify the member, which may keep serving wrong data. Stop it manually");
+            tracing::error!(
+                %member,
+                reason,
+                "failed to notify the member, which may keep serving wrong data. Stop it manually"
+            );
         }
     }
     if verification

@@ -14,7 +14,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
-use crate::consensus::elections::{ElectionBlocker, ElectionGate};
+use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::quarantine;
 use crate::storage::quarantine::Divergence;
@@ -58,7 +58,11 @@ pub(in crate::store) async fn enforce_quarantine(context: QuarantineContext) {
             match persist_marker(context.marker_path.clone(), divergence).await {
                 Ok(()) => is_persisted = true,
                 Err(error) => {
-                    tracing::error!(%error, path = %context.marker_path.display(), "failed to write the quarantine marker. Do not restart this node");
+                    tracing::error!(
+                        %error,
+                        path = %context.marker_path.display(),
+                        "failed to write the quarantine marker. Do not restart this node"
+                    );
                 }
             }
         }

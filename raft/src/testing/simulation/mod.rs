@@ -18,7 +18,8 @@
 //! To see the node logs for one seed:
 //!
 //! ```text
-//! HEARTH_SIMULATION=SEED HEARTH_SIMULATION_LOG=1 cargo test --workspace --lib no_seed_breaks -- --nocapture
+//! HEARTH_SIMULATION=SEED HEARTH_SIMULATION_LOG=1 \
+//!     cargo test --workspace --lib no_seed_breaks -- --nocapture
 //! ```
 
 pub(crate) mod background;

@@ -34,7 +34,9 @@ pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> 
                     .borrow_mut()
                     .insert(name, Arc::downgrade(&store));
                 tokio::select! {
-                    reason = store.failed() => world.report_violation(format!("{name} failed: {reason}")),
+                    reason = store.failed() => {
+                        world.report_violation(format!("{name} failed: {reason}"))
+                    },
                     never = use_store(name, &store, &world) => match never {},
                 }
             }

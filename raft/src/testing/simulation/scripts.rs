@@ -1,17 +1,16 @@
 //! Golden scripts that describe cluster behaviour. Each script is stored next to the module that it
 //! tests and includes the expected output of each command.
 //!
-//! | command | effect |
-//! |---|---|
-//! | `elect` | waits for all powered nodes and for a leader, then names the nodes `leader`, `follower` and `other` |
-//! | `put NODE KEY=VALUE… [once=ID]` | writes the keys sequentially through the node, optionally with an idempotency key |
-//! | `many NODE COUNT` | performs concurrent writes and reports the number of log fsyncs |
-//! | `get NODE KEY` | performs a linearizable read |
-//! | `local NODE KEY` | reads from the node's applied state |
-//! | `log NODE` | reports whether the node's log has been purged |
-//! | `hold NODE NODE`, `release NODE NODE` | holds or releases the messages between two nodes |
-//! | `off NODE…`, `on NODE…` | cuts or restores power |
-//! | `wait TIME` | advances the simulated time |
+//! - `elect`: waits for all powered nodes and for a leader, then names the nodes `leader`,
+//!   `follower` and `other`.
+//! - `put NODE KEY=VALUE… [idempotency_key=ID]`: writes the keys sequentially through the node.
+//! - `put_concurrent NODE COUNT`: performs concurrent writes and reports the number of log fsyncs.
+//! - `get NODE KEY`: performs a linearizable read.
+//! - `get_local NODE KEY`: reads from the node's applied state.
+//! - `log_status NODE`: reports whether the node's log has been purged.
+//! - `hold NODE NODE`, `release NODE NODE`: holds or releases the messages between two nodes.
+//! - `power_off NODE…`, `power_on NODE…`: cuts or restores power.
+//! - `wait TIME`: advances the simulated time.
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test -p hearth-raft --lib scripts` regenerates the expected output.
 
@@ -178,13 +177,13 @@ impl Runner for Script {
             "elect" => self.elect()?,
             "put" => {
                 let node = self.node(arguments.next_pos())?;
-                let once = arguments.take_key("once").map(str::to_owned);
+                let idempotency_key = arguments.take_key("idempotency_key").map(str::to_owned);
                 while let Some((key, value)) = arguments.next_key() {
-                    let (op, once) = (put(key, value), once.clone());
+                    let (op, idempotency_key) = (put(key, value), idempotency_key.clone());
                     output.push(describe_write(self.run_on_node(
                         node,
                         move |store| async move {
-                            match once {
+                            match idempotency_key {
                                 Some(id) => {
                                     store
                                         .write_idempotent(
@@ -201,7 +200,7 @@ impl Runner for Script {
                     )?));
                 }
             }
-            "many" => {
+            "put_concurrent" => {
                 let node = self.node(arguments.next_pos())?;
                 let count: usize = arguments
                     .next_pos()
@@ -236,14 +235,14 @@ impl Runner for Script {
                     }
                 })?);
             }
-            "local" => {
+            "get_local" => {
                 let (node, key) = (
                     self.node(arguments.next_pos())?,
                     arguments.next_pos().ok_or("missing key argument")?,
                 );
                 output.push(self.inspect(node, |store| value(&store.unchecked_view(), key))?);
             }
-            "log" => {
+            "log_status" => {
                 let node = self.node(arguments.next_pos())?;
                 output.push(match self.inspect(node, Store::internals)?.purged {
                     0 => "not purged".to_owned(),
@@ -260,10 +259,10 @@ impl Runner for Script {
                     _ => self.sim.release(pair.0, pair.1),
                 }
             }
-            "off" | "on" => {
+            "power_off" | "power_on" => {
                 while let Some(role) = arguments.next_pos() {
                     let node = self.node(Some(role))?;
-                    if command.name == "off" {
+                    if command.name == "power_off" {
                         self.off.insert(node);
                         self.sim.crash(node);
                     } else if self.off.remove(node) {

@@ -93,10 +93,10 @@ impl World {
         for (name, store) in self.stores.borrow().iter() {
             if let Some(store) = store.upgrade() {
                 let state = store.internals();
-                self.check(|invariant| invariant.look(name, &state, now));
+                self.check(|invariant| invariant.inspect_node(name, &state, now));
             }
         }
-        self.check(|invariant| invariant.looked(self.acknowledged.get()));
+        self.check(|invariant| invariant.after_step(self.acknowledged.get()));
     }
 }
 

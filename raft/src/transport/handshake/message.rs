@@ -118,8 +118,8 @@ impl HandshakeV1 {
         let version = self.version();
         if version < self.version_min || version < *PROTOCOL_VERSIONS.start() {
             return HandshakeResponseV1::Rejected(HandshakeRejection::Version {
-                spoken_min: *PROTOCOL_VERSIONS.start(),
-                spoken_max: *PROTOCOL_VERSIONS.end(),
+                supported_min: *PROTOCOL_VERSIONS.start(),
+                supported_max: *PROTOCOL_VERSIONS.end(),
             });
         }
         if self.channel != Channel::Bootstrap {
@@ -176,12 +176,12 @@ pub enum HandshakeRejection {
     #[error("the peer does not recognize this node as a Hearth node")]
     NotHearth,
     /// No common protocol version.
-    #[error("{}", version_mismatch(*.spoken_min, *.spoken_max))]
+    #[error("{}", version_mismatch(*.supported_min, *.supported_max))]
     Version {
         /// Lowest version that the peer supports.
-        spoken_min: u16,
+        supported_min: u16,
         /// Highest version that the peer supports.
-        spoken_max: u16,
+        supported_max: u16,
     },
     /// The peer belongs to a different cluster.
     #[error(
@@ -344,8 +344,8 @@ mod tests {
         let good = HandshakeV1::new(Channel::Append, 7, 1, "n1", 2);
         let accepted = HandshakeResponseV1::Accepted { version: 8 };
         let version = HandshakeRejection::Version {
-            spoken_min: 8,
-            spoken_max: 8,
+            supported_min: 8,
+            supported_max: 8,
         };
         let rejected = HandshakeResponseV1::Rejected;
         let name = || "n2".to_owned();

@@ -35,7 +35,8 @@ pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) const WRONG_PORT_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 95\r\n\
     Connection: close\r\n\r\n\
-    This is the Hearth peer port (peer_listen). Send HTTP requests to the HTTP port (http_listen).\n";
+    This is the Hearth peer port (peer_listen). \
+    Send HTTP requests to the HTTP port (http_listen).\n";
 
 /// An inbound connection whose handshake was accepted.
 pub(crate) struct Caller {
@@ -68,20 +69,33 @@ pub(crate) async fn accept_handshake(
         {
             tracing::warn!(%address, %error, "rejected a connection on the peer port");
         }
-        let (PeerStream { input, output: mut writer, proof }, is_plaintext) = match opening? {
+        let (
+            PeerStream {
+                input,
+                output: mut writer,
+                proof,
+            },
+            is_plaintext,
+        ) = match opening? {
             AcceptOutcome::Allowed(secured) => (secured, false),
             AcceptOutcome::TlsRequired(secured) => (secured, true),
         };
         let mut reader = FrameReader::new(input);
         let frame = reader.next().await;
-        match frame.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref()) {
+        match frame
+            .as_ref()
+            .err()
+            .and_then(|error| error.get_ref()?.downcast_ref())
+        {
             Some(foreign @ ForeignProtocol::HttpRequest) => {
                 if processes.log_throttle.should_log("HTTP".to_owned()) {
                     tracing::warn!(%address, "rejected a connection: {foreign}");
                 }
                 return writer.write_all(WRONG_PORT_RESPONSE).await.map(|()| None);
             }
-            Some(foreign @ ForeignProtocol::Tls) if processes.log_throttle.should_log("TLS".to_owned()) => {
+            Some(foreign @ ForeignProtocol::Tls)
+                if processes.log_throttle.should_log("TLS".to_owned()) =>
+            {
                 tracing::warn!(%address, "rejected a connection on the peer port: {foreign}");
             }
             _ => {}
@@ -90,31 +104,56 @@ pub(crate) async fn accept_handshake(
         if is_plaintext {
             // Do not decode anything from a plaintext caller.
             if processes.log_throttle.should_log("exposed".to_owned()) {
-                tracing::warn!(%address, "rejected a peer that does not use TLS. Configure the cluster's \
-                    security.peer_secret or a certificate on that node");
+                tracing::warn!(
+                    %address,
+                    "rejected a peer that does not use TLS. Configure the cluster's \
+                     security.peer_secret or a certificate on that node"
+                );
             }
-            let response = frame::encode("handshake response", 0, &HandshakeResponseV1::Rejected(HandshakeRejection::TlsRequired))?;
+            let response = frame::encode(
+                "handshake response",
+                0,
+                &HandshakeResponseV1::Rejected(HandshakeRejection::TlsRequired),
+            )?;
             return writer.write_all(&response).await.map(|()| None);
         }
         let handshake: HandshakeV1 = codec::decode("handshake", &frame.body)?;
         let response = match proof.allows_name(&handshake.from_name) {
             true => handshake.check(local),
-            false => HandshakeResponseV1::Rejected(HandshakeRejection::CertificateMismatch { name: handshake.from_name.clone() }),
+            false => HandshakeResponseV1::Rejected(HandshakeRejection::CertificateMismatch {
+                name: handshake.from_name.clone(),
+            }),
         };
         let mut response_bytes = frame::encode("handshake response", 0, &response)?.to_vec();
         if let HandshakeResponseV1::Rejected(rejection) = response {
-            if matches!(rejection, HandshakeRejection::EmptyNode { .. } | HandshakeRejection::ClusterMismatch) && handshake.to != 0 {
-                processes.foreign_caller.send_replace(Some((format!("{} ({})", handshake.from_name, address.ip()), handshake.to)));
+            if matches!(
+                rejection,
+                HandshakeRejection::EmptyNode { .. } | HandshakeRejection::ClusterMismatch
+            ) && handshake.to != 0
+            {
+                processes.foreign_caller.send_replace(Some((
+                    format!("{} ({})", handshake.from_name, address.ip()),
+                    handshake.to,
+                )));
             }
             writer.write_all(&response_bytes).await?;
             log_rejection(&processes.log_throttle, &address, &handshake, &rejection);
             return Ok(None);
         }
         if handshake.channel != Channel::Bootstrap {
-            response_bytes.extend_from_slice(&frame::encode("introduction", 0, &processes.introduction())?);
+            response_bytes.extend_from_slice(&frame::encode(
+                "introduction",
+                0,
+                &processes.introduction(),
+            )?);
         }
         writer.write_all(&response_bytes).await?;
-        Ok(Some(Caller { handshake, reader, writer, proof }))
+        Ok(Some(Caller {
+            handshake,
+            reader,
+            writer,
+            proof,
+        }))
     })
     .await
 }

@@ -10,7 +10,7 @@
 //! kernel's socket buffer. The channel has its own connection, so a large response never delays a
 //! vote or an entry.
 //!
-//! [`Store::set_query_handler`]: crate::store::Store::answer_members
+//! [`Store::set_query_handler`]: crate::Store::set_query_handler
 
 use std::io;
 use std::pin::pin;

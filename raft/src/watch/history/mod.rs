@@ -352,7 +352,8 @@ impl History {
             // The cursor may briefly be ahead of the history. See `Watches::record`.
             let is_match = event.key.starts_with(prefix)
                 // A watch on all keys excludes internal keys.
-                && (prefix.starts_with(INTERNAL_KEY_PREFIX) || !event.key.starts_with(INTERNAL_KEY_PREFIX));
+                && (prefix.starts_with(INTERNAL_KEY_PREFIX)
+                    || !event.key.starts_with(INTERNAL_KEY_PREFIX));
             if !is_match || event.id() <= cursor.delivered {
                 continue;
             }

@@ -355,15 +355,21 @@ proptest! {
     /// lost or duplicated and the IDs are unchanged, for any read size and apply batch size.
     #[test]
     fn resumes_after_any_event(
-        entries in entries(), prefix in "[ab]{0,2}", events_max in 1..4usize, batch in 1..5usize, floor in 0..6usize,
+        entries in entries(), prefix in "[ab]{0,2}", events_max in 1..4usize,
+        batch in 1..5usize, floor in 0..6usize,
     ) {
         // Some entries are evicted. Each retained entry keeps all of its events.
         let left: usize = entries.iter().rev().take(floor).map(|(_, keys)| keys.len()).sum();
-        let limits = if floor > 0 { HistoryLimits { events_max: left.max(1), ..LARGE_LIMITS } } else { LARGE_LIMITS };
+        let limits = match floor {
+            0 => LARGE_LIMITS,
+            _ => HistoryLimits { events_max: left.max(1), ..LARGE_LIMITS },
+        };
         let mut history = History::new(limits, 0);
         for batch in entries.chunks(batch) {
             let last = batch.last().map_or(0, |(revision, _)| *revision);
-            let changes = batch.iter().flat_map(|(revision, keys)| keys.iter().map(|key| deletion(*revision, key)));
+            let changes = batch
+                .iter()
+                .flat_map(|(revision, keys)| keys.iter().map(|key| deletion(*revision, key)));
             history.record(last, changes.collect::<Vec<_>>());
         }
         let all = read_all(&history, &prefix, EventId::end_of(history.floor), events_max).unwrap();
@@ -374,7 +380,9 @@ proptest! {
             let mut of_entry: Vec<(usize, &String)> =
                 (1..).zip(keys).filter(|(_, key)| key.starts_with(&prefix)).collect();
             let last = of_entry.pop();
-            expected.extend(of_entry.iter().map(|(position, key)| format!("{revision}.{position} {key}")));
+            expected.extend(
+                of_entry.iter().map(|(position, key)| format!("{revision}.{position} {key}")),
+            );
             expected.extend(last.map(|(_, key)| format!("{revision} {key}")));
         }
         prop_assert_eq!(&all, &expected);

@@ -12,21 +12,21 @@ pub(super) struct ElectionSafety {
 }
 
 impl Invariant for ElectionSafety {
-    fn look(
+    fn inspect_node(
         &mut self,
         node: &'static str,
-        inside: &NodeInternals,
+        internals: &NodeInternals,
         _: Duration,
     ) -> Result<(), String> {
-        if !inside.is_leader {
+        if !internals.is_leader {
             return Ok(());
         }
-        let leader = *self.leaders.entry(inside.term).or_insert(node);
+        let leader = *self.leaders.entry(internals.term).or_insert(node);
         match leader == node {
             true => Ok(()),
             false => Err(format!(
                 "election safety: {leader} and {node} both lead term {}",
-                inside.term
+                internals.term
             )),
         }
     }

@@ -14,18 +14,18 @@ pub(super) struct LeaderCompleteness {
 }
 
 impl Invariant for LeaderCompleteness {
-    fn look(
+    fn inspect_node(
         &mut self,
         node: &'static str,
-        inside: &NodeInternals,
+        internals: &NodeInternals,
         _: Duration,
     ) -> Result<(), String> {
-        if inside.is_leader
-            && self.terms.insert(inside.term)
-            && inside.last_log_index < self.acknowledged
+        if internals.is_leader
+            && self.terms.insert(internals.term)
+            && internals.last_log_index < self.acknowledged
         {
             let (term, last, acknowledged) =
-                (inside.term, inside.last_log_index, self.acknowledged);
+                (internals.term, internals.last_log_index, self.acknowledged);
             return Err(format!(
                 "leader completeness: {node} leads term {term}, but its log ends at {last} and \
                  {acknowledged} was acknowledged"
@@ -34,7 +34,7 @@ impl Invariant for LeaderCompleteness {
         Ok(())
     }
 
-    fn looked(&mut self, acknowledged: u64) -> Result<(), String> {
+    fn after_step(&mut self, acknowledged: u64) -> Result<(), String> {
         self.acknowledged = acknowledged;
         Ok(())
     }

@@ -24,10 +24,10 @@ use crate::testing::simulation::history::HistoryEntry;
 /// An invariant. Each method returns a description of the violation, if there is one.
 pub(super) trait Invariant {
     /// Inspects a node between two simulation steps.
-    fn look(
+    fn inspect_node(
         &mut self,
         _node: &'static str,
-        _inside: &NodeInternals,
+        _internals: &NodeInternals,
         _now: Duration,
     ) -> Result<(), String> {
         Ok(())
@@ -35,7 +35,7 @@ pub(super) trait Invariant {
 
     /// Called after all nodes have been inspected. `acknowledged` is the highest revision returned
     /// to a client.
-    fn looked(&mut self, _acknowledged: u64) -> Result<(), String> {
+    fn after_step(&mut self, _acknowledged: u64) -> Result<(), String> {
         Ok(())
     }
 

@@ -9,17 +9,17 @@ use crate::testing::simulation::invariants::Invariant;
 pub(super) struct PurgeSafety;
 
 impl Invariant for PurgeSafety {
-    fn look(
+    fn inspect_node(
         &mut self,
         node: &'static str,
-        inside: &NodeInternals,
+        internals: &NodeInternals,
         _: Duration,
     ) -> Result<(), String> {
         let NodeInternals {
             purged,
             checkpointed,
             ..
-        } = inside;
+        } = internals;
         match purged <= checkpointed {
             true => Ok(()),
             false => Err(format!(

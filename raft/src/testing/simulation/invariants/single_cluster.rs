@@ -11,13 +11,13 @@ pub(super) struct SingleCluster {
 }
 
 impl Invariant for SingleCluster {
-    fn look(
+    fn inspect_node(
         &mut self,
         node: &'static str,
-        inside: &NodeInternals,
+        internals: &NodeInternals,
         _: Duration,
     ) -> Result<(), String> {
-        match *self.cluster_id.get_or_insert(inside.cluster_id) == inside.cluster_id {
+        match *self.cluster_id.get_or_insert(internals.cluster_id) == internals.cluster_id {
             true => Ok(()),
             false => Err(format!(
                 "single cluster: {node} belongs to a second cluster"

@@ -12,21 +12,21 @@ pub(super) struct StateMachineSafety {
 }
 
 impl Invariant for StateMachineSafety {
-    fn look(
+    fn inspect_node(
         &mut self,
         node: &'static str,
-        inside: &NodeInternals,
+        internals: &NodeInternals,
         _: Duration,
     ) -> Result<(), String> {
         let (hash, other) = *self
             .hashes
-            .entry(inside.applied)
-            .or_insert((inside.hash, node));
-        match hash == inside.hash {
+            .entry(internals.applied)
+            .or_insert((internals.hash, node));
+        match hash == internals.hash {
             true => Ok(()),
             false => Err(format!(
                 "state machine safety: {other} and {node} differ at log index {}",
-                inside.applied
+                internals.applied
             )),
         }
     }

@@ -37,7 +37,7 @@
 //! **Log regression.** A process that is missing entries that its member had acknowledged to this
 //! node is rejected from then on, with [`HandshakeRejection::EmptyNode`] carrying the caller's own
 //! name. That rejection has no other use at the admission stage. The process records it and exits;
-//! see [`crate::store::regressed`].
+//! see [`crate::store::background::log_regression`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -455,15 +455,22 @@ impl PeerRegistry {
                     ));
                 }
                 Ok(Err(_)) | Err(_) if has_moved(introduction, member) => {
-                    tracing::info!(%member, to = introduction.peer, "a member has changed its address");
+                    tracing::info!(
+                        %member,
+                        to = introduction.peer,
+                        "a member has changed its address"
+                    );
                 }
                 Ok(Err(_)) | Err(_) => {
                     if self
                         .log_throttle
                         .should_log(format!("{member} unreachable"))
                     {
-                        tracing::warn!(%member, "a member connected but is not reachable at its own address. Check \
-                            its peer_advertise");
+                        tracing::warn!(
+                            %member,
+                            "a member connected but is not reachable at its own address. Check \
+                             its peer_advertise"
+                        );
                     }
                 }
             }

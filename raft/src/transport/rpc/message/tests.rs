@@ -413,8 +413,8 @@ fn handshake_responses() -> Vec<HandshakeResponseV1> {
         HandshakeResponseV1::Accepted { version: 7 },
         rejected(HandshakeRejection::NotHearth),
         rejected(HandshakeRejection::Version {
-            spoken_min: 1,
-            spoken_max: 2,
+            supported_min: 1,
+            supported_max: 2,
         }),
         rejected(HandshakeRejection::ClusterMismatch),
         rejected(HandshakeRejection::NodeMismatch {
@@ -451,7 +451,7 @@ fn admissions() -> [(&'static str, AdmissionV1); 2] {
     };
     [
         ("admitted", AdmissionV1::Admitted),
-        ("refused", AdmissionV1::Rejected(rejection)),
+        ("rejected", AdmissionV1::Rejected(rejection)),
     ]
 }
 
@@ -471,12 +471,12 @@ fn request_name(request: &RequestV1<'_>) -> &'static str {
         RequestV1::SnapshotEnd => "snapshot end",
         RequestV1::Bootstrap(BootstrapRequestV1 {
             cluster_id: None, ..
-        }) => "found, question",
+        }) => "bootstrap, query",
         RequestV1::Bootstrap(BootstrapRequestV1 {
             cluster_id: Some(_),
             ..
-        }) => "found, order",
-        RequestV1::CurrentVote => "held vote",
+        }) => "bootstrap, invite",
+        RequestV1::CurrentVote => "current vote",
         RequestV1::Clock => "clock",
         RequestV1::Change(request) => match request.change {
             Change::Add { .. } => "change, add",
@@ -493,8 +493,8 @@ fn request_name(request: &RequestV1<'_>) -> &'static str {
         RequestV1::Join(JoinRequest {
             reserved_id: Some(_),
             ..
-        }) => "join, with a place",
-        RequestV1::Admin { .. } => "ask",
+        }) => "join, with a reservation",
+        RequestV1::Admin { .. } => "admin",
         RequestV1::StateHash { .. } => "state hash",
         RequestV1::StateDiffers { .. } => "state differs",
         RequestV1::RenewSessions { .. } => "renew sessions",
@@ -531,7 +531,7 @@ fn response_name(response: &ResponseV1) -> &'static str {
             Reply::PrefixTooLarge { .. } => "prefix too large",
             Reply::PreconditionFailed { .. } => "precondition failed",
             Reply::Txn(_) => "txn",
-            Reply::TxnFailed { .. } => "txn refused",
+            Reply::TxnFailed { .. } => "txn failed",
             Reply::Expired { .. } => "expired",
             Reply::KeyReused => "key reused",
             Reply::Lock { .. } => "lock",
@@ -541,8 +541,8 @@ fn response_name(response: &ResponseV1) -> &'static str {
                 SessionError::NoSession => "no session",
                 SessionError::SessionFull { .. } => "session full",
                 SessionError::LockTaken => "lock taken",
-                SessionError::PermitsMismatch { .. } => "other permits",
-                SessionError::TooManyWaiters { .. } => "too many wait",
+                SessionError::PermitsMismatch { .. } => "permits mismatch",
+                SessionError::TooManyWaiters { .. } => "too many waiters",
                 SessionError::NotHeld => "not held",
             },
         },
@@ -552,22 +552,22 @@ fn response_name(response: &ResponseV1) -> &'static str {
             WriteRejectionV1::Overloaded => "write overloaded",
             WriteRejectionV1::OutcomeUnknown(_) => "write unknown",
             WriteRejectionV1::DiskLow { .. } => "write disk low",
-            WriteRejectionV1::IdempotencyTableFull { .. } => "write answers full",
+            WriteRejectionV1::IdempotencyTableFull { .. } => "write idempotency table full",
             WriteRejectionV1::Invalid { .. } => "write invalid",
         },
         ResponseV1::Snapshot { .. } => "snapshot",
         ResponseV1::Bootstrap(status) => match status {
-            BootstrapResponseV1::Empty => "found blank",
-            BootstrapResponseV1::Member { .. } => "found member",
-            BootstrapResponseV1::ListMismatch(_) => "found other list",
-            BootstrapResponseV1::Invited { .. } => "found invited",
-            BootstrapResponseV1::Admitted { .. } => "found admitted",
-            BootstrapResponseV1::Lost { .. } => "found lost",
-            BootstrapResponseV1::FormedWith { .. } => "found formed with",
-            BootstrapResponseV1::Restored => "found restored",
+            BootstrapResponseV1::Empty => "bootstrap empty",
+            BootstrapResponseV1::Member { .. } => "bootstrap member",
+            BootstrapResponseV1::ListMismatch(_) => "bootstrap list mismatch",
+            BootstrapResponseV1::Invited { .. } => "bootstrap invited",
+            BootstrapResponseV1::Admitted { .. } => "bootstrap admitted",
+            BootstrapResponseV1::Lost { .. } => "bootstrap lost",
+            BootstrapResponseV1::FormedWith { .. } => "bootstrap formed with",
+            BootstrapResponseV1::Restored => "bootstrap restored",
         },
         ResponseV1::Failed(_) => "failed",
-        ResponseV1::CurrentVote(_) => "held vote",
+        ResponseV1::CurrentVote(_) => "current vote",
         ResponseV1::Clock(ClockV1::Known(_)) => "clock known",
         ResponseV1::Clock(ClockV1::Estimated(_)) => "clock estimated",
         ResponseV1::Change(Ok(_)) => "changed",
@@ -577,24 +577,24 @@ fn response_name(response: &ResponseV1) -> &'static str {
             ChangeError::NameTaken { .. } => "change name taken",
             ChangeError::AddressTaken { .. } => "change address taken",
             ChangeError::Invalid { .. } => "change invalid",
-            ChangeError::NoEffect(_) => "change pointless",
+            ChangeError::NoEffect(_) => "change no effect",
             ChangeError::Risky { .. } => "change risky",
             ChangeError::Impossible(_) => "change impossible",
             ChangeError::NotCaughtUp { .. } => "change not caught up",
             ChangeError::Unreachable { .. } => "change unreachable",
-            ChangeError::InProgress(_) => "change underway",
+            ChangeError::InProgress(_) => "change in progress",
             ChangeError::NoQuorum { .. } => "change no quorum",
-            ChangeError::LevelTooLow(_) => "change level",
+            ChangeError::LevelTooLow(_) => "change level too low",
             ChangeError::OutcomeUnknown(_) => "change unknown",
         },
         ResponseV1::Join(status) => match status {
-            JoinResponse::Redirect(_) => "join ask",
-            JoinResponse::RetryLater(_) => "join wait",
-            JoinResponse::Reserved(_) => "join place",
-            JoinResponse::Claimed(_) => "join taken",
-            JoinResponse::Rejected(_) => "join refused",
+            JoinResponse::Redirect(_) => "join redirect",
+            JoinResponse::RetryLater(_) => "join retry later",
+            JoinResponse::Reserved(_) => "join reserved",
+            JoinResponse::Claimed(_) => "join claimed",
+            JoinResponse::Rejected(_) => "join rejected",
         },
-        ResponseV1::Admin(_) => "answer",
+        ResponseV1::Admin(_) => "admin",
         ResponseV1::StateHash(hash) => match hash {
             StateHashV1::Hashed(_) => "state hashed",
             StateHashV1::Hashing => "state hashing",
@@ -614,15 +614,15 @@ fn handshake_response_name(response: &HandshakeResponseV1) -> &'static str {
     match response {
         HandshakeResponseV1::Accepted { .. } => "accepted",
         HandshakeResponseV1::Rejected(rejection) => match rejection {
-            HandshakeRejection::NotHearth => "refused, not Hearth",
-            HandshakeRejection::Version { .. } => "refused, version",
-            HandshakeRejection::ClusterMismatch => "refused, other cluster",
-            HandshakeRejection::NodeMismatch { .. } => "refused, other node",
-            HandshakeRejection::EmptyNode { .. } => "refused, blank",
-            HandshakeRejection::NotMember { .. } => "refused, not a member",
-            HandshakeRejection::DuplicateProcess { .. } => "refused, copy",
-            HandshakeRejection::TlsRequired => "refused, exposed",
-            HandshakeRejection::CertificateMismatch { .. } => "refused, other name",
+            HandshakeRejection::NotHearth => "rejected, not Hearth",
+            HandshakeRejection::Version { .. } => "rejected, version",
+            HandshakeRejection::ClusterMismatch => "rejected, cluster mismatch",
+            HandshakeRejection::NodeMismatch { .. } => "rejected, node mismatch",
+            HandshakeRejection::EmptyNode { .. } => "rejected, empty node",
+            HandshakeRejection::NotMember { .. } => "rejected, not a member",
+            HandshakeRejection::DuplicateProcess { .. } => "rejected, duplicate process",
+            HandshakeRejection::TlsRequired => "rejected, TLS required",
+            HandshakeRejection::CertificateMismatch { .. } => "rejected, certificate mismatch",
         },
     }
 }
@@ -653,13 +653,15 @@ fn encoded_messages() -> Vec<(String, Vec<u8>)> {
     all.extend(
         handshakes()
             .iter()
-            .map(|message| line("hello", message.channel, message)),
+            .map(|message| line("handshake", message.channel, message)),
     );
-    all.extend(
-        handshake_responses()
-            .iter()
-            .map(|message| line("answer", handshake_response_name(message), message)),
-    );
+    all.extend(handshake_responses().iter().map(|message| {
+        line(
+            "handshake-response",
+            handshake_response_name(message),
+            message,
+        )
+    }));
     all.push(line("introduction", "of a member", &introduction()));
     all.extend(
         admissions()
@@ -680,7 +682,7 @@ fn recode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
         Some("response") => codec::decode::<ResponseV1>("response", bytes)
             .ok()
             .map(|message| encode(&message)),
-        Some("hello") => codec::decode::<HandshakeV1>("hello", bytes)
+        Some("handshake") => codec::decode::<HandshakeV1>("handshake", bytes)
             .ok()
             .map(|message| encode(&message)),
         Some("introduction") => codec::decode::<IntroductionV1>("process", bytes)
@@ -689,7 +691,7 @@ fn recode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
         Some("admission") => codec::decode::<AdmissionV1>("admission", bytes)
             .ok()
             .map(|message| encode(&message)),
-        _ => codec::decode::<HandshakeResponseV1>("answer", bytes)
+        _ => codec::decode::<HandshakeResponseV1>("handshake response", bytes)
             .ok()
             .map(|message| encode(&message)),
     }
@@ -790,8 +792,11 @@ fn decoders_never_panic_or_overallocate() {
     for _ in 0..20_000 {
         let mut bytes = good[rng.random_range(0..good.len())].clone();
         mutate(&mut bytes, &mut rng);
-        drop(codec::decode::<HandshakeV1>("hello", &bytes));
-        drop(codec::decode::<HandshakeResponseV1>("answer", &bytes));
+        drop(codec::decode::<HandshakeV1>("handshake", &bytes));
+        drop(codec::decode::<HandshakeResponseV1>(
+            "handshake response",
+            &bytes,
+        ));
         drop(codec::decode::<IntroductionV1>("process", &bytes));
         drop(codec::decode::<AdmissionV1>("admission", &bytes));
         drop(codec::decode::<ResponseV1>("response", &bytes));

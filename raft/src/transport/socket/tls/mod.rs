@@ -128,7 +128,8 @@ impl PeerIdentity {
             ParsedCertificate::try_from(certificate),
             ServerName::try_from(name),
         );
-        matches!((certificate, name), (Ok(certificate), Ok(name)) if verify_server_name(&certificate, &name).is_ok())
+        matches!((certificate, name), (Ok(certificate), Ok(name))
+            if verify_server_name(&certificate, &name).is_ok())
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::command::Command;
-use crate::consensus::metrics::StoreMetrics;
+use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::state_machine::Raft;
@@ -56,7 +56,7 @@ pub(crate) struct LeaderRouter {
     pub(super) raft: Raft,
     pub(super) proposer: Arc<Proposer>,
     pub(super) read_index: Arc<ReadIndex>,
-    pub(super) metrics: Arc<StoreMetrics>,
+    pub(super) metrics: Arc<ConsensusMetrics>,
     pub(super) peers: Arc<Peers>,
     /// The tracer that records the spans of traced requests.
     pub(super) tracer: Option<Arc<Tracer>>,

@@ -5,13 +5,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Interval at which the leader checks for expired sessions.
-pub(crate) const TICK: Duration = Duration::from_millis(100);
+pub(super) const TICK: Duration = Duration::from_millis(100);
 /// Maximum advance of the session clock per tick. A longer gap means that the process was paused.
 const STEP_MAX: Duration = Duration::from_millis(200);
 
 /// The session table. Active only while this node is the leader.
 #[derive(Default)]
-pub(crate) struct SessionTracker(Mutex<Option<Table>>);
+pub(super) struct SessionTracker(Mutex<Option<Table>>);
 
 /// Session deadlines, on a clock that starts with the table and excludes pauses.
 #[derive(Default)]
@@ -65,28 +65,28 @@ impl SessionTracker {
     }
 
     /// Starts an empty table when this node becomes the leader.
-    pub(crate) fn activate(&self) {
+    pub(super) fn activate(&self) {
         *self.lock() = Some(Table::default());
     }
 
     /// Returns whether this node tracks the sessions.
-    pub(crate) fn is_active(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         self.lock().is_some()
     }
 
     /// Discards the table when this node is no longer the leader, or no longer knows all sessions.
-    pub(crate) fn deactivate(&self) {
+    pub(super) fn deactivate(&self) {
         *self.lock() = None;
     }
 
     /// Returns the number of tracked sessions, which is zero unless this node is the leader.
-    pub(crate) fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.lock().as_ref().map_or(0, |table| table.sessions.len())
     }
 
     /// Renews the sessions `ids`. Returns those that have ended or are expiring, or `None` if this
     /// node is not the leader. `ttls` looks up each session's TTL in the current state.
-    pub(crate) fn renew(
+    pub(super) fn renew(
         &self,
         ids: &[u64],
         ttls: impl FnOnce() -> Vec<Option<Duration>>,
@@ -109,14 +109,14 @@ impl SessionTracker {
     }
 
     /// Starts tracking a newly opened session.
-    pub(crate) fn insert(&self, id: u64, ttl: Duration) {
+    pub(super) fn insert(&self, id: u64, ttl: Duration) {
         if let Some(table) = &mut *self.lock() {
             table.renew(id, ttl);
         }
     }
 
     /// Stops tracking a session that was closed or has expired.
-    pub(crate) fn remove(&self, id: u64) {
+    pub(super) fn remove(&self, id: u64) {
         if let Some(table) = &mut *self.lock()
             && let Some(entry) = table.sessions.remove(&id)
         {
@@ -126,7 +126,7 @@ impl SessionTracker {
     }
 
     /// Returns the IDs of all tracked sessions.
-    pub(crate) fn ids(&self) -> Vec<u64> {
+    pub(super) fn ids(&self) -> Vec<u64> {
         self.lock()
             .iter()
             .flat_map(|table| &table.deadlines)
@@ -135,7 +135,7 @@ impl SessionTracker {
     }
 
     /// Renews all sessions whose expiry has not been proposed.
-    pub(crate) fn renew_all(&self) {
+    pub(super) fn renew_all(&self) {
         if let Some(table) = &mut *self.lock() {
             let all: Vec<_> = table
                 .sessions
@@ -149,7 +149,7 @@ impl SessionTracker {
     }
 
     /// Advances the table's clock by `elapsed`, but at most by [`STEP_MAX`].
-    pub(crate) fn advance(&self, elapsed: Duration) {
+    pub(super) fn advance(&self, elapsed: Duration) {
         if let Some(table) = &mut *self.lock() {
             table.now += elapsed.min(STEP_MAX);
         }
@@ -160,7 +160,7 @@ impl SessionTracker {
     ///
     /// Alternates between the most and least recently expired, so that a session does not wait
     /// behind an older backlog.
-    pub(crate) fn take_expired(&self, count_max: usize) -> Vec<u64> {
+    pub(super) fn take_expired(&self, count_max: usize) -> Vec<u64> {
         let mut expiring = Vec::new();
         let Some(table) = &mut *self.lock() else {
             return expiring;
