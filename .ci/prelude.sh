@@ -38,6 +38,9 @@ require_image() {
 
 as_root() { if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo --preserve-env "$@"; fi; }
 
+# Runs git apply relative to the current directory, whether or not it is in a repository.
+apply_patch() { GIT_DIR=/nonexistent git apply "$@"; }
+
 # Cargo options that run tests and programs as root. The compiler and build scripts stay
 # unprivileged.
 run_as_root=()

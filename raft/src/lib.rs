@@ -56,7 +56,6 @@ mod codec;
 mod command;
 mod consensus;
 mod membership;
-mod mutation;
 mod recovery;
 mod state;
 mod storage;

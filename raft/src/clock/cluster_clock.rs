@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::anchor;
 use crate::clock::anchor::{ClockAnchor, DOWNTIME_MAX};
-use crate::{mutation, sys};
+use crate::sys;
 
 /// Sentinel offset meaning that the node has not learned the cluster clock since startup.
 const UNKNOWN: i64 = i64::MIN;
@@ -132,11 +132,7 @@ impl Clock {
     /// Returns the cluster clock in milliseconds since the Unix epoch, or `None` if the node does
     /// not know it yet. The leader stamps commands with this value.
     pub(crate) fn now_ms(&self) -> Option<u64> {
-        self.at(if mutation::is("standing-clock") {
-            BootTime(Duration::ZERO)
-        } else {
-            BootTime::now()
-        })
+        self.at(BootTime::now())
     }
 
     fn at(&self, now: BootTime) -> Option<u64> {

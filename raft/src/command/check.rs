@@ -18,7 +18,6 @@ use crate::command::op::{
     TXN_READ_BYTES_MAX, VALUE_BYTES_MAX,
 };
 use crate::command::wire::{ConditionV1, OpV1, TxnOpV1};
-use crate::mutation;
 
 /// Maximum number of preconditions on one key, and of revisions in one precondition. The HTTP API
 /// allows 2 and 64.
@@ -64,9 +63,6 @@ impl Command {
     /// # Errors
     /// Returns an [`InvalidCommand`] error that names the field and the limit.
     pub(crate) fn check(&self) -> Result<u16, InvalidCommand> {
-        if mutation::is("unchecked-command") {
-            return Ok(LEVEL_OLDEST);
-        }
         check_max("command size", self.bytes().len() as u64, COMMAND_BYTES_MAX)?;
         let undecodable = |field| {
             move |error: CodecError| {

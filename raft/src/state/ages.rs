@@ -2,8 +2,6 @@
 
 use imbl::Vector;
 
-use crate::mutation;
-
 /// A list of ages in insertion order. The cost of an append does not depend on the list's length.
 #[derive(Debug, Clone)]
 pub struct AgeList {
@@ -43,10 +41,7 @@ impl AgeList {
     }
 
     pub(crate) fn push(&mut self, age: u8, revision: u64) {
-        match mutation::is("reordered-ages") {
-            false => self.ages.push_back(age),
-            true => self.ages.insert(self.ages.len() - 1, age),
-        }
+        self.ages.push_back(age);
         self.revision = revision;
     }
 

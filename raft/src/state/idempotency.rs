@@ -12,7 +12,6 @@
 use crate::codec::CodecError;
 use crate::command::op::{Idempotency, IdempotencyKey};
 use crate::command::reply::{ApplyResult, Reply};
-use crate::mutation;
 use crate::state::contents::State;
 use crate::state::hash;
 use crate::state::idempotency_table::{ByRevision, CachedResponse, IdempotencyEntry};
@@ -36,10 +35,7 @@ impl State {
         &self,
         idempotency: &Idempotency,
     ) -> Result<Option<ApplyResult>, CodecError> {
-        let cached = self
-            .cached_responses
-            .get(&idempotency.key)
-            .filter(|_| !mutation::is("applied-again"));
+        let cached = self.cached_responses.get(&idempotency.key);
         Ok(
             match cached.filter(|cached| cached.expires_at_ms() > self.clock_ms) {
                 None => None,

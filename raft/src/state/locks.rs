@@ -13,7 +13,6 @@ use std::ops::Bound;
 
 use crate::command::op::LOCK_WAITING_MAX;
 use crate::command::reply::{Reply, SessionError};
-use crate::mutation;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes, LOCK_PREFIX};
 use crate::state::record::Record;
@@ -236,10 +235,7 @@ impl State {
         session: u64,
         revision: u64,
     ) -> Reply {
-        match self
-            .lock_entry_of(lock, session)
-            .filter(|_| !mutation::is("cancel-releases"))
-        {
+        match self.lock_entry_of(lock, session) {
             Some(entry) if entry.granted || entry.revision != revision => Reply::Lock {
                 token: entry.token,
                 granted: entry.granted,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crate::command::op::{Condition, Predicate, Txn, TxnOp};
 use crate::command::reply::{Reply, TxnError, TxnReply, TxnResult, TxnValue};
-use crate::mutation;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
 use crate::state::record::Metadata;
@@ -23,10 +22,7 @@ impl State {
         result_bytes_max: u64,
     ) -> Reply {
         let succeeded = self.conditions_hold(&txn);
-        let mut ops = if succeeded { txn.then } else { txn.or_else };
-        if mutation::is("half-transaction") && ops.len() > 2 {
-            ops.swap_remove(0);
-        }
+        let ops = if succeeded { txn.then } else { txn.or_else };
         self.atomically(changes, |state, changes| {
             let mut results = Vec::with_capacity(ops.len());
             let mut read_bytes = 0;

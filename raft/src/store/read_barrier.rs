@@ -9,7 +9,6 @@ use tokio::time::Instant;
 use crate::clock::cluster_clock::BootTime;
 use crate::clock::freshness::Freshness;
 use crate::consensus::state_machine::StateHandle;
-use crate::mutation;
 use crate::state::contents::View;
 use crate::store::leader_router::{LeaderRouter, READ_INDEX_TIMEOUT};
 use crate::threads::coalesce::Coalescer;
@@ -52,9 +51,6 @@ impl ReadBarrier {
     /// Returns a view that includes every write acknowledged before the call, or `None` if no
     /// leader provided a read index.
     pub(super) async fn view(&self) -> Option<View> {
-        if mutation::is("skipped-read-index") {
-            return Some(self.state.view());
-        }
         let requested_at = BootTime::now();
         let index = self.read_index.request().await?.ok()?;
         let view = self.state.view_at(index).await;

@@ -24,7 +24,6 @@ use std::task::{Context, Poll, Waker};
 
 use smol_str::SmolStr;
 
-use crate::mutation;
 use crate::state::event::{Changes, Event, EventId};
 use crate::state::record::Record;
 use crate::watch::history::{Cursor, History, HistoryLimits, HistoryStats, ReadOutcome};
@@ -228,10 +227,6 @@ impl Watches {
     /// cannot read.
     pub(crate) fn record(&self, revision: u64, changes: &mut Changes) -> Wakeups {
         let mut wakeups = Wakeups::default();
-        // Each node drops different events.
-        if mutation::is("lost-event") && revision % 101 == u64::from(std::process::id()) % 101 {
-            changes.list.clear();
-        }
         {
             let mut shared = self.lock();
             for (number, changed) in (shared.history.end()..).zip(&changes.list) {

@@ -28,7 +28,6 @@ use crate::codec::CodecError;
 use crate::command::reply::{ApplyResult, Reply};
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::mutation;
 use crate::state::contents::{State, View};
 use crate::state::event::Changes;
 use crate::storage::checkpoint::frozen_state::FrozenState;
@@ -178,7 +177,7 @@ impl StateHandle {
     pub(crate) fn view(&self) -> View {
         self.request_view();
         if let Some(view) = self.latest_view()
-            && (view.revision() >= self.applied_index() || mutation::is("stale-view"))
+            && view.revision() >= self.applied_index()
         {
             return view;
         }
@@ -244,7 +243,7 @@ impl StateHandle {
         self.0.applied.store(state.revision(), Ordering::SeqCst);
         if self.0.view_requested.swap(false, Ordering::SeqCst) {
             self.publish(state);
-        } else if !mutation::is("stale-view") {
+        } else {
             self.0.view.store(None);
         }
         self.0.applied_index.send_replace(state.revision());
@@ -496,11 +495,6 @@ impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
             .frozen
             .take()
             .ok_or_else(|| io::Error::other("this checkpoint has already been written"))??;
-        if mutation::is("purged-early") {
-            return Ok(checkpoint_snapshot(&CheckpointPosition::from(
-                &*frozen.view,
-            )));
-        }
         Ok(checkpoint_snapshot(&*self.checkpoints.write(frozen).await?))
     }
 }

@@ -11,7 +11,6 @@ use crate::command::context::WriteContext;
 use crate::command::op::{CACHED_READ_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition, Txn, TxnOp};
 use crate::command::reply::{ApplyResult, Rejection, Reply, SessionError};
 use crate::command::{Command, DecodedCommand};
-use crate::mutation;
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
@@ -313,9 +312,6 @@ impl State {
     ) -> bool {
         // Add one millisecond, because both clock readings may have been rounded down and a key
         // must never expire early.
-        let ttl_ms = ttl_ms
-            .filter(|_| !mutation::is("gone-early"))
-            .or(ttl_ms.and(NonZeroU64::new(100)));
         let expires_at_ms =
             ttl_ms.map(|ttl_ms| ttl_ms.saturating_add(self.clock_ms).saturating_add(1));
         self.put_until(changes, key, value, content_type, expires_at_ms)
@@ -620,7 +616,7 @@ impl State {
         let failed = only_if
             .iter()
             .find(|expect| !self.precondition_holds(expect, current));
-        match failed.filter(|_| !mutation::is("ignored-condition")) {
+        match failed {
             None => Ok(()),
             Some(Precondition::Held { .. }) => Err(Reply::SessionFailed(SessionError::NotHeld)),
             Some(_) => Err(Reply::PreconditionFailed { current }),

@@ -9,7 +9,6 @@ use std::num::NonZeroU64;
 use crate::command::context::Principal;
 use crate::command::op::{Op, TOKENS_MAX};
 use crate::command::reply::{Rejection, Reply};
-use crate::mutation;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
 use crate::state::record::Record;
@@ -79,9 +78,9 @@ impl State {
     /// [`Rejection::TokenRevoked`] or [`Rejection::TokenExpired`].
     pub fn check_token(&self, id: &str, clock_ms: u64) -> Result<(), Rejection> {
         match self.token(id) {
-            None if !mutation::is("ignored-revocation") => Err(Rejection::TokenRevoked),
+            None => Err(Rejection::TokenRevoked),
             Some(token) if token.has_expired(clock_ms) => Err(Rejection::TokenExpired),
-            _ => Ok(()),
+            Some(_) => Ok(()),
         }
     }
 

@@ -22,7 +22,6 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::mutation;
 use crate::storage::checkpoint::files::{RemoveOnDrop, corrupt, missing};
 use crate::storage::checkpoint::manifest::FileV1;
 use crate::storage::disk::lock::retry_while_locked;
@@ -177,9 +176,7 @@ fn sync_files(dir: &Path) -> io::Result<Vec<FileV1>> {
             entry.path(),
             entry.file_name().to_string_lossy().into_owned(),
         );
-        if !mutation::is("unsynced-base") {
-            File::open(&path)?.sync_all()?;
-        }
+        File::open(&path)?.sync_all()?;
         if entry.file_type()?.is_dir() {
             // Rows and keys are kept short precisely to prevent this.
             if fs::read_dir(&path)?.next().is_some() {

@@ -9,7 +9,6 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Write};
 use std::path::{Path, PathBuf};
 
-use crate::mutation;
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::snapshot::items::{ItemReader, ItemSink, ItemV1, ItemWriter, StreamKind};
 use crate::threads::throttle::{Throttle, ThrottleControl};
@@ -66,9 +65,7 @@ pub(super) fn write(
     frozen.write(&mut writer)?;
     let mut chunks = writer.finish()?;
     chunks.flush()?;
-    if !mutation::is("unsynced-journal") {
-        chunks.file.sync_all()?;
-    }
+    chunks.file.sync_all()?;
     Ok(chunks.bytes)
 }
 

@@ -7,7 +7,6 @@ use std::sync::{Arc, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::mutation;
 use crate::storage::disk::space::{Ballast, is_full};
 use crate::storage::log::segment::{Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
@@ -197,9 +196,6 @@ impl Writer {
         }
         write_exact(&self.segment.file, &group.frame.bytes, group.frame.offset)?;
         self.segment.end = end;
-        if mutation::is("skipped-fsync") {
-            return Ok(());
-        }
         // Simulations model power loss themselves, so skip the real sync.
         #[cfg(test)]
         if turmoil::in_simulation() {

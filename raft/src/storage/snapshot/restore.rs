@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-use crate::mutation;
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
 use crate::state::hash;
@@ -147,9 +146,7 @@ impl StateBuilder {
             }
             ItemV1::CachedResponse { key, response } => {
                 self.state.remove_cached_response(key);
-                if !mutation::is("forgotten-answers") {
-                    self.state.insert_cached_response(key, &response.into())?;
-                }
+                self.state.insert_cached_response(key, &response.into())?;
             }
             ItemV1::KeyRemoved { key } => self.state.discard_key(key),
             ItemV1::AgesRemoved { name } => self.state.remove_ages(name),

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::membership::reconfiguration::MembershipManager;
-use crate::mutation;
 use crate::store::leader_router::LeaderRouter;
 use crate::store::read_barrier::ReadBarrier;
 use crate::watch::Watches;
@@ -28,7 +27,7 @@ pub(crate) async fn monitor(
 ) {
     loop {
         tokio::time::sleep(election_timeout).await;
-        if !watches.has_watchers() || mutation::is("stale-watch") {
+        if !watches.has_watchers() {
             continue;
         }
         let proof = tokio::time::timeout(PROOF_TIMEOUTS * election_timeout, async {

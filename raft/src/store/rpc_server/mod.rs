@@ -27,6 +27,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::Clock;
+use crate::codec;
 use crate::command::Command;
 use crate::command::check::InvalidCommand;
 use crate::consensus::proposer::Proposer;
@@ -59,7 +60,6 @@ use crate::transport::socket::tls::PeerSecurity;
 use crate::types::id_codec::VoteV1;
 use crate::types::member::Member;
 use crate::types::write_outcome::ProposeResult;
-use crate::{codec, mutation};
 
 /// Maximum total size of in-flight requests per connection, in bytes. Reading pauses at this limit.
 const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -410,12 +410,7 @@ impl RpcServer {
                 };
                 // Copy the command, because the log entry outlives the frame.
                 match Command::from_bytes(Bytes::copy_from_slice(command)) {
-                    Ok(command) => {
-                        if mutation::is("forwarded-twice") {
-                            self.proposer.propose_with(command.clone(), None, drop);
-                        }
-                        self.proposer.propose_with(command, request, reply);
-                    }
+                    Ok(command) => self.proposer.propose_with(command, request, reply),
                     Err(error) => {
                         reply(Err(InvalidCommand::new("command", error.to_string()).into()))
                     }
