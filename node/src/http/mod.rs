@@ -1,11 +1,10 @@
 //! The HTTP API and its server.
 //!
-//! A request passes through these modules in order. [`server`] accepts the connection, assigns a
-//! request ID, enforces limits and records metrics. [`routes`] finds the handler in [`api`], which
-//! has one file per resource. The handler parses its input with [`request`] and makes a single call
-//! to the store or the compute endpoints. [`problem`] converts errors to problem details.
-//! [`endpoints`] lists all endpoints with their required permissions, and is the source of the
-//! OpenAPI document.
+//! A request passes through these modules in order. [`server`] accepts the connection, routes the
+//! request, assigns its ID, enforces limits and records metrics. The handler is in [`api`], which
+//! has one file per resource. It parses its input with [`request`] and makes a single call to the
+//! store or the compute endpoints. [`problem`] converts errors to problem details. [`endpoints`]
+//! lists all endpoints with their required permissions, and is the source of the OpenAPI document.
 //!
 //! Dependencies also run in one direction: [`server`] → [`endpoints`] → [`api`] → [`openapi`] →
 //! [`routes`] → [`permissions`] → [`request`] → [`app`] (the handlers' shared state) → [`problem`].

@@ -25,18 +25,17 @@
 //! `WILDCARD_PATHS` there. This module adds the parts common to all routes: the `Hearth-` headers,
 //! `X-Request-Id`, the errors that any request can return, HEAD for each GET, and OPTIONS.
 
+use axum::http::Method;
 use utoipa::OpenApi;
 use utoipa::openapi::header::Header;
-use utoipa::openapi::path::{
-    HttpMethod, Operation, Parameter, ParameterBuilder, ParameterIn, PathItem,
-};
+use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::response::{Response, ResponseBuilder};
 use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, Schema, Type};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponsesBuilder};
 
 use crate::http::problem::{self, Code, PROBLEM_JSON};
-use crate::http::routes::{MUTATING_GET_PATH, OperationSpec};
+use crate::http::routes::{Endpoint, MUTATING_GET_PATH};
 
 /// Name of the security scheme in the document.
 const TOKEN: &str = "token";
@@ -128,7 +127,7 @@ pub(super) fn problems(codes: &[Code]) -> utoipa::openapi::Responses {
 /// Renders the document as JSON.
 ///
 /// `requires_auth` is whether the node authenticates clients.
-pub(super) fn json(operations: Vec<OperationSpec>, requires_auth: bool) -> anyhow::Result<Vec<u8>> {
+pub(super) fn json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow::Result<Vec<u8>> {
     let mut document = Document::openapi();
     let components = document.components.get_or_insert_default();
     if requires_auth {
@@ -137,16 +136,16 @@ pub(super) fn json(operations: Vec<OperationSpec>, requires_auth: bool) -> anyho
             .bearer_format("hearth_ID_SECRET");
         components.add_security_scheme(TOKEN, SecurityScheme::Http(bearer.build()));
     }
-    for OperationSpec {
-        path,
-        method,
-        mut operation,
-        permission: right,
-        schemas,
-    } in operations
-    {
-        components.schemas.extend(schemas);
-        if let Some(role) = right.role().filter(|_| requires_auth) {
+    for endpoint in endpoints {
+        let Endpoint {
+            path,
+            method,
+            permission,
+            ..
+        } = endpoint;
+        let mut operation = endpoint.operation.clone();
+        components.schemas.extend(endpoint.schemas.iter().cloned());
+        if let Some(role) = permission.role().filter(|_| requires_auth) {
             merge(
                 &mut operation,
                 problems(&[
@@ -157,21 +156,17 @@ pub(super) fn json(operations: Vec<OperationSpec>, requires_auth: bool) -> anyho
             );
             operation.security = Some(vec![SecurityRequirement::new(TOKEN, [role.to_string()])]);
         }
-        if method != HttpMethod::Get || path == MUTATING_GET_PATH {
+        if method != Method::GET || path == MUTATING_GET_PATH {
             merge(&mut operation, problems(&[Code::ForeignOrigin]));
         }
         add_common_parts(&mut operation);
-        let mut item = PathItem::default();
-        if method == HttpMethod::Get {
-            item.head = Some(head(&operation));
+        let item = document.paths.paths.entry(path.clone()).or_default();
+        match *method {
+            Method::GET => (item.head, item.get) = (Some(head(&operation)), Some(operation)),
+            Method::PUT => item.put = Some(operation),
+            Method::POST => item.post = Some(operation),
+            _ => item.delete = Some(operation),
         }
-        item.merge_operations(PathItem::new(method, operation));
-        document
-            .paths
-            .paths
-            .entry(path)
-            .or_default()
-            .merge_operations(item);
     }
     document
         .components
@@ -374,21 +369,11 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::http::app::metrics::HttpMetrics;
     use crate::http::endpoints;
-    use crate::http::routes::Routes;
+    use crate::http::routes::allowed_methods;
 
-    fn document() -> (Value, Routes) {
-        let metrics = HttpMetrics::register(&prometheus::Registry::new()).unwrap();
-        let (routes, operations) =
-            Routes::new(endpoints::all(), &endpoints::WILDCARD_PATHS, |template| {
-                metrics.route(template)
-            })
-            .unwrap();
-        (
-            serde_json::from_slice(&json(operations, true).unwrap()).unwrap(),
-            routes,
-        )
+    fn document() -> Value {
+        serde_json::from_slice(&json(&endpoints::all().unwrap(), true).unwrap()).unwrap()
     }
 
     #[test]
@@ -408,7 +393,7 @@ mod tests {
                 _ => {}
             }
         }
-        let (document, _) = document();
+        let document = document();
         let mut found = BTreeSet::new();
         references(&document, &mut found);
         assert!(!found.is_empty());
@@ -422,30 +407,27 @@ mod tests {
     }
 
     #[test]
-    fn router_matches_documented_paths_and_methods() {
-        let (document, routes) = document();
+    fn allow_header_matches_documented_methods() {
+        let document = document();
         let paths = document["paths"].as_object().unwrap();
-        let served = endpoints::all();
+        let served = endpoints::all().unwrap();
         assert_eq!(
             paths.len(),
             served
                 .iter()
-                .map(|served| served.path())
+                .map(|served| &served.path)
                 .collect::<BTreeSet<_>>()
                 .len()
         );
         for (path, item) in paths {
-            let route = routes
-                .find(&path.replace(['{', '}'], "x"))
-                .unwrap_or_else(|| panic!("{path}"));
             let mut methods: Vec<String> = item
                 .as_object()
                 .unwrap()
                 .keys()
                 .map(|method| method.to_ascii_uppercase())
                 .collect();
-            let allow = route.allow();
-            let mut allowed: Vec<&str> = allow.to_str().unwrap().split(", ").collect();
+            let allow = allowed_methods(served.iter().filter(|served| served.path == *path));
+            let mut allowed: Vec<&str> = allow.split(", ").collect();
             methods.sort_unstable();
             allowed.sort_unstable();
             assert_eq!(methods, allowed, "{path}");
@@ -454,7 +436,7 @@ mod tests {
 
     #[test]
     fn operations_have_unique_ids_and_document_errors() {
-        let (document, _) = document();
+        let document = document();
         let mut ids = BTreeSet::new();
         for (path, item) in document["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap() {

@@ -2,8 +2,7 @@
 //! log.
 //!
 //! This is the hot path, so it allocates little: metric handles and header values are cached, IDs
-//! come from a thread-local generator, and there is one boxed future and no middleware between here
-//! and the handler.
+//! come from a thread-local generator, and [`handle_request`] is the only middleware.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -12,12 +11,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::extract::Request;
-use axum::http::header::{CACHE_CONTROL, CONNECTION, ETAG, EXPECT, RETRY_AFTER};
+use axum::extract::{Request, State};
+use axum::http::header::{CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, ETAG, EXPECT, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use axum::response::Response;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
 use hearth_monitoring::traces::{self, Span};
 use hyper::body::{Body as _, Incoming};
+use tower::ServiceExt;
 
 use crate::audit::AuditRecord;
 use crate::http::app::streams::IsStream;
@@ -28,6 +29,7 @@ use crate::http::server::body::{DrainLimits, RequestBody};
 use crate::http::server::connection::{Connection, EncodingGuard};
 use crate::http::server::guarded_body::GuardedBody;
 use crate::http::server::request_id::{HEARTH_REQUEST_ID, request_id};
+use crate::http::server::router::Route;
 use crate::http::server::{cors, request_span};
 
 const HEARTH_NODE: HeaderName = HeaderName::from_static("hearth-node");
@@ -66,7 +68,7 @@ pub(super) async fn handle_http1(
             Arc::clone(connection.unread()),
         ))
     });
-    let mut response = handle_request(&connection, request).await;
+    let mut response = dispatch(&connection, request).await;
     if let Some(rest) = connection.unread().take()
         && !(is_body_sent && DrainLimits::KEEP_ALIVE.drain(rest).await)
     {
@@ -86,9 +88,28 @@ pub(super) async fn handle_http1(
     Ok(response.map(|body| GuardedBody::new(body, EncodingGuard(connection))))
 }
 
-/// Handles a request, adds the standard response headers, and records metrics and the access log
-/// entry.
-pub(super) async fn handle_request(connection: &Connection, mut request: Request) -> Response {
+/// Passes a request from `connection` to the router.
+pub(super) async fn dispatch(connection: &Arc<Connection>, mut request: Request) -> Response {
+    request.extensions_mut().insert(Arc::clone(connection));
+    let Ok(mut response) = connection.server.router.clone().oneshot(request).await;
+    // axum adds `Content-Length: 0`, which RFC 9110, section 8.6, forbids for these statuses.
+    if let StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED = response.status() {
+        response.headers_mut().remove(CONTENT_LENGTH);
+    }
+    response
+}
+
+/// Middleware that handles a routed request, adds the standard response headers, and records
+/// metrics and the access log entry.
+pub(super) async fn handle_request(
+    State(route): State<Arc<Route>>,
+    mut request: Request,
+    handler: Next,
+) -> Response {
+    let Some(connection) = request.extensions_mut().remove::<Arc<Connection>>() else {
+        // Unreachable: `dispatch` is the only caller of the router.
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    };
     let started = Instant::now();
     let read_delay = connection.read_delay.upper_bound(started.into());
     // Rare: the request may have waited to be read.
@@ -105,8 +126,7 @@ pub(super) async fn handle_request(connection: &Connection, mut request: Request
         .proxies
         .client_address(connection.client, request.headers());
     let method = request.method().clone();
-    let route = server.routes.find(request.uri().path());
-    let metrics = route.map_or(&server.routes.unknown, |route| &route.metrics);
+    let metrics = &route.metrics;
     let origin = server.cors.allowed(request.headers());
 
     let client_identity = connection.client_identity.get().unwrap_or(&None);
@@ -125,12 +145,13 @@ pub(super) async fn handle_request(connection: &Connection, mut request: Request
     let mut response = match trace {
         None => {
             server
-                .respond(client_identity, &mut audit, route, request)
+                .respond(client_identity, &mut audit, &route, request, handler)
                 .await
         }
         // Boxed so that this branch does not enlarge the future of untraced requests.
         Some(trace) => {
-            let response_future = server.respond(client_identity, &mut audit, route, request);
+            let response_future =
+                server.respond(client_identity, &mut audit, &route, request, handler);
             Box::pin(traces::within(trace, response_future)).await
         }
     };

@@ -14,8 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::CONTENT_LENGTH;
-use axum::http::{HeaderValue, Method, Request, Response};
+use axum::http::{Request, Response};
 use bytes::{Buf, Bytes};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::server::conn::http2;
@@ -27,7 +26,7 @@ use tokio::time::Instant;
 use crate::http::app::streams::IsStream;
 use crate::http::server::body::{DrainLimits, RequestBody, UnreadBodySlot};
 use crate::http::server::connection::Connection;
-use crate::http::server::exchange::handle_request;
+use crate::http::server::exchange::dispatch;
 use crate::http::server::timeout_stream::{ClientStream, TIMEOUT_CHECK_INTERVAL, TimeoutStream};
 use crate::limits::RequestLimits;
 
@@ -123,27 +122,16 @@ async fn handle_stream(
 ) -> Result<Response<ResponseBody>, Infallible> {
     let guard = RequestGuard::new(activity);
     let body_timeout = connection.server.limits.body_timeout;
-    let is_head = request.method() == Method::HEAD;
     let unread = Arc::<UnreadBodySlot>::default();
     let request = request.map(|body| match body.is_end_stream() {
         true => Body::empty(),
         false => Body::new(RequestBody::new(body, body_timeout, Arc::clone(&unread))),
     });
-    let mut response = handle_request(&connection, request).await;
+    let response = dispatch(&connection, request).await;
     if let Some(rest) = unread.take() {
         // Dropping the body immediately would reset the stream after the response. RFC 9113,
         // section 8.1, requires clients to read the response anyway, but curl 7.88 does not.
         tokio::spawn(DrainLimits::LINGER.drain(rest));
-    }
-    if is_head {
-        // hyper omits the body of a HEAD response only for HTTP/1.
-        let body = std::mem::take(response.body_mut());
-        if let Some(bytes) = body.size_hint().exact() {
-            response
-                .headers_mut()
-                .entry(CONTENT_LENGTH)
-                .or_insert(HeaderValue::from(bytes));
-        }
     }
     let is_stream = response.extensions().get::<IsStream>().is_some();
     Ok(response.map(|body| ResponseBody {

@@ -2,9 +2,10 @@
 //! never see.
 //!
 //! [`listener`] accepts connections. [`timeout_stream`] enforces timeouts on a connection's stream,
-//! and [`http2`] does so for multiplexed connections. [`exchange`] assigns a request ID, dispatches
-//! the request and records metrics. Before dispatch, [`HttpServer`] enforces the header limits,
-//! [`protocol`] rejects malformed or ambiguous requests, and [`hosts`] rejects cross-site writes.
+//! and [`http2`] does so for multiplexed connections. [`router`] selects the handler, and
+//! [`exchange`] assigns a request ID and records metrics. Before the handler runs, [`HttpServer`]
+//! enforces the header limits and permissions, [`protocol`] rejects malformed or ambiguous
+//! requests, and [`hosts`] rejects cross-site writes.
 
 mod body;
 mod connection;
@@ -20,14 +21,17 @@ mod proxies;
 mod request_id;
 mod request_span;
 mod revocable;
+mod router;
 mod timeout_stream;
 
 use std::net::IpAddr;
 use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 
+use axum::Router;
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
@@ -35,14 +39,15 @@ use crate::addresses::TrustConfig;
 use crate::audit::AuditRecord;
 use crate::http::app::App;
 use crate::http::app::access::ClientIdentity;
+use crate::http::app::metrics::RouteMetrics;
 use crate::http::permissions::Permission;
 use crate::http::problem::{Code, PROBLEM_JSON, Problem};
 use crate::http::rejections::Limit;
-use crate::http::routes::{self, Route, Routes};
 use crate::http::server::cors::Cors;
 use crate::http::server::hosts::AllowedHosts;
 use crate::http::server::proxies::TrustedProxies;
 use crate::http::server::request_id::new_request_id;
+use crate::http::server::router::Route;
 use crate::http::{endpoints, openapi};
 use crate::limits::RequestLimits;
 use crate::security::https::{ClientCertIdentity, Https};
@@ -52,7 +57,9 @@ use crate::security::tokens::redact;
 pub(crate) struct HttpServer {
     app: Arc<App>,
     limits: RequestLimits,
-    routes: Routes,
+    router: Router,
+    /// Metrics for requests that match no route.
+    unknown_route: Arc<RouteMetrics>,
     cors: Cors,
     hosts: AllowedHosts,
     proxies: TrustedProxies,
@@ -77,8 +84,7 @@ impl HttpServer {
     /// Creates the server for a listener on `address`.
     ///
     /// # Errors
-    /// Fails if two handlers have the same method and path, or if an origin is not a valid header
-    /// value.
+    /// Fails if a handler has an unsupported method, or if an origin is not a valid header value.
     pub(crate) fn new(
         app: Arc<App>,
         limits: RequestLimits,
@@ -87,10 +93,10 @@ impl HttpServer {
         address: IpAddr,
         surface: ApiSurface,
     ) -> anyhow::Result<Arc<Self>> {
-        let metrics = |template: &str| app.http_metrics.route(template);
-        let (routes, operations) =
-            Routes::new(endpoints::all(), &endpoints::WILDCARD_PATHS, metrics)?;
-        app.set_openapi_document(openapi::json(operations, app.access.is_some())?);
+        let endpoints = endpoints::all()?;
+        app.set_openapi_document(openapi::json(&endpoints, app.access.is_some())?);
+        let unknown_route = Arc::new(app.http_metrics.route("unknown"));
+        let router = router::build(&app, endpoints, Arc::clone(&unknown_route))?;
         let cors = Cors::new(&trust.cors_origins)?;
         let is_checked = trust.hosts_everywhere || address.to_canonical().is_loopback();
         let hosts = AllowedHosts::new(is_checked.then_some(trust.hosts));
@@ -100,7 +106,8 @@ impl HttpServer {
         Ok(Arc::new(Self {
             app,
             limits,
-            routes,
+            router,
+            unknown_route,
             cors,
             hosts,
             proxies,
@@ -122,64 +129,43 @@ impl HttpServer {
         });
     }
 
-    /// Routes and authorizes a request, and fills in `audit`. `client_identity` comes from the
-    /// connection's client certificate.
+    /// Validates and authorizes a request, fills in `audit` and runs `handler`. `client_identity`
+    /// comes from the connection's client certificate.
     async fn respond(
         &self,
         client_identity: &ClientCertIdentity,
         audit: &mut AuditRecord<'_>,
-        route: Option<&Route>,
+        route: &Route,
         mut request: Request,
+        handler: Next,
     ) -> Response {
         if let Err(problem) = self.validate_headers(&request) {
             return problem.into_response();
         }
-        let Some(route) = route else {
-            if request.method() == Method::OPTIONS && request.uri().path() == "*" {
-                return routes::options_response(HeaderValue::from_static(
-                    "GET, HEAD, PUT, POST, DELETE, OPTIONS",
-                ));
-            }
-            let detail = format!("no endpoint at {}", request.uri().path());
-            return Problem::new(Code::NotFound, detail).into_response();
-        };
-        let is_preflight = cors::is_preflight(request.method(), request.headers());
-        if is_preflight && self.cors.allowed(request.headers()).is_some() {
-            return cors::preflight(route.allow());
+        if let Some(allow) = &route.allow
+            && cors::is_preflight(request.method(), request.headers())
+            && self.cors.allowed(request.headers()).is_some()
+        {
+            return cors::preflight(allow.clone());
         }
-        let credentials = match route.permission(request.method()) {
-            Some(permission) => {
-                match self
-                    .authorize(
-                        permission,
-                        client_identity,
-                        audit,
-                        request.headers(),
-                        request.uri(),
-                    )
-                    .await
-                {
-                    Ok(credentials) => {
-                        audit.object = permission
-                            .is_audited()
-                            .then(|| redact(&request.uri().to_string()));
-                        credentials
-                    }
-                    Err(problem) => return problem.into_response(),
-                }
-            }
-            None => None,
+        let Some(requirements) = &route.requirements else {
+            return handler.run(request).await;
         };
+        let (permission, headers, uri) =
+            (requirements.permission, request.headers(), request.uri());
+        let authorized = self.authorize(permission, client_identity, audit, headers, uri);
+        let credentials = match authorized.await {
+            Ok(credentials) => credentials,
+            Err(problem) => return problem.into_response(),
+        };
+        audit.object = permission.is_audited().then(|| redact(&uri.to_string()));
         let Some(credentials) = credentials else {
-            return route.handle(request, &self.app).await;
+            return requirements.check_and_run(request, handler).await;
         };
         request.extensions_mut().insert(credentials.clone());
         let request = revocable::bind_request(request, &self.app, &credentials);
-        revocable::bind_response(
-            route.handle(request, &self.app).await,
-            &self.app,
-            &credentials,
-        )
+        let response = requirements.check_and_run(request, handler).await;
+        revocable::bind_response(response, &self.app, &credentials)
     }
 
     /// Authenticates and authorizes the caller. Returns `None` if authentication is disabled or the
@@ -297,8 +283,7 @@ impl HttpServer {
         let request_id = new_request_id();
         let id = request_id.to_str().unwrap_or_default();
         let body = problem.to_json(id);
-        self.routes
-            .unknown
+        self.unknown_route
             .record(None, status, Duration::ZERO, None);
         self.record_rejection(problem.limit());
         tracing::debug!(
