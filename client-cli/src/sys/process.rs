@@ -8,6 +8,8 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
+#[cfg(target_os = "linux")]
+use procfs::process::{Process, all_processes};
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 use rustix::time::{ClockId, clock_gettime};
@@ -17,16 +19,19 @@ use super::signals::ignore_forwarded;
 /// Finds the child of process `parent` whose command line contains `arguments` consecutively.
 #[cfg(target_os = "linux")]
 pub(crate) fn find_child(parent: u32, arguments: &[&str]) -> io::Result<Option<Pid>> {
-    let arguments = format!("\0{}\0", arguments.join("\0"));
     let children = parents()?
         .into_iter()
         .filter(|(_, actual)| actual.as_raw_pid().unsigned_abs() == parent);
     // A process can exit during the scan.
-    let command_line =
-        |pid: &Pid| std::fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_pid()));
-    Ok(children
-        .map(|(pid, _)| pid)
-        .find(|pid| command_line(pid).is_ok_and(|line| line.contains(&arguments))))
+    let has_arguments = |pid: &Pid| {
+        Process::new(pid.as_raw_pid())
+            .and_then(|process| process.cmdline())
+            .is_ok_and(|line| {
+                line.windows(arguments.len())
+                    .any(|window| window == arguments)
+            })
+    };
+    Ok(children.map(|(pid, _)| pid).find(has_arguments))
 }
 
 /// Finds the child of process `parent` whose command line contains `arguments` consecutively.
@@ -60,34 +65,17 @@ pub(crate) fn find_child(parent: u32, arguments: &[&str]) -> io::Result<Option<P
 /// Returns every process and its parent, including zombies, which can still have running threads.
 #[cfg(target_os = "linux")]
 fn parents() -> io::Result<Vec<(Pid, Pid)>> {
-    if std::fs::read_link("/proc/self")?
-        .to_str()
-        .and_then(parse_pid)
-        != Some(getpid())
-    {
+    if Process::myself().map_err(io::Error::other)?.pid != getpid().as_raw_pid() {
         return Err(io::Error::other(
             "/proc belongs to another PID namespace; mount a new /proc",
         ));
     }
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir("/proc")? {
-        let entry = entry?;
-        let Some(pid) = entry.file_name().to_str().and_then(parse_pid) else {
-            continue;
-        };
-        // A process can exit during the scan.
-        let Ok(stat) = std::fs::read(entry.path().join("stat")) else {
-            continue;
-        };
-        // The format is "pid (name) state parent ...", and the name can contain any byte.
-        let stat = String::from_utf8_lossy(&stat);
-        let parent = stat
-            .rsplit(')')
-            .next()
-            .and_then(|rest| rest.split_whitespace().nth(1));
-        found.extend(parent.and_then(parse_pid).map(|parent| (pid, parent)));
-    }
-    Ok(found)
+    // A process can exit during the scan.
+    let processes = all_processes().map_err(io::Error::other)?;
+    Ok(processes
+        .filter_map(|process| process.ok()?.stat().ok())
+        .filter_map(|stat| Some((Pid::from_raw(stat.pid)?, Pid::from_raw(stat.ppid.max(0))?)))
+        .collect())
 }
 
 /// Returns every process and its parent.
@@ -117,6 +105,7 @@ fn parents() -> io::Result<Vec<(Pid, Pid)>> {
         .collect())
 }
 
+#[cfg(not(target_os = "linux"))]
 fn parse_pid(text: &str) -> Option<Pid> {
     Pid::from_raw(text.parse().ok()?)
 }

@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Command;
 
+use procfs::process::MountInfo;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, PidfdFlags, Resource, Rlimit, Signal, WaitOptions, child_subreaper, getpid, getppid,
@@ -154,35 +155,29 @@ pub(crate) fn orphan_wait_options() -> Option<WaitOptions> {
 /// Returns the mount point, type and options of the file system that contains the canonical `path`.
 pub(crate) fn describe_mount(path: &Path) -> io::Result<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
-    let (point, kind, options) = find_mount(&mounts, path).ok_or(io::ErrorKind::NotFound)?;
-    Ok(format!("{point}, {kind}, {options}"))
+    Ok(find_mount(&mounts, path).ok_or(io::ErrorKind::NotFound)?)
 }
 
-/// Returns the mount point, type and mount options of the file system that contains `path`. The
-/// mount source and its options are omitted, because they may contain a password.
-fn find_mount<'a>(mounts: &'a str, path: &Path) -> Option<(&'a str, &'a str, &'a str)> {
-    let parse_line = |line: &'a str| {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let mut fields = mount.split(' ').skip(4);
-        let (point, options) = (fields.next()?, fields.next()?);
-        path.starts_with(point)
-            .then_some((point, file_system.split(' ').next()?, options))
-    };
-    // Pick the longest match, and the last among equals: a later mount hides an earlier one.
-    mounts
+/// Describes the mount that contains `path`. The mount source and its options are omitted, because
+/// they may contain a password.
+fn find_mount(mounts: &str, path: &Path) -> Option<String> {
+    // `Process::mountinfo` would fail on any mount with an empty source. Pick the longest match,
+    // and the last among equals: a later mount hides an earlier one.
+    let mount = mounts
         .lines()
-        .filter_map(parse_line)
-        .max_by_key(|(point, _, _)| point.len())
+        .filter_map(|line| MountInfo::from_line(line).ok())
+        .filter(|mount| path.starts_with(&mount.mount_point))
+        .max_by_key(|mount| mount.mount_point.as_os_str().len())?;
+    let mut options: Vec<_> = mount.mount_options.into_keys().collect();
+    options.sort_by_key(|option| (option != "rw" && option != "ro", option.clone()));
+    let point = mount.mount_point.display();
+    Some(format!("{point}, {}, {}", mount.fs_type, options.join(",")))
 }
 
 /// Returns whether the process exists and is not a zombie.
 #[cfg(test)]
 pub(crate) fn is_running(pid: Pid) -> bool {
-    let stat =
-        std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
-    // The format is "pid (name) state ...", and the name can contain any character.
-    stat.rsplit_once(") ")
-        .is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
+    procfs::process::Process::new(pid.as_raw_pid()).is_ok_and(|process| process.is_alive())
 }
 
 #[cfg(test)]
@@ -196,11 +191,11 @@ mod tests {
             31 22 0:51 / /database rw - tmpfs tmpfs rw\n";
         assert_eq!(
             find_mount(mounts, Path::new("/data/n1")),
-            Some(("/data", "cifs", "rw,noatime"))
+            Some("/data, cifs, rw,noatime".to_owned())
         );
         assert_eq!(
             find_mount(mounts, Path::new("/var/lib")),
-            Some(("/", "ext4", "rw,relatime"))
+            Some("/, ext4, rw,relatime".to_owned())
         );
     }
 }

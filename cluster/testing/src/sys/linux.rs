@@ -1,21 +1,21 @@
 //! Linux, with glibc or musl.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use procfs::net::TcpState;
+use procfs::process::{MountInfo, Process};
+use procfs::{CurrentSI, KernelStats};
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getpid, getppid, prlimit, set_parent_process_death_signal,
 };
 
 pub(crate) use super::memory::flip_memory;
-
-/// Clock ticks per second in `/proc`. Linux reports 100 to user space on every architecture.
-const TICKS_PER_SECOND: u64 = 100;
 
 /// Returns 127.x.y.z, where x.y.z is the process ID (22 bits) with the highest bit set to avoid
 /// 127.0.0.1.
@@ -85,28 +85,21 @@ pub fn set_idle_priority() -> Result<()> {
 
 /// Returns whether every thread of the process is stopped.
 pub(crate) fn is_stopped(pid: Pid) -> Result<bool> {
-    for thread in std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid()))? {
-        // A thread can exit during the scan.
-        let Ok(stat) = std::fs::read_to_string(thread?.path().join("stat")) else {
-            continue;
-        };
-        // The format is "pid (name) state ...", and the name can contain any character.
-        if stat
-            .rsplit_once(") ")
-            .is_none_or(|(_, fields)| !fields.starts_with('T'))
-        {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+    // A thread can exit during the scan.
+    let threads = Process::new(pid.as_raw_pid())?.tasks()?;
+    Ok(threads
+        .filter_map(|thread| thread.ok()?.stat().ok())
+        .all(|stat| stat.state == 'T'))
 }
 
 pub(crate) fn resident_bytes(pid: Pid) -> Result<u64> {
-    status_bytes(pid, "VmRSS:")
+    let status = Process::new(pid.as_raw_pid())?.status()?;
+    Ok(status.vmrss.context("no VmRSS in the process status")? * 1024)
 }
 
 pub(crate) fn resident_peak_bytes(pid: Pid) -> Result<u64> {
-    status_bytes(pid, "VmHWM:")
+    let status = Process::new(pid.as_raw_pid())?.status()?;
+    Ok(status.vmhwm.context("no VmHWM in the process status")? * 1024)
 }
 
 pub(crate) fn reset_resident_peak(pid: Pid) -> Result<()> {
@@ -115,62 +108,38 @@ pub(crate) fn reset_resident_peak(pid: Pid) -> Result<()> {
     std::fs::write(&path, "5").with_context(|| format!("write {path}"))
 }
 
-fn status_bytes(pid: Pid, field: &str) -> Result<u64> {
-    let path = format!("/proc/{}/status", pid.as_raw_pid());
-    let status = std::fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field));
-    Ok(proc_number(
-        line.with_context(|| format!("no {field} in the process status"))?,
-        0,
-    )? * 1024)
-}
-
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.
 pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
-    let path = format!("/proc/{process}/stat");
-    let stat = std::fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
-    let ticks = ticks(&stat).with_context(|| format!("no CPU time in {path}"))?;
-    Ok(Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND))
+    let stat = Process::new_with_root(Path::new("/proc").join(process))?.stat()?;
+    Ok(from_ticks(stat.utime + stat.stime))
 }
 
-/// Returns the CPU time that the whole machine has used since boot.
+/// Returns the CPU time that the whole machine has used since boot. Interrupts are excluded, as
+/// they are from the time of a process.
 ///
 /// # Errors
 /// `/proc/stat` cannot be read or parsed.
 pub fn machine_cpu_time() -> Result<Duration> {
-    let stat = std::fs::read_to_string("/proc/stat").context("read /proc/stat")?;
-    let ticks = machine_ticks(&stat).context("no CPU time in /proc/stat")?;
-    Ok(Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND))
+    let total = KernelStats::current()?.total;
+    Ok(from_ticks(
+        total.user + total.nice + total.system + total.steal.unwrap_or(0),
+    ))
 }
 
-/// Sums user, nice, system and steal time. Interrupts are excluded, as they are in
-/// `/proc/PID/stat`.
-fn machine_ticks(stat: &str) -> Option<u64> {
-    let fields: Vec<u64> = stat
-        .lines()
-        .next()?
-        .strip_prefix("cpu ")?
-        .split_whitespace()
-        .map_while(|field| field.parse().ok())
-        .collect();
-    [0, 1, 2, 7]
+fn from_ticks(ticks: u64) -> Duration {
+    Duration::from_millis(ticks * 1000 / procfs::ticks_per_second())
+}
+
+/// Counts the connections to the IPv4 `address` with data that the server has not read.
+///
+/// # Errors
+/// `/proc/net/tcp` cannot be read or parsed.
+pub fn count_unread_connections(address: SocketAddr) -> Result<usize> {
+    Ok(procfs::net::tcp()?
         .iter()
-        .try_fold(0_u64, |sum, index| sum.checked_add(*fields.get(*index)?))
-}
-
-/// Parses the sum of user and system time from `/proc/PID/stat`.
-fn ticks(stat: &str) -> Result<u64> {
-    // The second field is the command name in parentheses, which may itself contain spaces and
-    // parentheses.
-    let (_, fields) = stat.rsplit_once(')').context("no command name")?;
-    Ok(proc_number(fields, 11)? + proc_number(fields, 12)?)
-}
-
-fn proc_number(text: &str, index: usize) -> Result<u64> {
-    let field = text.split_whitespace().nth(index);
-    field
-        .and_then(|field| field.parse().ok())
-        .with_context(|| format!("no number in field {index} of {text:?}"))
+        .filter(|socket| socket.local_address == address && socket.state == TcpState::Established)
+        .filter(|socket| socket.rx_queue > 0)
+        .count())
 }
 
 /// Returns the type and device of the file system that contains the canonical `path`.
@@ -182,18 +151,15 @@ pub(crate) fn describe_file_system(path: &Path) -> Result<String> {
 /// Finds the type and device of the file system that contains `path` in the text of
 /// `/proc/self/mountinfo`.
 fn file_system(mounts: &str, path: &Path) -> Option<String> {
-    let mounts = mounts.lines().filter_map(|line| {
-        let (mount, kind) = line.split_once(" - ")?;
-        let point = mount.split(' ').nth(4)?;
-        let mut kind = kind.split(' ');
-        Some((point, kind.next()?, kind.next()?))
-    });
-    // Take the longest match, and the last among equals, because a mount hides earlier mounts at
-    // the same point.
-    let holding = mounts
-        .filter(|(point, ..)| path.starts_with(point))
-        .max_by_key(|(point, ..)| point.len());
-    holding.map(|(_, kind, device)| format!("{kind} ({device})"))
+    // `Process::mountinfo` would fail on any mount with an empty source. Take the longest match,
+    // and the last among equals, because a mount hides earlier mounts at the same point.
+    let mount = mounts
+        .lines()
+        .filter_map(|line| MountInfo::from_line(line).ok())
+        .filter(|mount| path.starts_with(&mount.mount_point))
+        .max_by_key(|mount| mount.mount_point.as_os_str().len())?;
+    let device = mount.mount_source.as_deref().unwrap_or("none");
+    Some(format!("{} ({device})", mount.fs_type))
 }
 
 #[cfg(test)]
@@ -201,19 +167,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machine_ticks_exclude_idle_and_interrupt_time() {
-        let stat = "cpu  100 20 3 9999 88 7 6 4000 50 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n";
-        assert_eq!(machine_ticks(stat), Some(4123));
-        assert_eq!(machine_ticks("cpu  1 2 3\n"), None);
+    fn reads_machine_cpu_time() {
         assert!(machine_cpu_time().unwrap() > Duration::ZERO);
-    }
-
-    #[test]
-    fn parses_ticks_after_command_name() {
-        let line = "4711 (a (b) c) S 1 4711 4711 0 -1 4194560 9 0 0 0 230 41 5 6 20 0 7 0 88 99";
-        assert_eq!(ticks(line).unwrap(), 271);
-        assert!(ticks("4711 (a) S 1 2 3").is_err());
-        assert!(ticks("").is_err());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::mem::MaybeUninit;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -92,6 +92,14 @@ pub(crate) fn reset_resident_peak(_pid: Pid) -> Result<()> {
 /// Always: this measurement needs Linux.
 pub fn machine_cpu_time() -> Result<Duration> {
     bail!("measuring the CPU time of the machine needs Linux")
+}
+
+/// Counts the connections to `address` with data that the server has not read.
+///
+/// # Errors
+/// Always: this measurement needs Linux.
+pub fn count_unread_connections(_address: SocketAddr) -> Result<usize> {
+    bail!("listing the sockets of other processes needs Linux (/proc/net/tcp)")
 }
 
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.

@@ -4,6 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Context, Result, ensure};
+use procfs::process::{MMPermissions, Process};
 
 /// Number of bytes to read and search at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -16,8 +17,11 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// The pattern is not found, or the kernel denies access. The process must be a child of this
 /// process.
 pub(crate) fn flip_memory(pid: i32, pattern: &[u8]) -> Result<usize> {
-    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))
-        .context("read the process memory map")?;
+    let maps = Process::new(pid)?.maps()?;
+    let writable = maps.iter().filter(|map| {
+        map.perms
+            .contains(MMPermissions::READ | MMPermissions::WRITE)
+    });
     let path = format!("/proc/{pid}/mem");
     let memory = OpenOptions::new()
         .read(true)
@@ -25,7 +29,7 @@ pub(crate) fn flip_memory(pid: i32, pattern: &[u8]) -> Result<usize> {
         .open(&path)
         .context(path)?;
     let mut flipped = 0;
-    for (start, end) in maps.lines().filter_map(writable) {
+    for (start, end) in writable.map(|map| map.address) {
         for from in (start..end).step_by(CHUNK_BYTES) {
             for at in find(&memory, from, end, pattern) {
                 memory
@@ -40,15 +44,6 @@ pub(crate) fn flip_memory(pid: i32, pattern: &[u8]) -> Result<usize> {
         "pattern not found in the memory of process {pid}"
     );
     Ok(flipped)
-}
-
-/// Parses the address range from a line of `/proc/PID/maps`, if the mapping is writable.
-fn writable(line: &str) -> Option<(u64, u64)> {
-    let (range, rest) = line.split_once(' ')?;
-    let (start, end) = range.split_once('-')?;
-    let address = |text| u64::from_str_radix(text, 16).ok();
-    rest.starts_with("rw")
-        .then_some((address(start)?, address(end)?))
 }
 
 /// Returns the addresses of all matches that start within one chunk after `from`.

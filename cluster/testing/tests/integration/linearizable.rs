@@ -6,13 +6,13 @@
 //! is paused until it is replaced and then queried as it resumes, or it is killed and restarted
 //! before its failure is detected.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use hearth_testing::http::{Client, Reply};
+use hearth_testing::sys::count_unread_connections;
 use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
 use tokio::task::JoinSet;
@@ -21,8 +21,6 @@ const ROUNDS: usize = 6;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of requests queued at the paused leader when it resumes.
 const QUEUED_READS: usize = 30;
-/// The `ESTABLISHED` state code in `/proc/net/tcp`. See proc_pid_net(5).
-const ESTABLISHED: &str = "01";
 
 /// The highest ETag returned so far, and the number of responses from each node.
 #[derive(Default)]
@@ -186,31 +184,6 @@ async fn pause_with_queued_reads(
         result??;
     }
     Ok(())
-}
-
-/// Counts the connections to `address` with data that the server has not read.
-fn count_unread_connections(address: SocketAddr) -> Result<usize> {
-    let SocketAddr::V4(address) = address else {
-        bail!("{address} is not IPv4")
-    };
-    // The kernel prints the address as one number in native byte order.
-    let local = format!(
-        "{:08X}:{:04X}",
-        u32::from_ne_bytes(address.ip().octets()),
-        address.port()
-    );
-    let sockets = std::fs::read_to_string("/proc/net/tcp").context("/proc/net/tcp")?;
-    let is_unread = |line: &&str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let [_, local_address, _, ESTABLISHED, queues, ..] = fields[..] else {
-            return false;
-        };
-        local_address == local
-            && queues
-                .split_once(':')
-                .is_some_and(|(_, received)| received != "00000000")
-    };
-    Ok(sockets.lines().filter(is_unread).count())
 }
 
 async fn wait_for_all_nodes(observations: &Observations) -> Result<()> {
