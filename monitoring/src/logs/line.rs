@@ -1,4 +1,13 @@
 //! Renders an event as one line: JSON for collectors or text for humans.
+//!
+//! tracing-subscriber's formatters (0.3) lack these behaviours. The tests are in parentheses.
+//!
+//! - Text escapes line breaks, so input cannot forge a line, and JSON includes an error's causes
+//!   (`event_is_one_line_and_error_includes_causes`).
+//! - Span fields such as `request_id` are top-level keys, not nested under `span`
+//!   (`inherits_span_fields_with_innermost_first`).
+//! - Every line names the node, and no key appears twice (`field_cannot_override_reserved_key`).
+//! - Values have a size limit (`truncates_long_values_at_char_boundary`).
 
 use std::fmt::Write;
 

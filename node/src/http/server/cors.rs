@@ -1,14 +1,12 @@
 //! Cross-origin requests from browsers (the Fetch standard's CORS protocol). Disabled unless
 //! `http.cors_origins` lists origins. Credentials are never allowed, so listing `*` is safe.
 //!
-//! tower-http's `CorsLayer` is not used because of three differences, all visible in the
-//! transcripts:
+//! tower-http's `CorsLayer` (0.6) lacks these behaviours, which `transcripts/node.txt` tests:
 //!
-//! - It treats every OPTIONS request as a preflight. Hearth responds to other OPTIONS requests with
-//!   `Allow`, and with 404 for unknown paths.
-//! - Its preflight responses bypass the common handling (`Hearth-Node`, request ID, metrics, access
-//!   log).
-//! - It allows the same methods on every path. Hearth allows only those that the path supports.
+//! - OPTIONS requests that are not preflights from an allowed origin get `Allow`. The layer answers
+//!   every OPTIONS request itself, with 200 and without calling the service.
+//! - A preflight allows only the methods of its path. The layer has one fixed list.
+//! - Responses to other origins have no CORS headers. The layer always lists the exposed headers.
 
 use axum::body::Body;
 use axum::http::header::{
