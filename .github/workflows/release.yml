@@ -22,6 +22,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: dtolnay/rust-toolchain@1.95.0
+      - run: cargo install --locked cargo-cyclonedx@0.5.10
       - run: .ci/release build "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with:
