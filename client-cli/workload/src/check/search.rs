@@ -1,18 +1,25 @@
 //! A linearizability checker for a single key that does not rely on revisions.
 //!
-//! Implements the search by Wing and Gong (Testing and Verifying Concurrent Objects, 1993) with
-//! Lowe's memoization (Testing for Linearizability, 2017). Each visited state, a set of linearized
-//! operations and the resulting value, is explored only once.
+//! This module defines the model of a register. Porcupine searches for a linearization.
 
-use std::collections::HashSet;
+use std::cell::Cell;
 use std::time::Duration;
+
+use porcupine_rs::Model;
 
 use super::{ObservedValue, Operation, Request, Response};
 
-/// Maximum number of operations on one key. Each takes one bit in a `u128`.
+/// Maximum number of operations on one key, which limits the size of each state in the search.
 pub const OPERATIONS_MAX: usize = 128;
-/// Maximum number of states to visit before giving up.
-const TRIES_MAX: usize = 200_000;
+/// Maximum number of model transitions to try. Each stores at most one state, so this limits memory
+/// as well as time. Porcupine's own timeout does not limit memory, and is not deterministic.
+const TRANSITIONS_MAX: usize = 2_000_000;
+
+thread_local! {
+    /// Transitions that the current search may still try. Without a timeout, Porcupine searches on
+    /// the calling thread.
+    static BUDGET: Cell<usize> = const { Cell::new(0) };
+}
 
 /// The result of the search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +40,7 @@ struct Step {
     action: Action,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 enum Action {
     /// Sets the value.
     Write(Option<i64>),
@@ -43,46 +50,79 @@ enum Action {
     Read(Option<i64>),
     /// Observes any value other than this one.
     ReadOther(Option<i64>),
+    /// Follows all completed operations. Operations ordered after it never took effect.
+    End,
+}
+
+/// The state of one key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Register {
+    Holds(Option<i64>),
+    /// The state after [`Action::End`].
+    Ended,
+}
+
+impl Model for Register {
+    type State = Self;
+    type Op = Action;
+    type Metadata = ();
+
+    fn init() -> Self {
+        Self::Holds(None)
+    }
+
+    fn step(state: &Self, action: &Action) -> (bool, Self) {
+        let Self::Holds(value) = *state else {
+            return (true, *state);
+        };
+        // Rejecting every transition ends the search.
+        if BUDGET.replace(BUDGET.get().saturating_sub(1)) == 0 {
+            return (false, *state);
+        }
+        match *action {
+            Action::Write(new) => (true, Self::Holds(new)),
+            Action::WriteIf(seen, new) => (value == seen, Self::Holds(Some(new))),
+            Action::Read(found) => (value == found, *state),
+            Action::ReadOther(other) => (value != other, *state),
+            Action::End => (true, Self::Ended),
+        }
+    }
 }
 
 /// Checks whether `operations` are linearizable. They must be the complete history of a key that
 /// did not exist initially.
 pub fn check<'a>(operations: impl Iterator<Item = &'a Operation>) -> Outcome {
-    let mut steps: Vec<Step> = operations.filter_map(step).collect();
+    let steps: Vec<Step> = operations.filter_map(step).collect();
     if steps.len() > OPERATIONS_MAX {
         return Outcome::Undecided;
     }
-    steps.sort_unstable_by_key(|step| step.begin);
-    let certain = bits(steps.iter().map(|step| step.end.is_some()));
-    let (mut visited, mut stack) = (HashSet::from([(0, None)]), vec![(0_u128, None)]);
-    while let Some((done, value)) = stack.pop() {
-        if done & certain == certain {
-            return Outcome::Linearizable;
-        }
-        if visited.len() > TRIES_MAX {
-            return Outcome::Undecided;
-        }
-        let remaining = || {
-            steps
-                .iter()
-                .enumerate()
-                .filter(|(i, _)| done & (1 << i) == 0)
-        };
-        // An operation cannot be ordered before one that finished before it started.
-        let first_end = remaining()
-            .filter_map(|(_, step)| step.end)
-            .min()
-            .unwrap_or(Duration::MAX);
-        for (i, step) in remaining().take_while(|(_, step)| step.begin <= first_end) {
-            if let Some(next) = step.action.apply(value) {
-                let next = (done | 1 << i, next);
-                if visited.insert(next) {
-                    stack.push(next);
-                }
-            }
-        }
+    let operation = |call_time, return_time, op| porcupine_rs::Operation::<Register> {
+        client_id: None,
+        call_time,
+        return_time,
+        op,
+        metadata: None,
+    };
+    let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
+    // Each write with an unknown outcome doubles the search, so omit those that nothing observed.
+    let history: Vec<_> = steps
+        .iter()
+        .filter(|step| step.end.is_some() || steps.iter().any(|other| other.may_observe(step)))
+        .map(|step| {
+            operation(
+                nanos(step.begin),
+                step.end.map_or(i64::MAX, nanos),
+                step.action,
+            )
+        })
+        .chain([operation(i64::MAX, i64::MAX, Action::End)])
+        .collect();
+    BUDGET.set(TRANSITIONS_MAX);
+    match porcupine_rs::check_operations(&history) {
+        true => Outcome::Linearizable,
+        false if BUDGET.get() == 0 => Outcome::Undecided,
+        false => Outcome::NotLinearizable,
     }
-    Outcome::NotLinearizable
 }
 
 /// Shrinks the non-linearizable history given by `indices` to a minimal non-linearizable subset.
@@ -117,11 +157,6 @@ pub fn minimize(operations: &[Operation], mut indices: Vec<usize>) -> Vec<usize>
         }
     }
     indices
-}
-
-fn bits(set: impl Iterator<Item = bool>) -> u128 {
-    set.enumerate()
-        .fold(0, |bits, (i, is_set)| bits | u128::from(is_set) << i)
 }
 
 /// Converts an operation to a step. Returns `None` if the operation carries no information.
@@ -159,15 +194,19 @@ fn step(operation: &Operation) -> Option<Step> {
     })
 }
 
-impl Action {
-    /// Returns the value after this action, or `None` if the action is impossible when the key
-    /// holds `value`.
-    fn apply(self, value: Option<i64>) -> Option<Option<i64>> {
-        match self {
-            Self::Write(new) => Some(new),
-            Self::WriteIf(seen, new) => (value == seen).then_some(Some(new)),
-            Self::Read(found) => (value == found).then_some(value),
-            Self::ReadOther(other) => (value != other).then_some(value),
-        }
+impl Step {
+    /// Returns whether this step's result may depend on `write`.
+    fn may_observe(&self, write: &Step) -> bool {
+        let written = match write.action {
+            Action::Write(new) => new,
+            Action::WriteIf(_, new) => Some(new),
+            _ => return false,
+        };
+        self.end.is_none_or(|end| end >= write.begin)
+            && match self.action {
+                Action::Read(found) | Action::WriteIf(found, _) => found == written,
+                Action::ReadOther(other) => other != written,
+                Action::Write(_) | Action::End => false,
+            }
     }
 }

@@ -483,3 +483,20 @@ fn search_classifies_random_histories() {
         );
     }
 }
+
+#[test]
+fn search_is_undecided_when_its_budget_runs_out() {
+    let never_written = op(2, 3, Request::Get(K), found(1, Some((1, -1))));
+    let history = |response: Response| -> Vec<_> {
+        let writes = (0..40).map(|value| op(0, 1, put(value), response.clone()));
+        writes.chain([never_written.clone()]).collect()
+    };
+    let applied = history(Response::Applied { at: 1 });
+    assert_eq!(search::check(applied.iter()), search::Outcome::Undecided);
+    // Unobserved writes with unknown outcomes do not enlarge the search.
+    let unknown = history(Response::Unknown);
+    assert_eq!(
+        search::check(unknown.iter()),
+        search::Outcome::NotLinearizable
+    );
+}
