@@ -379,7 +379,7 @@ mod tests {
 n1 belongs to cluster 000000000000000000000000000000ab with voters n1, n2, n3.
 Its log ends at index 4711, term 3, and is known to be committed up to index 4700.
 Its last write was at 2001-09-09T01:46:40Z. It has 2 keys and 96 bytes of data.
-Writes after index 4711 that other nodes acknowledged will be lost. If a majority of them can be started, do that instead.
+Writes after index 4711 that other nodes acknowledged will be lost. If you can start a majority of the voters, do that instead.
 ";
         assert_eq!(report(&state(1_000_000_000_000)), expected);
         assert!(report(&state(0)).contains("\nNo writes were recorded. It has 2 keys"));

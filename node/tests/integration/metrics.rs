@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use std::io::Write;
 use std::net::SocketAddr;
 
-use hearth_testing::golden;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearth_testing::golden;
 use hearth_testing::http::raw;
 use regex::Regex;
 

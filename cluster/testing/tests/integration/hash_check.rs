@@ -108,7 +108,7 @@ async fn wait_quarantined(cluster: &Cluster, i: usize) -> Result<()> {
                 .await
                 .map_err(|error| error.to_string())?;
             let is_quarantined =
-                reply.status == 503 && reply.text().contains("[-]state failed: at log index ");
+                reply.status == 503 && reply.text().contains("[-]state failed: state hash ");
             if is_quarantined {
                 Ok(())
             } else {
