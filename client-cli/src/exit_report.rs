@@ -4,12 +4,12 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use hearth_client::error::{Error, Outcome};
 use serde::Serialize;
 
 use crate::commands::Cli;
 use crate::support::failure::{EXIT_NO_LOCK, Failure};
 use crate::support::output::{Colour, Format, colourize, colours_enabled};
-use hearth_client::error::{Error, Outcome};
 
 /// Exit code when the key does not exist.
 const EXIT_NO_KEY: u8 = 3;
@@ -176,9 +176,10 @@ fn format_error(error: &str, hint: Option<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use hearth_client::error::{EndpointFailure, Error, Outcome, Problem};
+
     use super::{ExitReport, Failure, format_error};
     use crate::support::output::Format;
-    use hearth_client::error::{EndpointFailure, Error, Outcome, Problem};
 
     fn problem(status: u16, code: &str, retryable: bool, outcome: Outcome) -> Failure {
         Failure::Client(Error::Api(Box::new(Problem {

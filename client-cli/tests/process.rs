@@ -177,8 +177,8 @@ fn reads_environment_variables_and_names_them_in_errors() {
         .env("HEARTH_TIMEOUT", "soon")
         .output()
         .unwrap();
-    let expected = "hearth: invalid value 'soon' for HEARTH_TIMEOUT: expected a duration such as 500ms, 10s \
-        or 1h30m\n";
+    let expected = "hearth: invalid value 'soon' for HEARTH_TIMEOUT: expected a duration such as \
+        500ms, 10s or 1h30m\n";
     assert_eq!(output.status.code(), Some(2));
     assert!(
         String::from_utf8(output.stderr)

@@ -161,16 +161,19 @@ fn write_histogram(
         if let Some(Exemplar {
             value,
             trace_id,
-            timestamp: at,
+            timestamp,
         }) = exemplars.find(family, metric, index)
         {
-            let at = at
+            let seconds = timestamp
                 .duration_since(UNIX_EPOCH)
                 .unwrap_or_default()
                 .as_secs_f64();
             // The exemplar goes on the same line as the sample, so remove the newline.
             text.pop();
-            writeln!(text, " # {{trace_id=\"{trace_id:032x}\"}} {value} {at:.3}")?;
+            writeln!(
+                text,
+                " # {{trace_id=\"{trace_id:032x}\"}} {value} {seconds:.3}"
+            )?;
         }
     }
     write_sample(text, name, "_sum", labels, None, histogram.get_sample_sum())?;

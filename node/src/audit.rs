@@ -21,10 +21,18 @@ const DENIALS_PERIOD: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct AuditObject(pub(crate) String);
 
-/// Logs an action that the node took by itself.
+/// Logs an action that the node initiated.
 pub(crate) fn record_internal(action: &str, object: &str, succeeded: bool) {
     let result = if succeeded { "success" } else { "failure" };
-    tracing::info!(target: TARGET, principal = "(node)", address = "local", action, object, result, "audit");
+    tracing::info!(
+        target: TARGET,
+        principal = "(node)",
+        address = "local",
+        action,
+        object,
+        result,
+        "audit"
+    );
 }
 
 /// The audit line of one request.
@@ -60,7 +68,7 @@ impl AuditRecord<'_> {
         );
     }
 
-    /// Logs a request that was denied, unless too many were.
+    /// Logs a denied request, subject to the rate limit.
     pub(crate) fn deny(&self, status: StatusCode, limiter: &DenialLimiter) {
         if let Some(suppressed) = limiter.admit(Instant::now()) {
             self.log(

@@ -109,7 +109,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     }
     if let Some(missing) = options.lock_file.as_ref().filter(|file| !file.exists()) {
         tracing::info!(
-            "/local_program takes three seconds as long as the file {} does not exist",
+            "lock file {} does not exist; each /local_program run waits three seconds for it",
             missing.display()
         );
     }
@@ -205,7 +205,11 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     tokio::spawn(
         Arc::clone(&security).run_reloader(security_metrics, signal(SignalKind::hangup())?),
     );
-    tracing::info!(version = env!("CARGO_PKG_VERSION"), http = %http_address, "hearthd is starting");
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        http = %http_address,
+        "hearthd is starting"
+    );
 
     let http_advertise = options
         .http_advertise
@@ -250,8 +254,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     let info = IntGauge::with_opts(info.const_label("cluster_id", &cluster_id))?;
     info.set(1);
     registry.register(Box::new(info))?;
-    // Every response clones it, which is free only for a static value. It lives as long as the
-    // process.
+    // Leak the ID: every response clones the header value, which is free only if it is static.
     app.cluster_id
         .get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
     app.store
@@ -292,7 +295,9 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         });
 
     let (code, delay) = tokio::select! {
-        () = shutdown_signal(&mut interrupt, &mut terminate) => (ExitCode::SUCCESS, options.stop_delay),
+        () = shutdown_signal(&mut interrupt, &mut terminate) => {
+            (ExitCode::SUCCESS, options.stop_delay)
+        }
         reason = store.failed() => {
             tracing::error!(reason, "the store failed; shutting down");
             (ExitCode::FAILURE, Duration::ZERO)
@@ -322,7 +327,10 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         tracing::warn!("requests are still in progress after stop_timeout; aborting them");
     }
     if let Err(error) = store.close(options.stop_timeout).await {
-        tracing::error!(%error, "exiting without closing the store; the next start will recover from the log");
+        tracing::error!(
+            %error,
+            "exiting without closing the store; the next start will recover from the log"
+        );
         // Flush the logs and exit directly: dropping the store or the runtime would also block on
         // the disk.
         drop(log_guard);

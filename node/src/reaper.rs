@@ -29,7 +29,10 @@ pub async fn reap() -> Infallible {
     let mut sigchld = match signal(SignalKind::child()) {
         Ok(sigchld) => sigchld,
         Err(error) => {
-            tracing::warn!(%error, "cannot install the SIGCHLD handler; orphaned processes will remain zombies");
+            tracing::warn!(
+                %error,
+                "cannot install the SIGCHLD handler; orphaned processes will remain zombies"
+            );
             return std::future::pending().await;
         }
     };

@@ -49,7 +49,13 @@ pub struct RestoreOptions {
     #[arg(long, env = "HEARTH_NAME", default_value = "n1", value_parser = parse_name)]
     name: String,
     /// The address at which other nodes will reach this node
-    #[arg(long, env = "HEARTH_PEER_ADVERTISE", default_value = "127.0.0.1:7080", value_name = "HOST:PORT", value_parser = parse_address)]
+    #[arg(
+        long,
+        env = "HEARTH_PEER_ADVERTISE",
+        default_value = "127.0.0.1:7080",
+        value_name = "HOST:PORT",
+        value_parser = parse_address
+    )]
     peer_advertise: String,
     /// Keep API tokens. A token that the old cluster revoked later becomes valid again
     #[arg(long)]
@@ -92,7 +98,8 @@ pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Re
     }
     Ok(format!(
         "The node in {} may now create a new cluster, if its name sorts first in initial_cluster.\n\
-         The cluster is created when the initial members are running. Check with `hearth health`.\n",
+         The cluster is created when the initial members are running. \
+         Check with `hearth health`.\n",
         data_dir.display()
     ))
 }
@@ -113,13 +120,13 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
     // Open the backup before dropping privileges, because only root may be able to read it.
     let (reader, source) = backup.open().await?;
     become_owner(&data_dir)?;
-    let taken = timestamp(reader.header.clock_ms);
+    let taken_at = timestamp(reader.header.clock_ms);
     let member = Member::new(name, peer_advertise);
     let cluster =
         hearth_raft::restore(reader, &data_dir, member, token_policy(keep_tokens)).await?;
     warn(&cluster, &data_dir)?;
     Ok(format!(
-        "Restored {source}, taken at {taken}.\n{}\n{}",
+        "Restored {source}, taken at {taken_at}.\n{}\n{}",
         summary(&cluster),
         next_steps(&cluster, &data_dir)
     ))
@@ -140,7 +147,7 @@ pub(crate) async fn restore_at_startup(
         store.data_dir.clone(),
         Member::new(&store.name, &store.peer_advertise),
     );
-    // On its own thread, so that the node still responds to signals.
+    // Restore on a separate thread, so that the node still responds to signals.
     let restore = move || {
         Handle::current().block_on(hearth_raft::restore(
             reader,
@@ -262,16 +269,19 @@ fn report(state: &SurvivingState) -> String {
     format!(
         "\
 {name} belongs to cluster {cluster_id:032x} with voters {}.
-Its log ends at index {last_log_index}, term {last_log_term}, and is known to be committed up to index {committed_index}.
+Its log ends at index {last_log_index}, term {last_log_term}, and is known to be committed up \
+to index {committed_index}.
 {last_write}. It has {keys} keys and {data_bytes} bytes of data.
-Writes after index {last_log_index} that other nodes acknowledged will be lost. If you can start a majority of the voters, do that instead.
+Writes after index {last_log_index} that other nodes acknowledged will be lost. If you can start \
+a majority of the voters, do that instead.
 ",
         voters.join(", ")
     )
 }
 
-const CLOCK_WARNING: &str = "the system clock is behind the clock of an earlier restore. Revisions still increase, but \
-    could repeat if an older backup is restored later. Check the clock";
+const CLOCK_WARNING: &str = "the system clock is behind the clock of an earlier restore. \
+    Revisions still increase, but could repeat if an older backup is restored later. Check the \
+    clock";
 
 /// Prints warnings about a new cluster to standard error.
 fn warn(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {

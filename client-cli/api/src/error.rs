@@ -44,72 +44,130 @@ macro_rules! codes {
 }
 
 codes! {
-    InvalidRequest       "invalid_request"        400 stop  "Malformed HTTP request"
-    InvalidKey           "invalid_key"            400 stop  "Invalid key"
-    InvalidName          "invalid_name"           400 stop  "Invalid name"
-    InvalidAge           "invalid_age"            400 stop  "Invalid age"
-    InvalidBody          "invalid_body"           400 stop  "Invalid request body"
-    InvalidParameter     "invalid_parameter"      400 stop  "Invalid query parameter"
-    InvalidHeader        "invalid_header"         400 stop  "Invalid header"
-    Unauthenticated      "unauthenticated"        401 stop  "Authentication required"
-    Forbidden            "forbidden"              403 stop  "Permission denied"
-    ForeignOrigin        "foreign_origin"         403 stop  "Cross-site request not allowed"
-    KeyNotFound          "key_not_found"          404 stop  "Key not found"
-    NotFound             "not_found"              404 stop  "Path not found"
-    MethodNotAllowed     "method_not_allowed"     405 stop  "Method not allowed"
-    ClientTimeout        "client_timeout"         408 retry "Request timeout"
-    MemberNotFound       "member_not_found"       404 stop  "Member not found"
-    TokenNotFound        "token_not_found"        404 stop  "Token not found"
-    SessionNotFound      "session_not_found"      404 stop  "Session not found"
-    NotElected           "not_elected"            404 retry "Election has no leader"
-    NotAnInteger         "not_an_integer"         409 stop  "Value is not an integer"
-    IntegerOverflow      "integer_overflow"       409 stop  "Integer overflow"
-    NameTaken            "name_taken"             409 stop  "Name already in use"
-    TokenConfigured      "token_configured"       409 stop
+    InvalidRequest        "invalid_request"         400 stop
+        "Malformed HTTP request"
+    InvalidKey            "invalid_key"             400 stop
+        "Invalid key"
+    InvalidName           "invalid_name"            400 stop
+        "Invalid name"
+    InvalidAge            "invalid_age"             400 stop
+        "Invalid age"
+    InvalidBody           "invalid_body"            400 stop
+        "Invalid request body"
+    InvalidParameter      "invalid_parameter"       400 stop
+        "Invalid query parameter"
+    InvalidHeader         "invalid_header"          400 stop
+        "Invalid header"
+    Unauthenticated       "unauthenticated"         401 stop
+        "Authentication required"
+    Forbidden             "forbidden"               403 stop
+        "Permission denied"
+    ForeignOrigin         "foreign_origin"          403 stop
+        "Cross-site request not allowed"
+    KeyNotFound           "key_not_found"           404 stop
+        "Key not found"
+    NotFound              "not_found"               404 stop
+        "Path not found"
+    MethodNotAllowed      "method_not_allowed"      405 stop
+        "Method not allowed"
+    ClientTimeout         "client_timeout"          408 retry
+        "Request timeout"
+    MemberNotFound        "member_not_found"        404 stop
+        "Member not found"
+    TokenNotFound         "token_not_found"         404 stop
+        "Token not found"
+    SessionNotFound       "session_not_found"       404 stop
+        "Session not found"
+    NotElected            "not_elected"             404 retry
+        "Election has no leader"
+    NotAnInteger          "not_an_integer"          409 stop
+        "Value is not an integer"
+    IntegerOverflow       "integer_overflow"        409 stop
+        "Integer overflow"
+    NameTaken             "name_taken"              409 stop
+        "Name already in use"
+    TokenConfigured       "token_configured"        409 stop
         "Token is defined in a configuration file"
-    TokensFull           "tokens_full"            409 stop  "Token limit reached"
-    AddressTaken         "address_taken"          409 stop  "Address already in use"
-    SessionFull          "session_full"           409 stop  "Session key limit reached"
-    LockTaken            "lock_taken"             409 retry "Lock already held"
-    OtherPermits         "other_permits"          409 stop  "Lock permit count mismatch"
-    Pointless            "pointless_change"       409 stop  "Change is unnecessary"
-    Risky                "risky_change"           409 stop  "Change is risky"
-    Impossible           "impossible_change"      409 stop  "Change is not possible"
-    LevelTooLow          "level_too_low"          409 stop  "Feature level too low"
-    NotCaughtUp          "not_caught_up"          409 retry "Member not caught up"
-    MemberUnreachable    "member_unreachable"     409 retry "Member unreachable"
-    ChangeUnderway       "change_underway"        409 retry "Another change is in progress"
-    Compacted            "compacted"              410 stop  "Revision has been compacted"
-    PreconditionFailed   "precondition_failed"    412 stop  "Precondition failed"
-    LockLost             "lock_lost"              412 stop  "Lock not held"
-    BodyTooLarge         "body_too_large"         413 stop  "Request body too large"
-    ResultTooLarge       "result_too_large"       413 stop  "Transaction result too large"
-    PrefixTooLarge       "prefix_too_large"       413 stop  "Too many keys under prefix"
-    KeyTooLong           "key_too_long"           414 stop  "Key too long"
-    UriTooLong           "uri_too_long"           414 stop  "URI too long"
-    UnsupportedEncoding  "unsupported_encoding"   415 stop  "Unsupported content encoding"
-    UnsupportedMediaType "unsupported_media_type" 415 stop  "Unsupported media type"
-    UnknownHost          "unknown_host"           421 stop  "Unknown host name"
-    IdempotencyKeyReused "idempotency_key_reused" 422 stop
+    TokensFull            "tokens_full"             409 stop
+        "Token limit reached"
+    AddressTaken          "address_taken"           409 stop
+        "Address already in use"
+    SessionFull           "session_full"            409 stop
+        "Session key limit reached"
+    LockTaken             "lock_taken"              409 retry
+        "Lock already held"
+    OtherPermits          "other_permits"           409 stop
+        "Lock permit count mismatch"
+    Pointless             "pointless_change"        409 stop
+        "Change is unnecessary"
+    Risky                 "risky_change"            409 stop
+        "Change is risky"
+    Impossible            "impossible_change"       409 stop
+        "Change is not possible"
+    LevelTooLow           "level_too_low"           409 stop
+        "Feature level too low"
+    NotCaughtUp           "not_caught_up"           409 retry
+        "Member not caught up"
+    MemberUnreachable     "member_unreachable"      409 retry
+        "Member unreachable"
+    ChangeUnderway        "change_underway"         409 retry
+        "Another change is in progress"
+    Compacted             "compacted"               410 stop
+        "Revision has been compacted"
+    PreconditionFailed    "precondition_failed"     412 stop
+        "Precondition failed"
+    LockLost              "lock_lost"               412 stop
+        "Lock not held"
+    BodyTooLarge          "body_too_large"          413 stop
+        "Request body too large"
+    ResultTooLarge        "result_too_large"        413 stop
+        "Transaction result too large"
+    PrefixTooLarge        "prefix_too_large"        413 stop
+        "Too many keys under prefix"
+    KeyTooLong            "key_too_long"            414 stop
+        "Key too long"
+    UriTooLong            "uri_too_long"            414 stop
+        "URI too long"
+    UnsupportedEncoding   "unsupported_encoding"    415 stop
+        "Unsupported content encoding"
+    UnsupportedMediaType  "unsupported_media_type"  415 stop
+        "Unsupported media type"
+    UnknownHost           "unknown_host"            421 stop
+        "Unknown host name"
+    IdempotencyKeyReused  "idempotency_key_reused"  422 stop
         "Idempotency key reused for a different request"
-    HeadersTooLarge      "headers_too_large"      431 stop  "Request headers too large"
-    Overloaded           "overloaded"             429 retry "Server overloaded"
-    TooManyAttempts      "too_many_attempts"      429 retry
+    HeadersTooLarge       "headers_too_large"       431 stop
+        "Request headers too large"
+    Overloaded            "overloaded"              429 retry
+        "Server overloaded"
+    TooManyAttempts       "too_many_attempts"       429 retry
         "Too many failed authentication attempts"
-    IdempotencyFull      "idempotency_full"       429 retry "Idempotency table full"
-    Internal             "internal"               500 stop  "Internal server error"
-    UnknownTransferCoding "unknown_transfer_coding" 501 stop  "Unsupported transfer coding"
-    ProgramNotStarted    "program_not_started"    502 retry "Local program failed to start"
-    ProgramFailed        "program_failed"         502 stop  "Local program returned no exit status"
-    NoLeader             "no_leader"              503 retry "No leader available"
-    NoQuorum             "no_quorum"              503 retry "No quorum"
-    RevisionNotReached   "revision_not_reached"   503 retry "Revision not yet applied"
-    StateDamaged         "state_damaged"          503 retry
+    IdempotencyFull       "idempotency_full"        429 retry
+        "Idempotency table full"
+    Internal              "internal"                500 stop
+        "Internal server error"
+    UnknownTransferCoding "unknown_transfer_coding" 501 stop
+        "Unsupported transfer coding"
+    ProgramNotStarted     "program_not_started"     502 retry
+        "Local program failed to start"
+    ProgramFailed         "program_failed"          502 stop
+        "Local program returned no exit status"
+    NoLeader              "no_leader"               503 retry
+        "No leader available"
+    NoQuorum              "no_quorum"               503 retry
+        "No quorum"
+    RevisionNotReached    "revision_not_reached"    503 retry
+        "Revision not yet applied"
+    StateDamaged          "state_damaged"           503 retry
         "Node out of service due to data corruption"
-    WaitInterrupted      "wait_interrupted"       503 retry "Lock wait interrupted"
-    OutcomeUnknown       "outcome_unknown"        504 stop  "Write outcome unknown"
-    ProgramTimeout       "program_timeout"        504 stop  "Local program timed out"
-    StorageFull          "storage_full"           507 retry "Storage full"
+    WaitInterrupted       "wait_interrupted"        503 retry
+        "Lock wait interrupted"
+    OutcomeUnknown        "outcome_unknown"         504 stop
+        "Write outcome unknown"
+    ProgramTimeout        "program_timeout"         504 stop
+        "Local program timed out"
+    StorageFull           "storage_full"            507 retry
+        "Storage full"
 }
 
 impl Code {

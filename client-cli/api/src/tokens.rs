@@ -110,7 +110,7 @@ fn known_role<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Role>
 }
 
 open_enum! {
-    /// The place where a token is stored.
+    /// The storage location of a token.
     pub enum TokenSource {
         /// In the replicated store, on every node.
         Cluster,

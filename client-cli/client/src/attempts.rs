@@ -161,8 +161,8 @@ mod tests {
     }
 
     #[test]
-    fn only_conclusive_rejection_overrides_unknown_outcome() {
-        for (status, code, settles) in [
+    fn only_definitive_rejection_overrides_unknown_outcome() {
+        for (status, code, is_definitive) in [
             (400, "invalid_body", true),
             (404, "key_not_found", true),
             (409, "not_an_integer", true),
@@ -180,21 +180,21 @@ mod tests {
             let mut attempts = Attempts::default();
             attempts.record_lost_response(
                 &"a:1".parse().unwrap(),
-                "the connection closed before an answer".into(),
+                "the connection closed before a response".into(),
                 true,
             );
             let key = "k".parse().unwrap();
             match attempts.into_rejection_error(problem(status, code), Some(&key)) {
-                Error::Api(found) => assert!(settles && found.code == code, "{code}"),
+                Error::Api(found) => assert!(is_definitive && found.code == code, "{code}"),
                 Error::OutcomeUnknown {
                     reason,
                     idempotency_key,
                     ..
                 } => {
-                    assert!(!settles, "{code}");
+                    assert!(!is_definitive, "{code}");
                     assert_eq!(idempotency_key, Some(key));
                     let expected =
-                        "the connection closed before an answer; a node responded: Title (status ";
+                        "the connection closed before a response; a node responded: Title (status ";
                     assert!(reason.starts_with(expected), "{reason}");
                 }
                 other => panic!("{other:?}"),
@@ -210,13 +210,13 @@ mod tests {
         let mut attempts = Attempts::default();
         let (a, b) = ("a:1".parse().unwrap(), "b:1".parse().unwrap());
         attempts.record_rejection(&b, problem(503, "no_leader"));
-        attempts.record_lost_response(&a, "no answer came in time".into(), true);
+        attempts.record_lost_response(&a, "the request timed out".into(), true);
         attempts.record_not_sent(&b, "connection refused".into());
         attempts.record_rejection(&a, problem(503, "no_leader"));
         let error = attempts.into_error(None);
         assert_eq!(error.outcome(), Outcome::Unknown);
-        let expected = "the outcome is unknown: the request was sent to a:1, then no answer came in time; a \
-            node responded: Title (status 503, no_leader)";
+        let expected = "the outcome is unknown: the request was sent to a:1, then the request \
+            timed out; a node responded: Title (status 503, no_leader)";
         assert_eq!(error.to_string(), expected);
     }
 

@@ -4,8 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 pub use hearth_api::error::{Code, Outcome};
-use hearth_api::headers::PROBLEM_JSON;
-use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK};
+use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK, PROBLEM_JSON};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, RETRY_AFTER};
 use serde::Deserialize;

@@ -16,7 +16,7 @@ const MEMBERS: &str = "/v1/cluster/members";
 /// A membership change. Members are identified by name or ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Reserves a member for a node that will join later.
+    /// Reserves a member ID for a node that will join later.
     Add(NewMember),
     /// Promotes a learner that has caught up to a voter.
     Promote(String),

@@ -2,11 +2,10 @@
 
 use std::process::ExitCode;
 
-use hearth_cli::commands;
 use hearth_cli::exit_report::ExitReport;
 use hearth_cli::support::output::Output;
 use hearth_cli::support::supervisor;
-use hearth_cli::usage;
+use hearth_cli::{commands, usage};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {

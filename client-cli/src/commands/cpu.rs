@@ -1,10 +1,11 @@
 //! `hearth cpu`: sums of random numbers.
 
-use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
 use hearth_client::client::Client;
 
-/// Asks a node to add up 100,000 random numbers from 0 to 100, and prints the sum.
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+
+/// Computes the sum of 100,000 random numbers from 0 to 100 on a node, and prints it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With -o json: a number, or with --count an array of numbers.")]
 pub struct Cpu {

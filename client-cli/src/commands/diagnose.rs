@@ -8,14 +8,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use hearth_client::client::Client;
+use hearth_client::diagnosis::Diagnosis;
+use hearth_client::error::Error;
 use serde::Serialize;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::{format_size, printable};
-use hearth_client::client::Client;
-use hearth_client::diagnosis::Diagnosis;
-use hearth_client::error::Error;
 
 /// Collects diagnostics from every member, through one node, into an archive: status, configuration
 /// without secrets, metrics, recent log lines, versions, and machine and disk details.
@@ -220,9 +220,9 @@ mod tests {
     use std::io::Read;
 
     use flate2::read::GzDecoder;
+    use hearth_client::mock_server::{MockServer, closed_endpoint, json, problem};
 
     use crate::commands::tests::hearth;
-    use hearth_client::mock_server::{MockServer, closed_endpoint, json, problem};
 
     const CLUSTER: &str = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
         {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"a:1"},

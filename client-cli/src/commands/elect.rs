@@ -2,11 +2,12 @@
 
 use std::ffi::OsString;
 
+use hearth_client::client::Client;
+use hearth_client::locks::LockRequest;
+
 use crate::support::failure::Failure;
 use crate::support::locked_command::{HoldOptions, LockedCommand};
 use crate::support::output::Output;
-use hearth_client::client::Client;
-use hearth_client::locks::LockRequest;
 
 /// Campaigns in an election and runs a command while it is the leader. Publishes a value, such as
 /// its address, to observers.

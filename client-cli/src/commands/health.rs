@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_client::health;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 use crate::support::text::printable;
-use hearth_client::client::Client;
-use hearth_client::endpoint::Endpoint;
-use hearth_client::error::Error;
-use hearth_client::health;
 
 /// Probes all endpoints concurrently. Fails if any is not ready or if they belong to different
 /// clusters.

@@ -1,8 +1,9 @@
 //! `hearth local-program`: runs a node's local program once.
 
+use hearth_client::client::Client;
+
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_client::client::Client;
 
 /// Runs a node's local program and prints its exit code, in either output format.
 #[derive(Debug, clap::Args)]

@@ -2,19 +2,20 @@
 
 use std::ffi::OsString;
 
+use hearth_client::client::Client;
+use hearth_client::locks::{Contender, LockRequest};
+
 use crate::support::failure::Failure;
 use crate::support::locked_command::{HoldOptions, LockedCommand};
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
-use hearth_client::locks::{Contender, LockRequest};
 
 /// Runs a command while holding a lock. Without a command, shows the lock's holders. Without a
 /// name, lists all held locks.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example: hearth lock nightly-backup -- ./backup.sh
-Waiters are served in arrival order. The exit code is that of the command, or 75 if the lock was not \
-available or was lost. Other errors exit with 1.
+Waiters are served in arrival order. The exit code is that of the command, or 75 if the lock was \
+not available or was lost. Other errors exit with 1.
 The command receives HEARTH_LOCK, HEARTH_LOCK_TOKEN, HEARTH_SESSION and HEARTH_FENCE. Writes by \
 `hearth kv` and `hearth age` use HEARTH_FENCE, and fail once the lock is lost.
 Signals are forwarded. If the command exits, the lock is lost or hearth is killed, all remaining \

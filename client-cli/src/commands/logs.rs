@@ -3,14 +3,14 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use hearth_client::client::Client;
+use hearth_client::logs::{LogEvent, LogLine, LogsOptions};
 use serde_json::Value;
 
 use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 use crate::support::text::printable;
-use hearth_client::client::Client;
-use hearth_client::logs::{LogEvent, LogLine, LogsOptions};
 
 /// Colours assigned to nodes. All are readable on both dark and light backgrounds.
 const NODE_COLOURS: [Colour; 7] = [
@@ -55,7 +55,12 @@ pub struct Logs {
     #[arg(long, value_name = "ID")]
     pub request_id: Option<String>,
     /// Maximum number of recent lines to show. Does not limit new lines with --follow
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1000,
+        value_parser = clap::value_parser!(u64).range(1..=10_000)
+    )]
     pub limit: u64,
     /// With --follow, give up if no node can be reached for this long
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration::parse)]
@@ -159,10 +164,11 @@ fn format_line(
 
 #[cfg(test)]
 mod tests {
+    use hearth_client::mock_server::{MockServer, Reply, StreamEnd, problem};
+
     use super::{LogLine, format_line};
     use crate::commands::tests::{hearth, hearth_with_stderr};
     use crate::support::output::colourize;
-    use hearth_client::mock_server::{MockServer, Reply, StreamEnd, problem};
 
     const LINES: &str = "\r\n\
         {\"timestamp\":\"2026-01-31T12:00:00.000001Z\",\"level\":\"INFO\",\"target\":\"hearth_node::node\",\"node\":\"n1\",\"message\":\"the \

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use clap::{CommandFactory, Parser, Subcommand};
+
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use clap::{CommandFactory, Parser, Subcommand};
 
 pub mod age;
 pub mod backup;
@@ -41,8 +42,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
         Exit codes: 0 success, 1 failure, 2 usage error, 3 key not found, 4 the write may have \
         been applied.\n\
         With -o json, an error is one line of JSON on stderr: \
-        {\"code\",\"message\",\"hint\",\"outcome\",\"idempotency_key\",\"status\",\"request_id\",\"retryable\"}. \
-        Fields that do not apply are omitted."
+        {\"code\",\"message\",\"hint\",\"outcome\",\"idempotency_key\",\"status\",\"request_id\",\
+        \"retryable\"}. Fields that do not apply are omitted."
 )]
 pub struct Cli {
     /// Connection options.
@@ -83,7 +84,7 @@ pub enum Command {
     Kv(kv::Kv),
     /// Stream changes to keys as they happen (same as `kv watch`)
     Watch(kv::watch::Watch),
-    /// Read and write ages
+    /// Read and write lists of ages, stored by name
     #[command(subcommand)]
     Age(age::Age),
     /// Run a command while holding a lock, or show lock holders
@@ -93,7 +94,7 @@ pub enum Command {
     /// List and close sessions, which own keys and locks
     #[command(subcommand)]
     Session(session::Session),
-    /// Ask a node to add up 100,000 random numbers
+    /// Compute the sum of 100,000 random numbers on a node
     Cpu(cpu::Cpu),
     /// Run a node's local program and print its exit code
     LocalProgram(local_program::LocalProgram),

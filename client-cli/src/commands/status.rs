@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use hearth_client::client::Client;
+use hearth_client::cluster::{ClusterStatus, Member, Role, State};
+
 use super::health::compare_clusters;
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 use crate::support::text::{format_size, printable};
-use hearth_client::client::Client;
-use hearth_client::cluster::{ClusterStatus, Member, Role, State};
 
 /// How long to wait for the cluster IDs of the other endpoints.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);

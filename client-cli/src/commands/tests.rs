@@ -4,13 +4,13 @@ use std::fmt::Write;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser};
+use hearth_client::mock_server::{MockServer, Reply, closed_endpoint, json, text_reply};
 
 use super::{Cli, run};
 use crate::exit_report::ExitReport;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::usage::parse;
-use hearth_client::mock_server::{MockServer, Reply, closed_endpoint, json, text_reply};
 
 /// Runs `hearth ARGS` against `endpoints`. Returns stdout, stderr and the result.
 pub(crate) async fn hearth_with_stderr(

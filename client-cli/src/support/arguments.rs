@@ -1,17 +1,17 @@
 //! Flags shared by several commands.
 
-use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-use hearth_client::tokens::Role;
 use std::time::Duration;
 
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
-
-use super::duration;
-use super::failure::Failure;
 use hearth_client::client::Client;
 use hearth_client::fence::Fence;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::{Condition, Consistency};
+use hearth_client::tokens::Role;
+
+use super::duration;
+use super::failure::Failure;
 
 /// Read consistency options.
 #[derive(Debug, Args)]
@@ -133,8 +133,9 @@ pub(crate) fn role_parser() -> impl TypedValueParser<Value = Role> {
 
 #[cfg(test)]
 mod tests {
-    use super::{if_match, name};
     use hearth_client::kv::Condition;
+
+    use super::{if_match, name};
 
     #[test]
     fn parses_quoted_and_unquoted_revisions() {

@@ -7,11 +7,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use hearth_client::endpoint::Endpoint;
 use serde::{Deserialize, Serialize};
 
 use crate::support::failure::Failure;
 use crate::support::private_files;
-use hearth_client::endpoint::Endpoint;
 
 /// The contents of the contexts file.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

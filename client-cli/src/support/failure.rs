@@ -2,8 +2,9 @@
 
 use std::io;
 
-use super::text::format_size;
 use hearth_client::error::{Error, LOCK_TAKEN, Outcome, Problem};
+
+use super::text::format_size;
 
 /// Exit code when a lock was not acquired or was lost: `EX_TEMPFAIL` in `sysexits.h`.
 pub(crate) const EXIT_NO_LOCK: u8 = 75;
@@ -21,7 +22,10 @@ pub enum Failure {
     #[error("key {0:?} not found")]
     KeyNotFound(String),
     /// A key that must be absent already exists.
-    #[error("key {key:?} already exists{}", revision.map(|at| format!(" (revision {at})")).unwrap_or_default())]
+    #[error(
+        "key {key:?} already exists{}",
+        revision.map(|at| format!(" (revision {at})")).unwrap_or_default()
+    )]
     KeyExists {
         /// The key.
         key: String,

@@ -9,6 +9,12 @@ use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use hearth_client::client::Client;
+use hearth_client::error::Error;
+use hearth_client::locks::{AcquiredLock, LockRequest};
+use hearth_client::retry;
+use hearth_client::sessions::{NewSession, Session, default_grace_period};
+use hearth_client::watch::ElectionUpdate;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -18,12 +24,6 @@ use super::output::Output;
 use super::supervisor::{Deadlines, Job, Report, Request, Supervisor};
 use crate::sys::process::monotonic_time;
 use crate::sys::signals::{Received, Signals, raise_default};
-use hearth_client::client::Client;
-use hearth_client::error::Error;
-use hearth_client::locks::{AcquiredLock, LockRequest};
-use hearth_client::retry;
-use hearth_client::sessions::{NewSession, Session, default_grace_period};
-use hearth_client::watch::ElectionUpdate;
 
 /// Shell conventions for exit codes.
 const EXIT_SIGNAL_BASE: i32 = 128;
@@ -131,7 +131,7 @@ pub(crate) struct LockedCommand<'a> {
     session_id: Option<u64>,
 }
 
-/// The way a run ended. None of the command's processes is still running.
+/// The outcome of a run. None of the command's processes is still running.
 enum Completion {
     /// The command exited, or failed to start, with this exit code.
     Exited(u8),
@@ -182,7 +182,9 @@ impl<'a> LockedCommand<'a> {
         }
         let acquired = tokio::select! {
             biased;
-            received = signals.next() => Err(Completion::Interrupted(received.map_err(failed)?.signal)),
+            received = signals.next() => {
+                Err(Completion::Interrupted(received.map_err(failed)?.signal))
+            }
             acquired = Box::pin(self.acquire(output)) => acquired.map_err(Completion::Failed),
         };
         let completion = match acquired {
@@ -241,7 +243,10 @@ impl<'a> LockedCommand<'a> {
                 biased;
                 result = retry => result,
                 () = wait_for_deadline(deadline) => return Err(match self.session_id {
-                    Some(_) => Failure::LockLost(format!("{} was not acquired within --wait: {failure}", self.name)),
+                    Some(_) => Failure::LockLost(format!(
+                        "{} was not acquired within --wait: {failure}",
+                        self.name
+                    )),
                     None => failure,
                 }),
             };
@@ -360,8 +365,12 @@ impl<'a> LockedCommand<'a> {
                     if !forwarded.contains(&signal) {
                         forwarded.push(signal);
                     }
-                    supervisor.send(Request::Signal { number: signal.as_raw(), from_keyboard }).await?;
-                    if options.grace.is_some() && !from_keyboard && [Signal::TERM, Signal::INT].contains(&signal) {
+                    let number = signal.as_raw();
+                    supervisor.send(Request::Signal { number, from_keyboard }).await?;
+                    if options.grace.is_some()
+                        && !from_keyboard
+                        && [Signal::TERM, Signal::INT].contains(&signal)
+                    {
                         supervisor.send(Request::StartGrace).await?;
                     }
                 }
@@ -372,11 +381,15 @@ impl<'a> LockedCommand<'a> {
                 }
                 () = &mut released, if !is_released => {
                     is_released = true;
-                    let kill = options.deadlines(expiry).kill.min(monotonic_time() + RELEASED_GRACE);
-                    supervisor.send(Request::Deadlines(Deadlines { terminate: Duration::ZERO, kill })).await?;
+                    let kill =
+                        options.deadlines(expiry).kill.min(monotonic_time() + RELEASED_GRACE);
+                    let deadlines = Deadlines { terminate: Duration::ZERO, kill };
+                    supervisor.send(Request::Deadlines(deadlines)).await?;
                 }
                 // Only needed to wake a supervisor that has been stopped.
-                () = sleep_until(expiry - options.notice()), if !is_released && Instant::now() + options.notice() < expiry => {
+                () = sleep_until(expiry - options.notice()),
+                    if !is_released && Instant::now() + options.notice() < expiry =>
+                {
                     supervisor.send(Request::Deadlines(options.deadlines(expiry))).await?;
                 }
             }

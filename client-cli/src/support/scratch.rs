@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
-
-use super::failure::Failure;
-use super::output::Output;
 use hearth_client::client::{Call, Client};
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::{EndpointFailure, Error};
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::retry::RequestKind;
+use tokio::time::timeout;
+
+use super::failure::Failure;
+use super::output::Output;
 
 /// Timeout of a liveness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

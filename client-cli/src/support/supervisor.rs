@@ -3,7 +3,7 @@
 //! ```text
 //! hearth lock            renews the session; in the caller's process group
 //! └─ lock-supervisor     enforces the deadlines; in a session of its own
-//!    └─ command          in the caller's process group, so terminals and job control work as with flock
+//!    └─ command          in the caller's process group, so job control works as with flock
 //! ```
 //!
 //! `hearth` sends new deadlines after each renewal. The supervisor stops the command and its
@@ -278,10 +278,13 @@ async fn supervise(
                 Some(Request::Deadlines(new)) => deadlines = new,
                 Some(Request::Signal { number, from_keyboard }) => {
                     let signal = Signal::from_named_raw(number).ok_or(io::ErrorKind::InvalidData)?;
-                    signalled |= [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].contains(&signal);
+                    signalled |=
+                        [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].contains(&signal);
                     tree.forward(Received { signal, from_keyboard })?;
                 }
-                Some(Request::StartGrace) => grace_deadline = grace_deadline.min(monotonic_time() + grace),
+                Some(Request::StartGrace) => {
+                    grace_deadline = grace_deadline.min(monotonic_time() + grace);
+                }
                 None => connected = false,
             },
             // Without adoption, each scan runs `ps`, whose exit would trigger the next scan.

@@ -28,7 +28,7 @@ pub struct Checkpoint {
 pub struct CheckpointMonitor {
     clients: Vec<Client>,
     completed: Arc<Mutex<Vec<Checkpoint>>>,
-    _watchers: JoinSet<()>,
+    _pollers: JoinSet<()>,
 }
 
 impl CheckpointMonitor {
@@ -36,14 +36,14 @@ impl CheckpointMonitor {
     #[must_use]
     pub fn start(clients: &[Client]) -> Self {
         let completed = Arc::new(Mutex::new(Vec::new()));
-        let mut watchers = JoinSet::new();
+        let mut pollers = JoinSet::new();
         for (node, client) in clients.iter().enumerate() {
-            watchers.spawn(watch(node, client.clone(), Arc::clone(&completed)));
+            pollers.spawn(poll_metrics(node, client.clone(), Arc::clone(&completed)));
         }
         Self {
             clients: clients.to_vec(),
             completed,
-            _watchers: watchers,
+            _pollers: pollers,
         }
     }
 
@@ -87,7 +87,7 @@ impl CheckpointMonitor {
     }
 }
 
-async fn watch(node: usize, client: Client, completed: Arc<Mutex<Vec<Checkpoint>>>) {
+async fn poll_metrics(node: usize, client: Client, completed: Arc<Mutex<Vec<Checkpoint>>>) {
     let mut before: Option<(u64, f64)> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -122,10 +122,10 @@ impl Churn {
     /// Fails if a rejection has no explanation, the cluster does not recover, or a write is lost.
     pub async fn step(&mut self) -> Result<()> {
         let before = status_from_leader(&self.cluster).await?;
-        let (task, fault) = (self.choose_action(&before), self.choose_fault());
-        let description = format!("step {}: {task:?} with {fault:?}", self.steps);
+        let (action, fault) = (self.choose_action(&before), self.choose_fault());
+        let description = format!("step {}: {action:?} with {fault:?}", self.steps);
         let started = Instant::now();
-        self.run(task, fault)
+        self.run(action, fault)
             .await
             .with_context(|| description.clone())?;
         let change_time = started.elapsed();
@@ -230,18 +230,18 @@ impl Churn {
         }
     }
 
-    async fn run(&mut self, task: OperatorAction, fault: Fault) -> Result<()> {
+    async fn run(&mut self, action: OperatorAction, fault: Fault) -> Result<()> {
         let (delay_ms, duration_ms) = (
             self.rng.random_range(0..300),
             self.rng.random_range(0..FAULT_MS_MAX),
         );
-        if let OperatorAction::Move(i) = task {
+        if let OperatorAction::Move(i) = action {
             self.cluster.kill(i)?;
             self.cluster.move_nodes(&[i])?;
             self.cluster.spawn(i)?;
             self.changes_applied += 1;
         }
-        if let OperatorAction::Join { replaces } = &task {
+        if let OperatorAction::Join { replaces } = &action {
             self.nodes_created += 1;
             let name = format!("n{}", self.nodes_created);
             let flags = replaces.as_ref().map(|old| ["--replace", old.as_str()]);
@@ -253,7 +253,7 @@ impl Churn {
         }
         // The fault can start before, during or after the change.
         let injection = inject_fault(&self.cluster, fault, delay_ms, duration_ms);
-        let outcome = match task {
+        let outcome = match action {
             OperatorAction::Request(requested) => {
                 let accept_risk = self.rng.random_range(0..2) == 0;
                 let (result, injected) = tokio::join!(

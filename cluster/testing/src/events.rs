@@ -77,7 +77,7 @@ impl Events {
             }
             ensure!(
                 self.received.len() <= EVENT_BYTES_MAX,
-                "the event exceeds the size limit"
+                "the event exceeds the limit of {EVENT_BYTES_MAX} bytes"
             );
             let frame = tokio::time::timeout(IDLE_TIMEOUT, self.response.frame()).await;
             match frame

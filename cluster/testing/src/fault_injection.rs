@@ -1,4 +1,4 @@
-//! Injects faults at chosen moments in a cluster's lifecycle and verifies that no data is lost.
+//! Injects faults in chosen phases of a cluster's lifecycle and verifies that no data is lost.
 //!
 //! A [`Trial`] runs one cluster from its first start, with each node's data on a
 //! [`crate::power_loss::Disk`]. After each [`Injection`], every node must restart without manual
@@ -37,9 +37,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The activity that a fault interrupts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Moment {
+pub enum Phase {
     /// During cluster bootstrap.
-    Founding,
+    Bootstrap,
     /// While clients write through every node.
     Load,
     /// Under load, just after a node starts writing a checkpoint.
@@ -47,7 +47,7 @@ pub enum Moment {
     /// Under load, while a lagging node receives or installs a snapshot.
     Snapshot,
     /// While idle, a few seconds after the last write.
-    Rest,
+    Idle,
     /// While nodes restart after a previous fault.
     Start,
 }
@@ -74,7 +74,7 @@ pub enum Target {
 #[derive(Clone, Copy, Debug)]
 pub struct Injection {
     /// The activity to interrupt.
-    pub moment: Moment,
+    pub phase: Phase,
     /// The kind of fault.
     pub fault: Fault,
     /// The affected nodes.
@@ -84,11 +84,11 @@ pub struct Injection {
 impl fmt::Display for Injection {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
-            moment,
+            phase,
             fault,
             target,
         } = self;
-        write!(out, "{moment:?}, {fault}, {target:?}")
+        write!(out, "{phase:?}, {fault}, {target:?}")
     }
 }
 
@@ -131,24 +131,24 @@ impl Trial {
         })
     }
 
-    /// Drives the cluster to the given moment, injects the fault, restarts the cluster and verifies
+    /// Drives the cluster to the given phase, injects the fault, restarts the cluster and verifies
     /// its state. Stopped nodes are started first. Returns the number of writes acknowledged during
     /// the call.
     ///
     /// # Errors
-    /// A node fails to start, a write is lost, the states differ, or the moment is not reached.
+    /// A node fails to start, a write is lost, the states differ, or the phase is not reached.
     pub async fn inject(&mut self, injection: Injection) -> Result<usize> {
         ensure!(
             self.ledgers.len() < INJECTIONS_MAX,
             "a trial supports at most {INJECTIONS_MAX} injections"
         );
         let round = self.ledgers.len();
-        if injection.moment != Moment::Founding {
+        if injection.phase != Phase::Bootstrap {
             self.cluster.restart_all().await?;
         }
         let name = char::from(b'a' + u8::try_from(round)?).to_string();
         let writes = Workload::start_with(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
-        let reached = self.reach_moment(injection, writes).await;
+        let reached = self.reach_phase(injection, writes).await;
         let (writes, target_node) = reached.with_context(|| format!("reach {injection}"))?;
         self.apply_fault(injection, target_node)?;
 
@@ -189,34 +189,34 @@ impl Trial {
         Ok(directory)
     }
 
-    /// Waits for the injection's moment. Returns the workload, if it is still running, and the
+    /// Waits for the injection's phase. Returns the workload, if it is still running, and the
     /// target node.
-    async fn reach_moment(
+    async fn reach_phase(
         &mut self,
         injection: Injection,
         writes: Workload,
     ) -> Result<(Option<Workload>, usize)> {
         let node = self.random.random_range(0..self.clients.len());
         let min_writes = self.random.random_range(1..30);
-        match injection.moment {
-            Moment::Founding => {
+        match injection.phase {
+            Phase::Bootstrap => {
                 (0..self.clients.len()).try_for_each(|i| self.cluster.spawn(i))?;
                 self.sleep_random(0..2000).await;
             }
-            Moment::Load => {
+            Phase::Load => {
                 writes
                     .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
                     .await?;
                 self.sleep_random(0..100).await;
             }
-            Moment::Checkpoint => {
+            Phase::Checkpoint => {
                 writes
                     .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
                     .await?;
                 wait_state_changes(&self.state_dir(node)).await?;
                 self.sleep_random(0..50).await;
             }
-            Moment::Snapshot => {
+            Phase::Snapshot => {
                 writes
                     .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
                     .await?;
@@ -226,7 +226,7 @@ impl Trial {
                 wait_state_changes(&self.state_dir(node)).await?;
                 self.sleep_random(0..300).await;
             }
-            Moment::Rest => {
+            Phase::Idle => {
                 writes
                     .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
                     .await?;
@@ -234,7 +234,7 @@ impl Trial {
                 self.sleep_random(1000..7000).await;
                 return Ok((None, node));
             }
-            Moment::Start => {
+            Phase::Start => {
                 writes
                     .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
                     .await?;

@@ -2,7 +2,7 @@
 //! resets.
 //!
 //! Peers reach each node through a relay, whose address the node advertises. The first frame of a
-//! connection identifies the caller. While two nodes are partitioned, their traffic is held back
+//! connection identifies the caller. While two nodes are partitioned, their traffic is delayed
 //! without any error on either side, like lost packets that TCP retransmits. Client traffic is not
 //! affected.
 //!

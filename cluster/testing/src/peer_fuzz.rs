@@ -107,7 +107,8 @@ pub async fn run(frames: u64, seed: u64) -> Result<Report> {
     }
     ensure!(
         resident_peak_bytes <= RESIDENT_BYTES_MAX,
-        "a node used {resident_peak_bytes} bytes of memory, which exceeds the limit"
+        "a node used {resident_peak_bytes} bytes of memory, more than the limit of \
+         {RESIDENT_BYTES_MAX}"
     );
     let [frames, connections, responses] = [&fuzz.sent, &fuzz.connections, &fuzz.responses_sent]
         .map(|count| count.load(Ordering::Relaxed));

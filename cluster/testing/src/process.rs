@@ -81,7 +81,7 @@ impl Process {
         while !sys::is_stopped(self.pid)? {
             ensure!(
                 std::time::Instant::now() < deadline,
-                "{:?} did not stop in time",
+                "{:?} did not stop within {STOP_TIMEOUT:?}",
                 self.pid
             );
             std::thread::sleep(Duration::from_millis(1));

@@ -191,7 +191,7 @@ struct Writer {
 impl Requester for Writer {
     const FAILURE_PAUSE: Duration = RETRY_DELAY;
 
-    async fn ask(&mut self, _: usize, _: u32) -> Result<(), String> {
+    async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
         let outcome = match self.random.random_range(0..20) {
             0..10 => self.append_age().await,
             10..12 if self.writes == WriteMix::Varied => self.delete_key().await,
@@ -469,7 +469,7 @@ fn age_list_violation(sent: &[(u8, Outcome)], found: &[u8]) -> Option<String> {
 /// A writer sends one request at a time, so a request's position serves as both its time and its
 /// revision.
 fn operation(position: u64, request: Request, outcome: Outcome) -> Operation {
-    let answer = match outcome {
+    let response = match outcome {
         Outcome::Acknowledged => Response::Applied { at: position },
         Outcome::NotApplied => Response::Rejected,
         Outcome::Unknown => Response::Unknown,
@@ -478,7 +478,7 @@ fn operation(position: u64, request: Request, outcome: Outcome) -> Operation {
     Operation {
         client: 0,
         request,
-        response: answer,
+        response,
         begin: time,
         end: time,
     }

@@ -21,9 +21,9 @@ const TIMESTAMP_BYTES: usize = 27;
 /// Limits of the in-memory log buffer.
 #[derive(Debug, Clone, Copy)]
 pub struct RecentLimits {
-    /// `log.recent_lines_max`.
+    /// `log.recent_lines_max`: maximum number of lines.
     pub lines_max: usize,
-    /// `log.recent_bytes_max`.
+    /// `log.recent_bytes_max`: maximum total size of the lines.
     pub bytes_max: usize,
 }
 

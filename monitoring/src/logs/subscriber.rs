@@ -19,9 +19,7 @@ use super::recent::RecentLogs;
 
 /// An output queue and its line format.
 pub(super) enum Sink {
-    /// JSON lines.
     Json(NonBlocking),
-    /// Text lines.
     Text(NonBlocking, Style),
 }
 

@@ -62,7 +62,15 @@ fn parse_lines(lines: &str) -> Vec<Value> {
 #[test]
 fn json_lines_are_flat() {
     let lines = parse_lines(&capture(&config(LogFormat::Json), || {
-        info!(target: "hearth::http", request_id = "r-1", status = 200u16, took = 0.25, ok = true, "done {}", 1);
+        info!(
+            target: "hearth::http",
+            request_id = "r-1",
+            status = 200u16,
+            took = 0.25,
+            ok = true,
+            "done {}",
+            1
+        );
     }));
     let [line] = lines.as_slice() else {
         panic!("{lines:?}")

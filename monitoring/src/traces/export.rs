@@ -190,21 +190,25 @@ impl SpanExporter for CountingExporter {
         let spans = batch.len();
         let result = self.exporter.export(batch).await;
         let ExportStats {
-            queued: waiting,
+            queued,
             sent,
             failed,
-            is_failing: is_lost,
+            is_failing,
             endpoint,
             ..
         } = &*self.stats;
-        waiting.fetch_sub(spans, Ordering::Relaxed);
+        queued.fetch_sub(spans, Ordering::Relaxed);
         let has_failed = result.is_err();
         let counter = if has_failed { failed } else { sent };
         counter.inc_by(spans as u64);
         // Log only when the status changes.
-        match (&result, is_lost.swap(has_failed, Ordering::Relaxed)) {
+        match (&result, is_failing.swap(has_failed, Ordering::Relaxed)) {
             (Err(error), false) => {
-                tracing::warn!(%error, collector = endpoint, "failed to export spans to the collector; traces are being dropped");
+                tracing::warn!(
+                    %error,
+                    collector = endpoint,
+                    "failed to export spans to the collector; traces are being dropped"
+                );
             }
             (Ok(()), true) => tracing::info!(
                 collector = endpoint,

@@ -128,8 +128,8 @@ impl BackupDirectory {
         );
         ensure!(
             free_bytes >= data_bytes.saturating_add(disk_free_min),
-            "backup.directory {self}: {free_bytes} bytes are free, too few for {data_bytes} of \
-             data and storage.disk_free_min. Free space or lower backup.keep"
+            "backup.directory {self}: only {free_bytes} bytes are free, but the backup needs \
+             {data_bytes} bytes plus storage.disk_free_min. Free disk space or lower backup.keep"
         );
         Ok(backup.save(directory.join(name)).await?)
     }

@@ -134,7 +134,7 @@ pub(crate) async fn run_schedule(
             .list_backups(&directory, &prefix)
             .await
             .ok()
-            .and_then(|mut written| written.pop());
+            .and_then(|mut backups| backups.pop());
         if let Some(newest) = &newest {
             metrics.record(newest);
         }
@@ -238,7 +238,7 @@ impl BackupSchedule {
         verified: &str,
     ) -> anyhow::Result<BackupFile> {
         let mut backups = self.list_backups(directory, prefix).await?;
-        let position = backups.iter().position(|written| written.name == verified);
+        let position = backups.iter().position(|backup| backup.name == verified);
         let position =
             position.with_context(|| format!("{verified} is missing from {directory}"))?;
         let mut result = Ok(());
@@ -257,15 +257,15 @@ impl BackupSchedule {
         // Allow for clock skew between machines that share the directory.
         let future = SystemTime::now() + self.interval;
         let entries = directory.list(prefix).await?.into_iter();
-        let mut written: Vec<BackupFile> = entries
+        let mut backups: Vec<BackupFile> = entries
             .map(|entry| BackupFile {
                 modified: Some(entry.modified).filter(|at| *at < future),
                 name: entry.name,
                 bytes: entry.bytes,
             })
             .collect();
-        written.sort();
-        Ok(written)
+        backups.sort();
+        Ok(backups)
     }
 }
 
@@ -327,14 +327,14 @@ mod tests {
     #[tokio::test]
     async fn future_dated_backup_sorts_oldest() {
         let (_directory, schedule) = schedule(2, &[("2", 2), ("1", 3), ("9", -48)]);
-        let written = schedule
+        let backups = schedule
             .list_backups(&schedule.directory.directory().unwrap(), "hearth-1-")
             .await
             .unwrap();
-        let names: Vec<_> = written.iter().map(|written| written.name.clone()).collect();
+        let names: Vec<_> = backups.iter().map(|backup| backup.name.clone()).collect();
         assert_eq!(names, ["9", "1", "2"].map(name));
-        assert_eq!(written[0].modified, None);
-        assert!(written[2].modified.unwrap().elapsed().unwrap() >= 2 * HOUR);
+        assert_eq!(backups[0].modified, None);
+        assert!(backups[2].modified.unwrap().elapsed().unwrap() >= 2 * HOUR);
     }
 
     #[tokio::test]

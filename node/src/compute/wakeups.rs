@@ -181,7 +181,10 @@ async fn deliver(reader: pipe::Receiver, bitmap: Arc<WakeupBitmap>, waiters: Arc
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             Err(error) => {
-                tracing::error!(%error, "cannot read completion notifications from the compute threads");
+                tracing::error!(
+                    %error,
+                    "cannot read completion notifications from the compute threads"
+                );
                 // Closing the channels notifies the waiters.
                 lock(&waiters).close();
                 return;

@@ -86,20 +86,23 @@ pub(super) fn check(s: &Settings) -> Result<(), InvalidSetting> {
         }
     }
     // hyper and clients need a minimum size. Anything above the maximum is an attack or a mistake.
-    let (head, uri) = (
+    let (header_bytes, uri_bytes) = (
         s.http_header_bytes_max.as_u64(),
         s.http_uri_bytes_max.as_u64(),
     );
-    if !(1024..=1024 * 1024).contains(&head) {
+    if !(1024..=1024 * 1024).contains(&header_bytes) {
         return Err(InvalidSetting::new(
             "http.header_bytes_max",
-            "must be between 1KiB and 1MiB",
+            format!("must be between 1KiB and 1MiB, got {header_bytes} bytes"),
         ));
     }
-    if uri > head || uri > 65_534 {
+    if uri_bytes > header_bytes || uri_bytes > 65_534 {
         return Err(InvalidSetting::new(
             "http.uri_bytes_max",
-            "must be at most http.header_bytes_max and at most 65534",
+            format!(
+                "must be at most http.header_bytes_max ({header_bytes} bytes) and at most 65534 \
+                 bytes, got {uri_bytes}"
+            ),
         ));
     }
     if !(1..=100).contains(&s.http_bulk_share_percent) {
@@ -114,7 +117,10 @@ pub(super) fn check(s: &Settings) -> Result<(), InvalidSetting> {
     if s.log_files_max < 2 {
         return Err(InvalidSetting::new(
             "log.files_max",
-            "must be at least 2 (today's file and the previous file)",
+            format!(
+                "must be at least 2 (today's file and the previous file), got {}",
+                s.log_files_max
+            ),
         ));
     }
     // More frequent hash checks cost more than they are worth.
@@ -216,8 +222,8 @@ fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
         ));
     }
     if s.bootstrap_backup.is_some() && (s.rejoin || !s.join.is_empty()) {
-        let reason = "creates a new cluster, but join and rejoin require an existing cluster. Remove \
-            bootstrap_backup, or remove join and rejoin";
+        let reason = "creates a new cluster, but join and rejoin require an existing cluster. \
+                      Remove bootstrap_backup, or remove join and rejoin";
         return Err(InvalidSetting::new("bootstrap_backup", reason));
     }
     let Some(list) = s.initial_cluster.as_ref().filter(|_| s.join.is_empty()) else {
@@ -337,8 +343,8 @@ fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
     // A browser presents a client certificate on behalf of any page, but does not attach a token.
     let is_open = !has_client_auth || s.security_client_ca.is_some();
     if is_open && s.http_cors_origins.iter().any(|origin| origin == "*") {
-        let reason = "* would let any web page act with its visitor's access. List the allowed origins, or \
-            authenticate clients with security.tokens only";
+        let reason = "* would let any web page act with its visitor's access. List the allowed \
+                      origins, or authenticate clients with security.tokens only";
         return Err(InvalidSetting::new("http.cors_origins", reason));
     }
     Ok(())
@@ -458,8 +464,8 @@ pub(super) fn warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting
         warnings.push(InvalidSetting::new("http_advertise", reason));
     }
     if s.security_peer_allow_plaintext {
-        let reason = "anyone who can reach the peer port can join the cluster and read or modify all data. \
-            Remove this setting as soon as all nodes have peer credentials";
+        let reason = "anyone who can reach the peer port can join the cluster and read or modify \
+                      all data. Remove this setting as soon as all nodes have peer credentials";
         warnings.push(InvalidSetting::new("security.peer_allow_plaintext", reason));
     }
     let has_peer_auth = s.security_peer_secret.is_some() || s.security_peer_cert.is_some();
@@ -508,8 +514,8 @@ fn program_warning(s: &Settings) -> Option<InvalidSetting> {
     Some(InvalidSetting::new("compute.local_program.path", reason))
 }
 
-/// The scope of an address, judged from its text alone. Names are not resolved, because a machine's
-/// own name often resolves to loopback on that machine.
+/// The scope of an address, determined from its text alone. Names are not resolved, because a
+/// machine's own name often resolves to loopback on that machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AddressScope {
     Remote,

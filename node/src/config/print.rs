@@ -30,7 +30,7 @@ pub(super) fn to_toml(settings: &Settings, secrets: Secrets) -> String {
         };
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
         // Writing to a string cannot fail.
-        let _ = match settings.in_file(id) {
+        let _ = match settings.toml_value(id) {
             // Print an empty `join` list as unset.
             Some(Value::Array(values)) if id == "join" && values.is_empty() => {
                 writeln!(out, "# {help}\n# {key} =")

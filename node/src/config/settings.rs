@@ -42,21 +42,21 @@ const DEFAULT_NAME: &str = "n1";
 /// Declares [`Settings`] and a method that looks up each field's value by name.
 macro_rules! keys {
     (
-        $(#[$($about:tt)*])*
+        $(#[$($struct_attr:tt)*])*
         pub struct $settings:ident {
-            $($(#[$($declared:tt)*])* pub $key:ident: $type:ty,)*
+            $($(#[$($field_attr:tt)*])* pub $key:ident: $type:ty,)*
         }
     ) => {
-        $(#[$($about)*])*
+        $(#[$($struct_attr)*])*
         pub struct $settings {
-            $($(#[$($declared)*])* pub $key: $type,)*
+            $($(#[$($field_attr)*])* pub $key: $type,)*
         }
 
         impl $settings {
             /// Returns the TOML value of `key`, or `None` if it is unset.
-            pub(super) fn in_file(&self, key: &str) -> Option<toml::Value> {
+            pub(super) fn toml_value(&self, key: &str) -> Option<toml::Value> {
                 match key {
-                    $(stringify!($key) => self.$key.in_file(),)*
+                    $(stringify!($key) => self.$key.toml_value(),)*
                     _ => None,
                 }
             }
@@ -73,23 +73,51 @@ keys! {
     pub struct Settings {
         /// Unique name of this node [default: the name stored in data_dir; otherwise the host name
         /// if joining, or n1]
-        #[arg(long, env = "HEARTH_NAME", default_value = DEFAULT_NAME, hide_default_value = true, value_parser = parse_name)]
+        #[arg(
+            long,
+            env = "HEARTH_NAME",
+            default_value = DEFAULT_NAME,
+            hide_default_value = true,
+            value_parser = parse_name
+        )]
         pub name: String,
         /// Directory for this node's persistent data
         #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
         pub data_dir: PathBuf,
         /// Address to listen on for client requests
-        #[arg(long, env = "HEARTH_HTTP_LISTEN", default_value = "127.0.0.1:8080", value_name = "HOST:PORT", value_parser = parse_address)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_LISTEN",
+            default_value = "127.0.0.1:8080",
+            value_name = "HOST:PORT",
+            value_parser = parse_address
+        )]
         pub http_listen: String,
         /// HTTP address to advertise to clients and other nodes [default: http_listen]
-        #[arg(long, env = "HEARTH_HTTP_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_address)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_ADVERTISE",
+            value_name = "HOST:PORT",
+            value_parser = parse_address
+        )]
         pub http_advertise: Option<String>,
         /// Address to listen on for peer connections
-        #[arg(long, env = "HEARTH_PEER_LISTEN", default_value = "127.0.0.1:7080", value_name = "HOST:PORT", value_parser = parse_address)]
+        #[arg(
+            long,
+            env = "HEARTH_PEER_LISTEN",
+            default_value = "127.0.0.1:7080",
+            value_name = "HOST:PORT",
+            value_parser = parse_address
+        )]
         pub peer_listen: String,
         /// Peer address to advertise to other nodes [default: this node's entry in initial_cluster,
         /// or peer_listen]
-        #[arg(long, env = "HEARTH_PEER_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_address)]
+        #[arg(
+            long,
+            env = "HEARTH_PEER_ADVERTISE",
+            value_name = "HOST:PORT",
+            value_parser = parse_address
+        )]
         pub peer_advertise: Option<String>,
         /// Initial members of a new cluster, including this node. Use the same list, in any order,
         /// on every member. After bootstrap it is only used to locate members. Ignored with join
@@ -99,7 +127,13 @@ keys! {
         /// Bootstrap policy for empty nodes: auto creates a cluster as soon as the initial members
         /// agree that none exists; manual waits for `hearth cluster bootstrap`, so that a node that
         /// lost its disk never creates a second cluster
-        #[arg(long, env = "HEARTH_BOOTSTRAP", default_value = "auto", value_name = "auto|manual", value_parser = parse_bootstrap)]
+        #[arg(
+            long,
+            env = "HEARTH_BOOTSTRAP",
+            default_value = "auto",
+            value_name = "auto|manual",
+            value_parser = parse_bootstrap
+        )]
         pub bootstrap: Bootstrap,
         /// Bootstrap the cluster from this backup: a file or s3:// URL, or a directory or prefix
         /// whose newest scheduled backup is used. Overrides manual bootstrap, so remove it once the
@@ -108,7 +142,13 @@ keys! {
         pub bootstrap_backup: Option<BackupLocation>,
         /// Comma-separated peer addresses of an existing cluster for an empty node to join. At
         /// least one must be reachable. Ignored once the node has joined
-        #[arg(long, env = "HEARTH_JOIN", value_name = "HOST:PORT,…", value_parser = parse_peer_address, value_delimiter = ',')]
+        #[arg(
+            long,
+            env = "HEARTH_JOIN",
+            value_name = "HOST:PORT,…",
+            value_parser = parse_peer_address,
+            value_delimiter = ','
+        )]
         pub join: Vec<String>,
         /// Name or ID of a member that this joining node atomically replaces once it has caught up.
         /// Use it for a member that lost its disk or machine
@@ -119,42 +159,98 @@ keys! {
         #[arg(long, env = "HEARTH_REJOIN")]
         pub rejoin: bool,
         /// Maximum time a request may wait for the store before it fails
-        #[arg(long, env = "HEARTH_REQUEST_TIMEOUT", default_value = "5s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_REQUEST_TIMEOUT",
+            default_value = "5s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub request_timeout: Duration,
         /// Time to keep serving requests after SIGTERM while /readyz already fails, so that load
         /// balancers can notice
-        #[arg(long, env = "HEARTH_STOP_DELAY", default_value = "0s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_STOP_DELAY",
+            default_value = "0s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub stop_delay: Duration,
         /// Maximum time to wait at shutdown for in-flight requests, and then again for the storage
         /// to close
-        #[arg(long, env = "HEARTH_STOP_TIMEOUT", default_value = "10s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_STOP_TIMEOUT",
+            default_value = "10s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub stop_timeout: Duration,
         /// Maximum number of open client connections. Further connections wait to be accepted. The
         /// default is lowered to fit the file descriptor limit (ulimit -Hn)
-        #[arg(long, env = "HEARTH_HTTP_CONNECTIONS_MAX", default_value_t = 20_000, value_name = "N")]
+        #[arg(
+            long, env = "HEARTH_HTTP_CONNECTIONS_MAX", default_value_t = 20_000, value_name = "N"
+        )]
         pub http_connections_max: usize,
         /// Maximum time for a client to send the request headers
-        #[arg(long, env = "HEARTH_HTTP_HEADER_TIMEOUT", default_value = "10s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_HEADER_TIMEOUT",
+            default_value = "10s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub http_header_timeout: Duration,
         /// Maximum time for a client to send the request body
-        #[arg(long, env = "HEARTH_HTTP_BODY_TIMEOUT", default_value = "30s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_BODY_TIMEOUT",
+            default_value = "30s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub http_body_timeout: Duration,
         /// Close the connection if the client reads no response data for this long
-        #[arg(long, env = "HEARTH_HTTP_WRITE_TIMEOUT", default_value = "30s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_WRITE_TIMEOUT",
+            default_value = "30s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub http_write_timeout: Duration,
         /// Close a connection that is idle for this long. When less than 1/16 of
         /// http_connections_max is free, the limit drops to at most 5s, or 1s for a connection that
         /// has never sent a request
-        #[arg(long, env = "HEARTH_HTTP_IDLE_TIMEOUT", default_value = "75s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_IDLE_TIMEOUT",
+            default_value = "75s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub http_idle_timeout: Duration,
         /// Maximum size of the request line and headers
-        #[arg(long, env = "HEARTH_HTTP_HEADER_BYTES_MAX", default_value = "32KiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_HEADER_BYTES_MAX",
+            default_value = "32KiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub http_header_bytes_max: ByteSize,
         /// Maximum number of headers in a request
         #[arg(long, env = "HEARTH_HTTP_HEADERS_MAX", default_value_t = 100, value_name = "N")]
         pub http_headers_max: usize,
         /// Maximum size of a request's path and query
-        #[arg(long, env = "HEARTH_HTTP_URI_BYTES_MAX", default_value = "8KiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_URI_BYTES_MAX",
+            default_value = "8KiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub http_uri_bytes_max: ByteSize,
         /// Maximum number of client writes that this node processes concurrently
         #[arg(long, env = "HEARTH_HTTP_WRITES_MAX", default_value_t = 256, value_name = "N")]
@@ -167,34 +263,74 @@ keys! {
         #[arg(long, env = "HEARTH_HTTP_WAITING_MAX", default_value_t = 256, value_name = "N")]
         pub http_waiting_max: usize,
         /// Maximum time a request may be queued for admission before it gets 429
-        #[arg(long, env = "HEARTH_HTTP_WAITING_TIMEOUT", default_value = "1s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_WAITING_TIMEOUT",
+            default_value = "1s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub http_waiting_timeout: Duration,
         /// Maximum memory for in-flight request bodies and multi-value responses. A request that
         /// waits for memory longer than http_waiting_timeout gets 429
-        #[arg(long, env = "HEARTH_HTTP_BUFFER_BYTES_MAX", default_value = "256MiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_BUFFER_BYTES_MAX",
+            default_value = "256MiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub http_buffer_bytes_max: ByteSize,
         /// Share of time for bulk requests (over 512 KiB or 128 keys) while ordinary writes are
         /// active. A higher value speeds up bulk requests and raises the latency of other writes;
         /// 100 disables pacing
-        #[arg(long, env = "HEARTH_HTTP_BULK_SHARE_PERCENT", default_value_t = 20, value_name = "PERCENT")]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_BULK_SHARE_PERCENT",
+            default_value_t = 20,
+            value_name = "PERCENT"
+        )]
         pub http_bulk_share_percent: u32,
         /// Comma-separated origins (scheme://host:port) allowed to make cross-origin requests, or *
         /// for all [default: none]
-        #[arg(long, env = "HEARTH_HTTP_CORS_ORIGINS", value_name = "ORIGIN", value_parser = parse_origin, value_delimiter = ',')]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_CORS_ORIGINS",
+            value_name = "ORIGIN",
+            value_parser = parse_origin,
+            value_delimiter = ','
+        )]
         pub http_cors_origins: Vec<String>,
         /// Comma-separated dotted host names to accept in addition to the node's own, or * for all.
         /// Other names are rejected to prevent DNS rebinding [default: the node's own names on
         /// loopback, otherwise all]
-        #[arg(long, env = "HEARTH_HTTP_HOSTS", value_name = "NAME", value_parser = parse_host_name, value_delimiter = ',')]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_HOSTS",
+            value_name = "NAME",
+            value_parser = parse_host_name,
+            value_delimiter = ','
+        )]
         pub http_hosts: Vec<String>,
         /// Comma-separated addresses or CIDR blocks (10.0.0.0/8) of proxies whose X-Forwarded-For
         /// header is trusted to identify the client in logs and when counting failed
         /// authentications [default: none]
-        #[arg(long, env = "HEARTH_HTTP_PROXIES", value_name = "ADDRESS", value_parser = parse_network, value_delimiter = ',')]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_PROXIES",
+            value_name = "ADDRESS",
+            value_parser = parse_network,
+            value_delimiter = ','
+        )]
         pub http_proxies: Vec<IpNet>,
         /// Separate address for /metrics and the endpoints that require the admin role. If set,
         /// http_listen does not serve them [default: http_listen]
-        #[arg(long, env = "HEARTH_HTTP_ADMIN_LISTEN", value_name = "HOST:PORT", value_parser = parse_address)]
+        #[arg(
+            long,
+            env = "HEARTH_HTTP_ADMIN_LISTEN",
+            value_name = "HOST:PORT",
+            value_parser = parse_address
+        )]
         pub http_admin_listen: Option<String>,
         /// Allow listening on non-loopback addresses without TLS, and accepting peers there without
         /// a secret or certificates
@@ -240,7 +376,13 @@ keys! {
         pub security_peer_allow_plaintext: bool,
 
         /// Minimum log level (error, warn, info, debug or trace), or per-target filter directives
-        #[arg(long, env = "HEARTH_LOG_LEVEL", default_value = "info", value_name = "LEVEL", value_parser = parse_log_level)]
+        #[arg(
+            long,
+            env = "HEARTH_LOG_LEVEL",
+            default_value = "info",
+            value_name = "LEVEL",
+            value_parser = parse_log_level
+        )]
         pub log_level: String,
         /// Format of the log on standard output: text or json
         #[arg(long, env = "HEARTH_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
@@ -255,44 +397,95 @@ keys! {
         #[arg(long, env = "HEARTH_LOG_LINES_MAX", default_value_t = 4096, value_name = "N")]
         pub log_lines_max: usize,
         /// Maximum number of recent log lines kept in memory for /v1/logs
-        #[arg(long, env = "HEARTH_LOG_RECENT_LINES_MAX", default_value_t = 10_000, value_name = "N")]
+        #[arg(
+            long, env = "HEARTH_LOG_RECENT_LINES_MAX", default_value_t = 10_000, value_name = "N"
+        )]
         pub log_recent_lines_max: usize,
         /// Maximum size of the recent log lines kept in memory for /v1/logs
-        #[arg(long, env = "HEARTH_LOG_RECENT_BYTES_MAX", default_value = "4MiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_LOG_RECENT_BYTES_MAX",
+            default_value = "4MiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub log_recent_bytes_max: ByteSize,
         /// Maximum number of concurrent /v1/logs and /v1/diagnose requests, including log
         /// followers. Further requests get 429
         #[arg(long, env = "HEARTH_LOG_READERS_MAX", default_value_t = 16, value_name = "N")]
         pub log_readers_max: usize,
         /// Log a warning for requests that take longer than this
-        #[arg(long, env = "HEARTH_LOG_SLOW_REQUEST", default_value = "1s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_LOG_SLOW_REQUEST",
+            default_value = "1s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub log_slow_request: Duration,
 
         /// OpenTelemetry collector to send request traces to, using OTLP over HTTP [default: no
         /// tracing]
-        #[arg(long, env = "HEARTH_TRACE_ENDPOINT", value_name = "http://HOST[:PORT]", value_parser = parse_collector_url)]
+        #[arg(
+            long,
+            env = "HEARTH_TRACE_ENDPOINT",
+            value_name = "http://HOST[:PORT]",
+            value_parser = parse_collector_url
+        )]
         pub trace_endpoint: Option<String>,
         /// Percentage of requests to trace, 0 to 100. A sampling decision in the client's
         /// traceparent header takes precedence
-        #[arg(long, env = "HEARTH_TRACE_PERCENT", default_value_t = 1.0, value_name = "N", value_parser = parse_percent)]
+        #[arg(
+            long,
+            env = "HEARTH_TRACE_PERCENT",
+            default_value_t = 1.0,
+            value_name = "N",
+            value_parser = parse_percent
+        )]
         pub trace_percent: f64,
 
         /// Interval between the leader's heartbeats
-        #[arg(long, env = "HEARTH_RAFT_HEARTBEAT_INTERVAL", default_value = "100ms", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_RAFT_HEARTBEAT_INTERVAL",
+            default_value = "100ms",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub raft_heartbeat_interval: Duration,
-        /// Minimum election timeout
-        #[arg(long, env = "HEARTH_RAFT_ELECTION_TIMEOUT_MIN", default_value = "300ms", value_name = "TIME", value_parser = parse_duration)]
+        /// Minimum Raft election timeout. Must be at least twice raft.heartbeat_interval
+        #[arg(
+            long,
+            env = "HEARTH_RAFT_ELECTION_TIMEOUT_MIN",
+            default_value = "300ms",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub raft_election_timeout_min: Duration,
         /// Maximum election timeout. Followers also wait this long for a silent leader (leader
         /// stickiness) before their election timeout starts, so failover takes the sum of both
-        #[arg(long, env = "HEARTH_RAFT_ELECTION_TIMEOUT_MAX", default_value = "600ms", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_RAFT_ELECTION_TIMEOUT_MAX",
+            default_value = "600ms",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub raft_election_timeout_max: Duration,
         /// Number of log entries to retain before a checkpoint, so that briefly disconnected
         /// followers can catch up
-        #[arg(long, env = "HEARTH_RAFT_LOG_KEEP_ENTRIES", default_value_t = 10_000, value_name = "N")]
+        #[arg(
+            long, env = "HEARTH_RAFT_LOG_KEEP_ENTRIES", default_value_t = 10_000, value_name = "N"
+        )]
         pub raft_log_keep_entries: u64,
         /// Maximum size of the log retained for a node that is catching up or receiving a snapshot
-        #[arg(long, env = "HEARTH_RAFT_LOG_CATCH_UP_BYTES", default_value = "4GiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_RAFT_LOG_CATCH_UP_BYTES",
+            default_value = "4GiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub raft_log_catch_up_bytes: ByteSize,
         /// Maximum number of in-flight proposals on the leader. Further writes are rejected as
         /// overloaded
@@ -302,11 +495,24 @@ keys! {
         /// Role of this node when it joins: voter, or learner, which serves all requests but never
         /// votes. Use `hearth cluster promote` and `demote` to change the role of an existing
         /// member
-        #[arg(long, env = "HEARTH_CLUSTER_ROLE", default_value = "voter", value_name = "ROLE", value_parser = parse_role)]
+        #[arg(
+            long,
+            env = "HEARTH_CLUSTER_ROLE",
+            default_value = "voter",
+            value_name = "ROLE",
+            value_parser = parse_role
+        )]
         pub cluster_role: Role,
         /// Let the leader automatically promote new members that joined as voters once they have
         /// caught up
-        #[arg(long, env = "HEARTH_CLUSTER_AUTO_PROMOTE", default_value_t = true, value_name = "true|false", value_parser = parse_bool, action = clap::ArgAction::Set)]
+        #[arg(
+            long,
+            env = "HEARTH_CLUSTER_AUTO_PROMOTE",
+            default_value_t = true,
+            value_name = "true|false",
+            value_parser = parse_bool,
+            action = clap::ArgAction::Set
+        )]
         pub cluster_auto_promote: bool,
         /// Maximum number of log entries that a learner may lag by to be promoted
         #[arg(long, env = "HEARTH_CLUSTER_PROMOTE_LAG", default_value_t = 1000, value_name = "N")]
@@ -314,42 +520,100 @@ keys! {
         /// Permanently remove a voter that is unreachable for this long, provided that the cluster
         /// keeps a quorum and at least three voters. Must be at least ten times
         /// raft.election_timeout_max [default: never]
-        #[arg(long, env = "HEARTH_CLUSTER_REMOVE_DEAD_AFTER", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_CLUSTER_REMOVE_DEAD_AFTER",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub cluster_remove_dead_after: Option<Duration>,
         /// Interval at which the leader compares the state hashes of all members, or 0s to disable.
         /// A member that differs from the majority takes itself out of service
-        #[arg(long, env = "HEARTH_CLUSTER_VERIFY_INTERVAL", default_value = "10m", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_CLUSTER_VERIFY_INTERVAL",
+            default_value = "10m",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub cluster_verify_interval: Duration,
 
-        /// Maximum size of the stored keys, values, names and ages. The data must fit in memory
-        #[arg(long, env = "HEARTH_STORAGE_DATA_BYTES_MAX", default_value = "4GiB", value_name = "SIZE", value_parser = parse_size)]
+        /// Maximum size of the stored keys, values and age lists. The data must fit in memory
+        #[arg(
+            long,
+            env = "HEARTH_STORAGE_DATA_BYTES_MAX",
+            default_value = "4GiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub storage_data_bytes_max: ByteSize,
         /// Minimum free space on the disk of data_dir. Below it, writes that grow the data are
         /// rejected, but deletes still work
-        #[arg(long, env = "HEARTH_STORAGE_DISK_FREE_MIN", default_value = "256MiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_STORAGE_DISK_FREE_MIN",
+            default_value = "256MiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub storage_disk_free_min: ByteSize,
         /// Maximum duration of a log fsync. During a longer stall the node reports not ready, and a
         /// leader transfers leadership. Must be at least raft.election_timeout_max, which is about
         /// the cost of a transfer
-        #[arg(long, env = "HEARTH_STORAGE_STALL_TIMEOUT", default_value = "2s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_STORAGE_STALL_TIMEOUT",
+            default_value = "2s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub storage_stall_timeout: Duration,
         /// Write a checkpoint, which allows log truncation, after this many log entries
-        #[arg(long, env = "HEARTH_STORAGE_CHECKPOINT_ENTRIES", default_value_t = 500_000, value_name = "N")]
+        #[arg(
+            long,
+            env = "HEARTH_STORAGE_CHECKPOINT_ENTRIES",
+            default_value_t = 500_000,
+            value_name = "N"
+        )]
         pub storage_checkpoint_entries: u64,
         /// Write a checkpoint, which allows log truncation, after this many bytes of log
-        #[arg(long, env = "HEARTH_STORAGE_CHECKPOINT_BYTES", default_value = "256MiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_STORAGE_CHECKPOINT_BYTES",
+            default_value = "256MiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub storage_checkpoint_bytes: ByteSize,
         /// Maximum time before a change is included in a checkpoint
-        #[arg(long, env = "HEARTH_STORAGE_CHECKPOINT_INTERVAL", default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_STORAGE_CHECKPOINT_INTERVAL",
+            default_value = "60s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub storage_checkpoint_interval: Duration,
 
         /// Time to cache the response to a write with an Idempotency-Key
-        #[arg(long, env = "HEARTH_IDEMPOTENCY_WINDOW", default_value = "10m", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_IDEMPOTENCY_WINDOW",
+            default_value = "10m",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub idempotency_window: Duration,
         /// Maximum memory per node for cached responses, about 140 bytes each. When it is full,
         /// writes with an Idempotency-Key get 429. Size it as keyed writes per second x
         /// idempotency.window in seconds x 140
-        #[arg(long, env = "HEARTH_IDEMPOTENCY_BYTES_MAX", default_value = "1GiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_IDEMPOTENCY_BYTES_MAX",
+            default_value = "1GiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub idempotency_bytes_max: ByteSize,
         /// Maximum number of cached responses. When it is reached, writes with an Idempotency-Key
         /// get 429 [default: limited only by idempotency.bytes_max]
@@ -361,23 +625,45 @@ keys! {
         #[arg(long, env = "HEARTH_WATCH_STREAMS_MAX", default_value_t = 16_384, value_name = "N")]
         pub watch_streams_max: usize,
         /// Maximum number of recent events kept so that watches can resume
-        #[arg(long, env = "HEARTH_WATCH_HISTORY_EVENTS", default_value_t = 65_536, value_name = "N")]
+        #[arg(
+            long, env = "HEARTH_WATCH_HISTORY_EVENTS", default_value_t = 65_536, value_name = "N"
+        )]
         pub watch_history_events: usize,
         /// Maximum memory for the recent events kept so that watches can resume, including values.
         /// Current values are shared with the store
-        #[arg(long, env = "HEARTH_WATCH_HISTORY_BYTES", default_value = "16MiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_WATCH_HISTORY_BYTES",
+            default_value = "16MiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub watch_history_bytes: ByteSize,
         /// Maximum additional memory for events that have left the history limits but that an open
         /// watch has not read yet. The default holds the largest prefix delete
-        #[arg(long, env = "HEARTH_WATCH_BACKLOG_BYTES", default_value = "128MiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_WATCH_BACKLOG_BYTES",
+            default_value = "128MiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub watch_backlog_bytes: ByteSize,
         /// Send a heartbeat on a watch stream that has been idle for this long
-        #[arg(long, env = "HEARTH_WATCH_HEARTBEAT_INTERVAL", default_value = "15s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_WATCH_HEARTBEAT_INTERVAL",
+            default_value = "15s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub watch_heartbeat_interval: Duration,
 
         /// Interval between scheduled backups. Use the same value on every node; one node writes
         /// each backup [default: no backups]
-        #[arg(long, env = "HEARTH_BACKUP_INTERVAL", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long, env = "HEARTH_BACKUP_INTERVAL", value_name = "TIME", value_parser = parse_duration
+        )]
         pub backup_interval: Option<Duration>,
         /// Directory or s3://BUCKET/PREFIX for scheduled backups. S3 is configured by the AWS_*
         /// environment variables
@@ -390,19 +676,44 @@ keys! {
 
         /// Maximum share of one core that each compute endpoint may use to precompute results, in
         /// percent (1 to 100)
-        #[arg(long, env = "HEARTH_COMPUTE_POOL_CPU_PERCENT", default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_POOL_CPU_PERCENT",
+            default_value_t = 10,
+            value_name = "N",
+            value_parser = clap::value_parser!(u32).range(1..=100)
+        )]
         pub compute_pool_cpu_percent: u32,
         /// Number of worker threads for /cpu
-        #[arg(long, env = "HEARTH_COMPUTE_CPU_THREADS", default_value_t = default_threads(), value_name = "N")]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_CPU_THREADS",
+            default_value_t = default_threads(),
+            value_name = "N"
+        )]
         pub compute_cpu_threads: usize,
         /// Maximum number of queued /cpu sums, where ?count=N counts as N. Further requests get 429
-        #[arg(long, env = "HEARTH_COMPUTE_CPU_WAITING_MAX", default_value_t = 16_384, value_name = "N")]
+        #[arg(
+            long, env = "HEARTH_COMPUTE_CPU_WAITING_MAX", default_value_t = 16_384, value_name = "N"
+        )]
         pub compute_cpu_waiting_max: usize,
         /// Number of precomputed /cpu sums to keep ready. 0 computes every sum on demand
-        #[arg(long, env = "HEARTH_COMPUTE_CPU_POOL", default_value_t = 10_240, value_name = "N", value_parser = parse_pool_size)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_CPU_POOL",
+            default_value_t = 10_240,
+            value_name = "N",
+            value_parser = parse_pool_size
+        )]
         pub compute_cpu_pool: usize,
         /// Maximum age of a precomputed /cpu sum
-        #[arg(long, env = "HEARTH_COMPUTE_CPU_POOL_AGE", default_value = "5m", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_CPU_POOL_AGE",
+            default_value = "5m",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub compute_cpu_pool_age: Duration,
         /// Absolute path of the program that /local_program runs [default: the bundled
         /// very_important_value]
@@ -410,46 +721,111 @@ keys! {
         pub compute_local_program_path: Option<PathBuf>,
         /// Argument for the local program. Repeat the flag for each argument. In the environment
         /// variable, use a comma-separated list or a TOML array
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", value_name = "ARG", allow_hyphen_values = true)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS",
+            value_name = "ARG",
+            allow_hyphen_values = true
+        )]
         pub compute_local_program_args: Vec<String>,
         /// Environment variable for the local program, whose environment is otherwise empty. Repeat
         /// the flag for each variable. In the environment variable, use a comma-separated list or a
         /// TOML array
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_ENV", value_name = "NAME=VALUE", value_parser = parse_variable)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_ENV",
+            value_name = "NAME=VALUE",
+            value_parser = parse_variable
+        )]
         pub compute_local_program_env: Vec<Variable>,
         /// Working directory of the local program
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_WORKING_DIR", default_value = "/", value_name = "DIR")]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_WORKING_DIR",
+            default_value = "/",
+            value_name = "DIR"
+        )]
         pub compute_local_program_working_dir: PathBuf,
         /// Maximum run time of the local program, after which its process group is killed
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_TIMEOUT", default_value = "10s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_TIMEOUT",
+            default_value = "10s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub compute_local_program_timeout: Duration,
         /// Maximum number of local programs running at once. The default is lowered to fit the file
         /// descriptor limit (ulimit -Hn)
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_RUNNING_MAX", default_value_t = 256, value_name = "N")]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_RUNNING_MAX",
+            default_value_t = 256,
+            value_name = "N"
+        )]
         pub compute_local_program_running_max: usize,
         /// Maximum number of queued /local_program requests. Further requests get 429
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_WAITING_MAX", default_value_t = 1024, value_name = "N")]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_WAITING_MAX",
+            default_value_t = 1024,
+            value_name = "N"
+        )]
         pub compute_local_program_waiting_max: usize,
         /// Maximum size of the local program's output kept for the debug log. The rest is
         /// discarded, and a program that writes 1,024 times this much is killed
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_OUTPUT_BYTES_MAX", default_value = "64KiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_OUTPUT_BYTES_MAX",
+            default_value = "64KiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub compute_local_program_output_bytes_max: ByteSize,
         /// Maximum writable memory of each local program process (RLIMIT_DATA)
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_MEMORY_BYTES_MAX", default_value = "1GiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_MEMORY_BYTES_MAX",
+            default_value = "1GiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub compute_local_program_memory_bytes_max: ByteSize,
         /// Maximum number of open file descriptors of each local program process (RLIMIT_NOFILE)
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_FILES_MAX", default_value_t = 256, value_name = "N")]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_FILES_MAX",
+            default_value_t = 256,
+            value_name = "N"
+        )]
         pub compute_local_program_files_max: u64,
         /// Maximum size of a file that the local program writes (RLIMIT_FSIZE)
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_FILE_BYTES_MAX", default_value = "64MiB", value_name = "SIZE", value_parser = parse_size)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_FILE_BYTES_MAX",
+            default_value = "64MiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
         pub compute_local_program_file_bytes_max: ByteSize,
         /// Number of precomputed exit statuses to keep ready. 0 runs the local program only on
         /// demand [default: 16 for the bundled program, 0 for any other, which may have side
         /// effects]
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_POOL", value_name = "N", value_parser = parse_pool_size)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_POOL",
+            value_name = "N",
+            value_parser = parse_pool_size
+        )]
         pub compute_local_program_pool: Option<usize>,
         /// Maximum age of a precomputed exit status
-        #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_POOL_AGE", default_value = "10s", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(
+            long,
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_POOL_AGE",
+            default_value = "10s",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
         pub compute_local_program_pool_age: Duration,
     }
 }

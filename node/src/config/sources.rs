@@ -7,7 +7,6 @@ use crate::config::settings::{SECTIONS, section};
 /// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
-    /// A flag.
     Flag,
     /// An environment variable.
     Variable(String),

@@ -17,22 +17,22 @@ use crate::backups::location::BackupLocation;
 /// A value that can be written to the configuration file.
 pub(super) trait ToToml {
     /// Returns the TOML value, or `None` if the setting is unset.
-    fn in_file(&self) -> Option<Value>;
+    fn toml_value(&self) -> Option<Value>;
 }
 
 /// Implements the TOML conversion for each listed type.
-macro_rules! in_file {
-    ($($type:ty: |$value:ident| $written:expr;)*) => {
+macro_rules! impl_to_toml {
+    ($($type:ty: |$value:ident| $toml:expr;)*) => {
         $(impl ToToml for $type {
-            fn in_file(&self) -> Option<Value> {
+            fn toml_value(&self) -> Option<Value> {
                 let $value = self;
-                Some(Value::from($written))
+                Some(Value::from($toml))
             }
         })*
     };
 }
 
-in_file! {
+impl_to_toml! {
     bool: |value| *value;
     f64: |number| *number;
     u32: |number| *number;
@@ -52,14 +52,16 @@ in_file! {
 }
 
 impl<T: ToToml> ToToml for Option<T> {
-    fn in_file(&self) -> Option<Value> {
-        self.as_ref().and_then(T::in_file)
+    fn toml_value(&self) -> Option<Value> {
+        self.as_ref().and_then(T::toml_value)
     }
 }
 
 impl<T: ToToml> ToToml for Vec<T> {
-    fn in_file(&self) -> Option<Value> {
-        Some(Value::Array(self.iter().filter_map(T::in_file).collect()))
+    fn toml_value(&self) -> Option<Value> {
+        Some(Value::Array(
+            self.iter().filter_map(T::toml_value).collect(),
+        ))
     }
 }
 

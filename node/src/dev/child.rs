@@ -30,7 +30,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The requested kind of shutdown, in order of increasing urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum StopMode {
-    /// Keep running.
     KeepRunning,
     /// Shut down gracefully, with a timeout.
     Graceful,

@@ -159,7 +159,8 @@ impl Node {
                 status = running.wait() => status,
                 () = StopMode::Graceful.wait(&mut stop) => {
                     if !running.stop(limits.stop_timeout, &mut stop).await {
-                        self.supervisor_output.print(&format!("{name} did not stop and was killed"));
+                        self.supervisor_output
+                            .print(&format!("{name} did not stop and was killed"));
                     }
                     return Ok(());
                 }

@@ -115,7 +115,8 @@ impl Cluster {
         loop {
             tokio::select! {
                 request = stop_requests.recv() => {
-                    self.supervisor_output.print(&format!("{}: stopping all nodes", request.unwrap_or("signal channel closed")));
+                    let cause = request.unwrap_or("signal channel closed");
+                    self.supervisor_output.print(&format!("{cause}: stopping all nodes"));
                     return StopReason::Requested;
                 }
                 Some(node) = nodes.join_next() => {
@@ -137,7 +138,9 @@ impl Cluster {
                         }
                     };
                     for name in &removed {
-                        self.supervisor_output.print(&format!("{name} has been removed from the cluster and does not serve requests"));
+                        self.supervisor_output.print(&format!(
+                            "{name} has been removed from the cluster and does not serve requests"
+                        ));
                     }
                     let is_member = |node: &&Node| !removed.contains(&node.name);
                     let members: Vec<Node> = self.nodes.iter().filter(is_member).cloned().collect();

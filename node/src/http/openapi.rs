@@ -12,7 +12,7 @@
 //!     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
 //!     params(("key" = String, Path, description = "1 to 1,024 bytes of UTF-8")),
 //!     responses(
-//!         (status = 200, description = "Overwritten", body = Put, headers(("etag" = String))),
+//!         (status = 200, description = "Overwritten", body = PutResponse),
 //!         PutErrors,
 //!     ),
 //! )]
@@ -64,11 +64,18 @@ const COMMON_ERRORS: [Code; 6] = [
     tags(
         (name = "ages", description = "Named, append-only lists of ages"),
         (name = "keys", description = "Binary values stored under UTF-8 keys"),
-        (name = "sessions", description = "Client liveness. When a session ends, its keys are deleted and its locks are released"),
+        (
+            name = "sessions",
+            description = "Client liveness. When a session ends, its keys are deleted and its \
+                locks are released"
+        ),
         (name = "locks", description = "Locks, semaphores and elections, with fencing tokens"),
         (name = "compute", description = "Endpoints that need neither a leader nor the store"),
         (name = "cluster", description = "Cluster membership"),
-        (name = "health", description = "Health checks and metrics for supervisors, load balancers and Prometheus"),
+        (
+            name = "health",
+            description = "Health checks and metrics for supervisors, load balancers and Prometheus"
+        ),
         (name = "documentation", description = "API documentation"),
     ),
     components(schemas(
@@ -84,8 +91,10 @@ macro_rules! errors {
         pub(super) struct $name;
 
         impl utoipa::IntoResponses for $name {
-            fn responses()
-            -> std::collections::BTreeMap<String, utoipa::openapi::RefOr<utoipa::openapi::response::Response>> {
+            fn responses() -> std::collections::BTreeMap<
+                String,
+                utoipa::openapi::RefOr<utoipa::openapi::response::Response>,
+            > {
                 crate::http::openapi::problems(&[$(crate::http::problem::Code::$code),+]).responses
             }
         }

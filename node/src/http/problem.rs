@@ -192,12 +192,8 @@ impl From<WriteError> for Problem {
             limit,
             ..Self::new(code, error.to_string())
         };
-        if let WriteError::IdempotencyTableFull {
-            retry_after: ends_in,
-            ..
-        } = error
-        {
-            problem.retry_after = Some(ends_in);
+        if let WriteError::IdempotencyTableFull { retry_after, .. } = error {
+            problem.retry_after = Some(retry_after);
         }
         problem
     }
@@ -314,12 +310,12 @@ mod tests {
     /// Covers the errors that `tests/integration/transcripts.rs` cannot trigger.
     #[test]
     fn formats_errors_not_covered_by_transcripts() {
-        let difference = Divergence {
+        let divergence = Divergence {
             index: 77,
             local_hash: 0xab,
             majority_hash: 0xaa,
         };
-        let level = "the cluster is at level 5, and n4 knows 4 at most: upgrade it first";
+        let level = "the cluster is at level 5, but n4 supports only 4: upgrade it first";
         let lagging = ChangeError::NotCaughtUp {
             member: "n4".to_owned(),
             lag_entries: 5000,
@@ -352,7 +348,7 @@ mod tests {
                 true,
             ),
             (
-                Problem::from(ReadError::Quarantined(difference)),
+                Problem::from(ReadError::Quarantined(divergence)),
                 503,
                 "state_damaged",
                 "Node out of service due to data corruption",
@@ -362,7 +358,7 @@ mod tests {
             ),
         ] {
             let body = format!(
-                r#"{{"type":"urn:hearth:problem:{code}","title":"{title}","status":{status},"detail":"{detail}","code":"{code}","retryable":{is_retryable},"outcome":"not_applied","request_id":"t1"}}"#
+                "{{\"type\":\"urn:hearth:problem:{code}\",\"title\":\"{title}\",\"status\":{status},\"detail\":\"{detail}\",\"code\":\"{code}\",\"retryable\":{is_retryable},\"outcome\":\"not_applied\",\"request_id\":\"t1\"}}"
             );
             assert_eq!(problem.to_json("t1"), body);
         }

@@ -226,9 +226,9 @@ impl SecurityFiles {
                     read_certificates("security.peer_cert", cert)?,
                     read_roots("security.peer_ca", ca)?,
                 );
-                let in_file = || format!("security.peer_cert {}", cert.display());
+                let cert_context = || format!("security.peer_cert {}", cert.display());
                 validate_chain(&chain, Purpose::Peer, std::slice::from_ref(node_name))
-                    .with_context(in_file)?;
+                    .with_context(cert_context)?;
                 #[allow(deprecated, reason = "see read_https")]
                 let provider = Arc::new(rustls::crypto::ring::default_provider());
                 // Run the same check as the other nodes will. `read_certificates` returns at least
@@ -239,7 +239,7 @@ impl SecurityFiles {
                     .with_context(|| {
                         format!(
                             "{}: not issued by a CA in {}. Add the CA first",
-                            in_file(),
+                            cert_context(),
                             ca.display()
                         )
                     })?;

@@ -562,7 +562,7 @@ fn every_route_enforces_its_access_rule() {
             }
         };
         check(
-            "nobody",
+            "anonymous",
             None,
             if role.is_none() {
                 authorized_status

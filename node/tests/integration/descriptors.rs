@@ -79,7 +79,7 @@ fn warnings(limit: u32, flags: &[&str]) -> Vec<String> {
         .filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
     // On a busy machine the disk may really stall.
     warnings
-        .filter(|line| !line.contains("::stall:"))
+        .filter(|line| !line.contains("::disk_stall:"))
         .map(str::to_owned)
         .collect()
 }

@@ -370,7 +370,8 @@ fn body_validation_matches_schema() {
     };
     let bases = [
         batch_case(
-            json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b", "exists": true}),
+            json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b",
+                   "exists": true}),
         ),
         batch_case(json!({"op": "put", "key": "k", "value": "AP8="})),
         batch_case(json!({"op": "delete", "key": "k", "revision": 1})),
@@ -457,7 +458,8 @@ fn body_validation_matches_schema() {
             "POST",
             "/v1/cluster/members?dry_run=true",
             "NewMember",
-            json!({"name": "n9", "peer": "n9:7080", "http": "n9:8080", "role": "voter", "replaces": "n1"}),
+            json!({"name": "n9", "peer": "n9:7080", "http": "n9:8080", "role": "voter",
+                   "replaces": "n1"}),
         ),
         (
             "PUT",

@@ -31,7 +31,7 @@ fn backlog_holds_a_thousand_connections() {
 }
 
 /// Sends a request that is rejected before its body has been read in full. Returns whether the
-/// connection is reusable, and checks that the response says so correctly.
+/// connection is reusable, and checks that the `Connection` header agrees.
 fn is_kept_after_rejection(node: &TestNode, path: &str, bytes: usize) -> bool {
     let mut stream = node.connect();
     let head = format!("PUT {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {bytes}\r\n\r\n");

@@ -299,8 +299,8 @@ impl Transcript {
             .iter()
             .map(|line| self.expand(line[1..].strip_prefix(' ').unwrap_or(&line[1..])))
             .collect();
-        let blank = lines.iter().position(String::is_empty);
-        let (head, body) = match blank {
+        let separator = lines.iter().position(String::is_empty);
+        let (head, body) = match separator {
             Some(index) => (&lines[..index], Some(lines[index + 1..].join("\n"))),
             None => (&lines[..], None),
         };

@@ -50,9 +50,9 @@ fn idle_watch_stays_open_and_advances_its_id() {
             "{beats} heartbeats, {start_revision} to {newest}"
         );
         put(&node, "busy", 1);
-        let beat = raw::read_until(&mut stream, "\n\n").unwrap();
-        beats += values(&beat, ": heartbeat").len();
-        let ids: Vec<u64> = values(&beat, "id: ")
+        let frame = raw::read_until(&mut stream, "\n\n").unwrap();
+        beats += values(&frame, ": heartbeat").len();
+        let ids: Vec<u64> = values(&frame, "id: ")
             .iter()
             .map(|id| id.parse().unwrap())
             .collect();
@@ -67,8 +67,8 @@ fn idle_watch_stays_open_and_advances_its_id() {
     );
 }
 
-/// A client that falls behind the retained history is told which event to resume after, and has
-/// received every event up to that one.
+/// A client that falls behind the retained history gets the ID to resume after, and has received
+/// every event up to that ID.
 #[test]
 fn slow_reader_receives_overflow_event() {
     const VALUE_BYTES: usize = 64 * 1024;

@@ -370,7 +370,7 @@ mod tests {
     }
 
     fn check_result(op: &Op) -> String {
-        let once = Command::encode_once(
+        let idempotent = Command::encode_idempotent(
             &Default::default(),
             op,
             &"key".parse().unwrap(),
@@ -379,7 +379,7 @@ mod tests {
         .unwrap()
         .check();
         let plain = Command::encode(op).unwrap().check();
-        assert_eq!(once, plain, "{op:?}");
+        assert_eq!(idempotent, plain, "{op:?}");
         plain.map_or_else(
             |invalid| invalid.to_string(),
             |level| format!("level {level}"),
@@ -579,7 +579,7 @@ mod tests {
     fn names_the_undecodable_part() {
         let corrupt = |at: usize, byte: u8| {
             let op = Op::Delete { key: "k".into() };
-            let command = Command::encode_once(
+            let command = Command::encode_idempotent(
                 &Default::default(),
                 &op,
                 &"key".parse().unwrap(),

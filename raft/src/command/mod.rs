@@ -92,7 +92,7 @@ impl Command {
 
     /// Encodes `op` so that it is applied once under `key`, and its reply is cached for `window`.
     /// Fails like [`Command::encode`].
-    pub(crate) fn encode_once(
+    pub(crate) fn encode_idempotent(
         context: &WriteContext,
         op: &Op,
         key: &IdempotencyKey,
@@ -359,8 +359,8 @@ mod tests {
         ]
     }
 
-    fn once(op: &Op) -> Command {
-        Command::encode_once(
+    fn idempotent(op: &Op) -> Command {
+        Command::encode_idempotent(
             &Default::default(),
             op,
             &"order-1".parse().unwrap(),
@@ -391,7 +391,7 @@ mod tests {
                 }
             );
 
-            let command = once(&op).with_clock(77);
+            let command = idempotent(&op).with_clock(77);
             let decoded = command.decode().unwrap();
             let Idempotency { key, window_ms, .. } = decoded.idempotency.unwrap();
             assert_eq!((decoded.clock_ms, decoded.op), (77, op));
@@ -423,7 +423,7 @@ mod tests {
                 .with_clock(77)
                 .is_hash_check()
         );
-        assert!(!once(&HASH_CHECK).is_hash_check());
+        assert!(!idempotent(&HASH_CHECK).is_hash_check());
         assert!(
             ops()
                 .iter()
@@ -434,7 +434,7 @@ mod tests {
     #[test]
     fn fingerprints_are_stable_and_distinct() {
         let fingerprint = |op: &Op| {
-            once(op)
+            idempotent(op)
                 .with_clock(9)
                 .decode()
                 .unwrap()
@@ -453,7 +453,7 @@ mod tests {
     fn rejects_truncated_commands() {
         let both = ops()
             .into_iter()
-            .flat_map(|op| [Command::encode(&op).unwrap(), once(&op)]);
+            .flat_map(|op| [Command::encode(&op).unwrap(), idempotent(&op)]);
         for bytes in both.map(|command| command.bytes().clone()) {
             for cut in 0..bytes.len() {
                 let truncated = Command::from_bytes(bytes.slice(..cut)).and_then(|c| c.decode());

@@ -199,7 +199,7 @@ pub enum Op {
     CreateToken {
         /// A random identifier of 1..=[`NAME_BYTES_MAX`] bytes.
         id: String,
-        /// 1..=[`NAME_BYTES_MAX`] bytes, unique among the tokens that have not expired.
+        /// The token name: 1..=[`NAME_BYTES_MAX`] bytes, unique among unexpired tokens.
         name: String,
         /// The validity period. Without it, the token is valid until it is revoked.
         ttl_ms: Option<NonZeroU64>,

@@ -53,21 +53,21 @@ impl IdempotencyQuota {
     /// leader.
     pub(crate) fn check(
         &self,
-        published: &StateHandle,
+        state_handle: &StateHandle,
         clock: &Clock,
         command: &Command,
     ) -> Result<(), ProposeError> {
-        let (answers, bytes) = published.idempotency_usage();
+        let (cached_responses, bytes) = state_handle.idempotency_usage();
         let IdempotencyLimits {
             bytes_max,
             keys_max,
         } = self.limits;
         let usage_reaches = |percent: u64| {
-            answers >= keys_max.saturating_mul(percent) / 100
+            cached_responses >= keys_max.saturating_mul(percent) / 100
                 || bytes >= bytes_max.saturating_mul(percent) / 100
         };
         let may_be_full =
-            answers >= principal_share(keys_max) || bytes >= principal_share(bytes_max);
+            cached_responses >= principal_share(keys_max) || bytes >= principal_share(bytes_max);
         if !may_be_full && !usage_reaches(50) {
             // Check before storing, so that the common case only reads this cache line.
             if self.warned.load(Ordering::Relaxed) != WarningLevel::Normal as u8 {
@@ -93,33 +93,33 @@ impl IdempotencyQuota {
                     .limit_reached(principal, bytes_max)
                     .is_some()
         };
-        if !(may_be_full && published.with_state(is_full)) {
+        if !(may_be_full && state_handle.with_state(is_full)) {
             if usage_reaches(60) && self.should_warn(WarningLevel::High) {
-                tracing::warn!(answers, bytes, bytes_max, "{NEARLY_FULL_WARNING}");
+                tracing::warn!(cached_responses, bytes, bytes_max, "{NEARLY_FULL_WARNING}");
             }
             return Ok(());
         }
         // The state's clock does not advance while writes are rejected.
         let now_ms = clock.now_ms().unwrap_or(0);
-        match published
+        match state_handle
             .with_state(|state| next_expiry_in_ms(state, &idempotency, now_ms.max(state.clock_ms)))
         {
             // Applying the command frees capacity, because it evicts expired responses.
             None | Some(0) => Ok(()),
-            Some(ends_in_ms) => {
+            Some(expires_in_ms) => {
                 if self.should_warn(WarningLevel::Full) {
                     tracing::warn!(
                         principal,
-                        answers,
+                        cached_responses,
                         bytes,
                         bytes_max,
-                        ends_in_ms,
+                        expires_in_ms,
                         "{FULL_WARNING}"
                     );
                 }
-                Err(ProposeError::IdempotencyFull {
-                    entries: answers,
-                    expires_in_ms: ends_in_ms,
+                Err(ProposeError::IdempotencyTableFull {
+                    cached_responses,
+                    expires_in_ms,
                 })
             }
         }
@@ -165,7 +165,7 @@ mod tests {
     use crate::state::tests::{age, apply_at};
 
     fn write(key: &str) -> Command {
-        Command::encode_once(
+        Command::encode_idempotent(
             &Default::default(),
             &age("n", 1),
             &key.parse().unwrap(),
@@ -187,7 +187,7 @@ mod tests {
         apply_at(&mut state, 1, 1000, write("a"));
         apply_at(&mut state, 2, 11_000, write("b"));
         let bytes = state.cached_responses.memory_bytes();
-        let published = StateHandle::new(Arc::new(state));
+        let state_handle = StateHandle::new(Arc::new(state));
         let another = write("c");
         let clock = Clock::new(None);
         for full in [
@@ -195,9 +195,9 @@ mod tests {
             new_quota(u64::MAX, 2),
             new_quota(1, 1),
         ] {
-            let result = full.check(&published, &clock, &another);
-            let Err(ProposeError::IdempotencyFull {
-                entries: 2,
+            let result = full.check(&state_handle, &clock, &another);
+            let Err(ProposeError::IdempotencyTableFull {
+                cached_responses: 2,
                 expires_in_ms: 50_000,
             }) = result
             else {
@@ -208,11 +208,11 @@ mod tests {
                 write("a"),
                 Command::encode(&Op::Delete { key: "k".into() }).unwrap(),
             ] {
-                full.check(&published, &clock, &accepted).unwrap();
+                full.check(&state_handle, &clock, &accepted).unwrap();
             }
         }
         new_quota(bytes + 1, 3)
-            .check(&published, &clock, &another)
+            .check(&state_handle, &clock, &another)
             .unwrap();
     }
 
@@ -221,18 +221,18 @@ mod tests {
     fn accepts_writes_once_oldest_response_expires() {
         let mut state = State::default();
         apply_at(&mut state, 1, 1000, write("a"));
-        let published = StateHandle::new(Arc::new(state));
+        let state_handle = StateHandle::new(Arc::new(state));
         let (full, another) = (new_quota(u64::MAX, 1), write("b"));
         let check = |clock_ms| {
             let clock = Clock::new(None);
             clock.set_from_estimates(clock_ms, BootTime::now(), &[]);
-            full.check(&published, &clock, &another)
+            full.check(&state_handle, &clock, &another)
         };
         let error = check(31_000).unwrap_err();
         assert!(
             matches!(
                 error,
-                ProposeError::IdempotencyFull {
+                ProposeError::IdempotencyTableFull {
                     expires_in_ms: 1..=30_000,
                     ..
                 }

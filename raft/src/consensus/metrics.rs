@@ -56,7 +56,7 @@ impl ConsensusMetrics {
             Err(ProposeError::NotLeader(_)) => "not_leader",
             Err(ProposeError::StorageFull { .. } | ProposeError::DiskLow { .. }) => "storage_full",
             Err(ProposeError::Overloaded) => "overloaded",
-            Err(ProposeError::IdempotencyFull { .. }) => "answers_full",
+            Err(ProposeError::IdempotencyTableFull { .. }) => "answers_full",
             Err(ProposeError::OutcomeUnknown(_)) => "unknown",
             Err(ProposeError::Invalid { .. }) => "invalid",
         };

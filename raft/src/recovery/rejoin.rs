@@ -102,18 +102,18 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
         _ => DataDir::lock(data_dir)?,
     };
     let dir = Arc::new(dir);
-    let joining = prepare_join(options, Arc::clone(&dir), known.as_ref(), replaces);
+    let client = prepare_join(options, Arc::clone(&dir), known.as_ref(), replaces);
     let path = || data_dir.display().to_string();
     let rejected = |reason: &str| RecoveryError::Rejected {
         path: path(),
         reason: reason.to_owned(),
     };
-    if joining.addresses.is_empty() {
+    if client.addresses.is_empty() {
         return Err(rejected(
             "no other member is known. Add --join with the peer address of a running member",
         ));
     }
-    let reserved = match joining.request_reservation(RESERVE_TIMEOUT).await {
+    let reserved = match client.request_reservation(RESERVE_TIMEOUT).await {
         Ok(Ok(reserved)) => reserved,
         Ok(Err(rejection)) => return Err(rejected(&rejection.to_string())),
         Err(reason) => {
@@ -171,7 +171,7 @@ async fn find_corruption(
     }
     match quarantine::read_marker(&data_dir.join(QUARANTINE)) {
         Ok(None) => {}
-        Ok(Some(difference)) => return Ok(Some(difference.to_string())),
+        Ok(Some(divergence)) => return Ok(Some(divergence.to_string())),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Ok(Some(error.to_string()));
         }
@@ -204,8 +204,8 @@ async fn is_removed(options: &StoreOptions, identity: &Identity) -> Result<bool,
         return Ok(false);
     }
     let dir = Arc::new(DataDir::lock(&options.data_dir)?);
-    let joining = prepare_join(options, dir, Some(identity), None);
-    Ok(joining.is_removed(identity, REMOVED_TIMEOUT).await)
+    let client = prepare_join(options, dir, Some(identity), None);
+    Ok(client.is_removed(identity, REMOVED_TIMEOUT).await)
 }
 
 /// Prepares a request to the known members to reserve a member ID, optionally replacing the member
@@ -240,12 +240,12 @@ fn prepare_join(
         reserved_id: None,
         level: LEVEL_LATEST,
     };
-    let processes = PeerRegistry::new(NodeAddresses { peer, http }, options.peer_security.clone());
+    let registry = PeerRegistry::new(NodeAddresses { peer, http }, options.peer_security.clone());
     JoinClient {
         dir,
         request: join,
         addresses,
         reservation: None,
-        processes,
+        registry,
     }
 }

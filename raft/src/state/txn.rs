@@ -33,8 +33,8 @@ impl State {
                     reason,
                 };
                 let result = state.apply_txn_op(changes, op).map_err(rejected)?;
-                if let TxnResult::Get(Some(got)) = &result {
-                    read_bytes += got.value.len() as u64;
+                if let TxnResult::Get(Some(read)) = &result {
+                    read_bytes += read.value.len() as u64;
                 }
                 if read_bytes > result_bytes_max {
                     return Err(rejected(TxnError::ResultTooLarge {

@@ -57,32 +57,32 @@ pub(crate) struct HashChecks(Arc<Shared>);
 struct Shared {
     /// The log index and status of the latest hash check.
     latest: Mutex<Option<(u64, HashStatus)>>,
-    urgency: ThrottleControl,
+    throttle_control: ThrottleControl,
 }
 
 impl HashChecks {
     /// Starts hashing `view`, the state right after a hash-check entry, in the background.
     pub(crate) fn start(&self, view: View) {
         let (checks, index) = (self.clone(), view.revision());
-        self.with_latest(|newest| *newest = Some((index, HashStatus::InProgress)));
+        self.with_latest(|latest| *latest = Some((index, HashStatus::InProgress)));
         let hashing = background::run("state-hash", move || {
-            Ok(digest(&view, &checks.0.urgency, || {
+            Ok(digest(&view, &checks.0.throttle_control, || {
                 checks.status_at(index).is_some()
             }))
         });
         let checks = self.clone();
         tokio::spawn(async move {
-            let hashing = match hashing.await {
+            let status = match hashing.await {
                 Ok(Some(digest)) => HashStatus::Done(digest),
                 // A newer hash check has superseded this one.
                 Ok(None) => return,
                 Err(error) => HashStatus::Failed(error.to_string()),
             };
-            checks.with_latest(|newest| {
-                if let Some((newest, state)) = newest
-                    && *newest == index
+            checks.with_latest(|latest| {
+                if let Some((latest_index, latest_status)) = latest
+                    && *latest_index == index
                 {
-                    *state = hashing;
+                    *latest_status = status;
                 }
             });
         });
@@ -91,17 +91,17 @@ impl HashChecks {
     /// Returns the status of the hash check at log index `index`, or `None` if the latest check is
     /// not at that index.
     pub(crate) fn status_at(&self, index: u64) -> Option<HashStatus> {
-        self.with_latest(|newest| {
-            newest
+        self.with_latest(|latest| {
+            latest
                 .as_ref()
                 .filter(|(at, _)| *at == index)
-                .map(|(_, hashing)| hashing.clone())
+                .map(|(_, status)| status.clone())
         })
     }
 
     /// Returns whether the latest hash check is still running.
     pub(crate) fn is_in_progress(&self) -> bool {
-        self.with_latest(|newest| matches!(newest, Some((_, HashStatus::InProgress))))
+        self.with_latest(|latest| matches!(latest, Some((_, HashStatus::InProgress))))
     }
 
     fn with_latest<T>(&self, f: impl FnOnce(&mut Option<(u64, HashStatus)>) -> T) -> T {
@@ -113,10 +113,10 @@ impl HashChecks {
 /// Hashes all of `view`. Returns `None` if `should_continue` returns false first.
 fn digest(
     view: &State,
-    urgency: &ThrottleControl,
+    throttle_control: &ThrottleControl,
     should_continue: impl Fn() -> bool,
 ) -> Option<StateDigest> {
-    let mut throttle = Throttle::new(urgency);
+    let mut throttle = Throttle::new(throttle_control);
     let mut recomputed = 0_u64;
     for (number, entry) in items::entries(view, items::START).enumerate() {
         recomputed = recomputed.wrapping_add(match entry {

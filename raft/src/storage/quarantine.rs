@@ -33,13 +33,13 @@ impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             index,
-            local_hash: own,
-            majority_hash: agreed,
+            local_hash,
+            majority_hash,
         } = self;
         write!(
             f,
-            "state hash {own:016x} differs from the majority's hash {agreed:016x} at log index \
-             {index}; replace this node"
+            "state hash {local_hash:016x} differs from the majority's hash {majority_hash:016x} \
+             at log index {index}; replace this node"
         )
     }
 }
@@ -98,10 +98,10 @@ impl Quarantine {
 /// See [`marker::read`].
 pub(crate) fn read_marker(path: &Path) -> io::Result<Option<Divergence>> {
     let fields = marker::read(path, MAGIC)?;
-    Ok(fields.map(|[index, own, agreed]| Divergence {
+    Ok(fields.map(|[index, local_hash, majority_hash]| Divergence {
         index,
-        local_hash: own,
-        majority_hash: agreed,
+        local_hash,
+        majority_hash,
     }))
 }
 
@@ -112,10 +112,10 @@ pub(crate) fn read_marker(path: &Path) -> io::Result<Option<Divergence>> {
 pub(crate) fn write_marker(path: &Path, divergence: Divergence) -> io::Result<()> {
     let Divergence {
         index,
-        local_hash: own,
-        majority_hash: agreed,
+        local_hash,
+        majority_hash,
     } = divergence;
-    marker::write(path, MAGIC, [index, own, agreed])
+    marker::write(path, MAGIC, [index, local_hash, majority_hash])
 }
 
 #[cfg(test)]

@@ -123,13 +123,13 @@ impl LeaderRouter {
     /// Makes one attempt to perform a membership change through the leader.
     pub(super) async fn try_change_membership(
         &self,
-        coordinator: &MembershipManager,
+        membership: &MembershipManager,
         request: &ChangeRequest,
         deadline: Instant,
     ) -> Result<ChangeOutcome, ChangeError> {
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
-            _ if leadership.is_leader => return coordinator.execute(request, deadline).await,
+            _ if leadership.is_leader => return membership.execute(request, deadline).await,
             Some(leader) => leader,
             None => return Err(ChangeError::NotLeader(None)),
         };
@@ -167,7 +167,7 @@ impl LeaderRouter {
         match link
             .call(
                 &RequestV1::ReadIndex {
-                    sender_vote: self.read_index.held_vote(),
+                    sender_vote: self.read_index.current_vote(),
                 },
                 READ_INDEX_TIMEOUT,
             )
@@ -203,18 +203,12 @@ impl LeaderRouter {
         id: u64,
         member: &Member,
         topic: &str,
-        question: &[u8],
+        payload: &[u8],
         timeout: Duration,
     ) -> Result<Bytes, String> {
         let link = self.peers.link(Channel::Admin, id, &member.peer);
         match link
-            .call(
-                &RequestV1::Admin {
-                    topic,
-                    payload: question,
-                },
-                timeout,
-            )
+            .call(&RequestV1::Admin { topic, payload }, timeout)
             .await
         {
             Ok(ResponseV1::Admin(response)) => Ok(response),

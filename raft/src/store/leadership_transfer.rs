@@ -46,14 +46,14 @@ impl LeadershipTransfer {
     /// If this node is the leader, transfers leadership to the most up-to-date voter and waits for
     /// completion, with a timeout. If that voter becomes unreachable, for example because all nodes
     /// are stopping, tries the next one. Returns when no candidate is left.
-    pub(super) async fn transfer_and_wait(&self, routes: &LeaderRouter) {
+    pub(super) async fn transfer_and_wait(&self, router: &LeaderRouter) {
         let mut leadership = self.leadership.clone();
         let transferred =
             leadership.wait_for(|current| !current.is_leader && current.leader.is_some());
         let attempts = async {
             let mut tried = Vec::new();
             while let Some(successor) = self.start(&tried).await {
-                routes.wait_until_unreachable(successor).await;
+                router.wait_until_unreachable(successor).await;
                 tried.push(successor);
             }
         };

@@ -14,7 +14,7 @@
 //! | `rpc_server` | handles requests from peers |
 //! | `sessions` | session renewal and expiry |
 //! | `verification` | compares the replicas' states |
-//! | `leadership_transfer` | hands leadership to another voter |
+//! | `leadership_transfer` | transfers leadership to another voter |
 //! | `background` | checkpoints, log purging, key expiry, clock sync and failure detection |
 
 pub(crate) mod api;
@@ -94,7 +94,7 @@ pub struct Store {
     watches: Arc<Watches>,
     checkpoints: Arc<Checkpoints>,
     router: Arc<LeaderRouter>,
-    coordinator: Arc<MembershipManager>,
+    membership: Arc<MembershipManager>,
     reads: Arc<ReadBarrier>,
     renewals: RenewalBatcher,
     sessions: Arc<SessionManager>,
@@ -199,7 +199,7 @@ impl Store {
         let _span = tracer.and_then(|tracer| tracer.current_child_span("read index"));
         let started = Instant::now();
         let deadline = started + self.options.request_timeout;
-        let no_leader = || match self.coordinator.removal_reason() {
+        let no_leader = || match self.membership.removal_reason() {
             Some(reason) => ReadError::Removed(reason),
             None => ReadError::NoLeader {
                 waited: started.elapsed(),
@@ -211,11 +211,11 @@ impl Store {
                 .map_err(|_| no_leader())?
             {
                 Some(view) => return Ok(view),
-                None if self.coordinator.removal_reason().is_some() => return Err(no_leader()),
+                None if self.membership.removal_reason().is_some() => return Err(no_leader()),
                 None => {
-                    let paused =
+                    let waited =
                         tokio::time::timeout_at(deadline, self.router.wait_before_retry()).await;
-                    paused.map_err(|_| no_leader())?;
+                    waited.map_err(|_| no_leader())?;
                 }
             }
         }
@@ -316,29 +316,29 @@ impl Store {
                     free_bytes,
                     disk_free_min: free_min,
                 }),
-                Err(ProposeError::IdempotencyFull {
-                    entries: answers,
-                    expires_in_ms: ends_in_ms,
+                Err(ProposeError::IdempotencyTableFull {
+                    cached_responses,
+                    expires_in_ms,
                 }) => {
-                    let ends_in = Duration::from_millis(ends_in_ms);
+                    let retry_after = Duration::from_millis(expires_in_ms);
                     Some(WriteError::IdempotencyTableFull {
-                        cached_responses: answers,
-                        retry_after: ends_in,
+                        cached_responses,
+                        retry_after,
                     })
                 }
             };
-            let out_of_time = error.is_none()
+            let timed_out = error.is_none()
                 && tokio::time::timeout_at(deadline, self.router.wait_before_retry())
                     .await
                     .is_err();
             match (error, unknown.take()) {
-                (None, reason) if !out_of_time && self.coordinator.removal_reason().is_none() => {
+                (None, reason) if !timed_out && self.membership.removal_reason().is_none() => {
                     unknown = reason
                 }
                 (_, Some(reason)) => return Err(WriteError::OutcomeUnknown { reason }),
                 (Some(error), None) => return Err(error),
                 (None, None) => {
-                    return Err(match self.coordinator.removal_reason() {
+                    return Err(match self.membership.removal_reason() {
                         Some(reason) => WriteError::Removed(reason),
                         None => WriteError::NoLeader {
                             waited: started.elapsed(),
@@ -390,7 +390,7 @@ impl Store {
         loop {
             match self
                 .router
-                .try_change_membership(&self.coordinator, request, deadline)
+                .try_change_membership(&self.membership, request, deadline)
                 .await
             {
                 Err(ChangeError::NotLeader(_))
@@ -404,7 +404,7 @@ impl Store {
 
     /// Returns this node's status.
     pub fn status(&self) -> NodeStatus {
-        let removed = self.coordinator.removal_reason();
+        let removed = self.membership.removal_reason();
         let mut leadership = self.router.leadership.borrow().clone();
         if removed.is_some() {
             leadership = Leadership::default();

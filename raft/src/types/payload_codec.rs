@@ -35,7 +35,7 @@ pub(crate) fn payload_from_parts(kind: u8, body: Bytes) -> io::Result<Payload> {
         COMMAND => Ok(EntryPayload::Normal(Command::from_bytes(body)?)),
         MEMBERSHIP => Ok(EntryPayload::Membership(membership_codec::decode(&body)?)),
         other => {
-            let message = format!("entry: unknown kind {other}, or its body is too long");
+            let message = format!("entry: unknown payload kind {other}, or unexpected body");
             Err(io::Error::new(io::ErrorKind::InvalidData, message))
         }
     }

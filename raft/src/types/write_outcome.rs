@@ -37,9 +37,9 @@ pub(crate) enum ProposeError {
         free_min: u64,
     },
     /// Not proposed: the idempotency table is full.
-    IdempotencyFull {
+    IdempotencyTableFull {
         /// Number of cached responses.
-        entries: u64,
+        cached_responses: u64,
         /// Milliseconds until the oldest cached response expires.
         expires_in_ms: u64,
     },

@@ -3,16 +3,16 @@
 //! **Design.** All watchers on a node read the same [`History`], each with its own cursor and
 //! without a queue. A watcher that has caught up waits under its prefix, and a change wakes the
 //! watchers registered under any prefix of its key. This takes one lookup per distinct prefix
-//! length, so ten thousand watchers of other keys cost nothing. A woken watcher is told which event
+//! length, so ten thousand watchers of other keys cost nothing. A woken watcher records which event
 //! woke it. It therefore misses nothing if unrelated events were evicted while it slept, and
 //! overflows only if its own events were evicted.
 //!
 //! **Invariants.**
-//! - A watcher receives each matching event exactly once and in log order, or is told that this is
-//!   no longer possible.
+//! - A watcher receives each matching event exactly once and in log order, or is notified that this
+//!   is no longer possible.
 //! - Every delivered event is visible to reads, because changes are recorded only once views
 //!   include them.
-//! - A watcher is waiting, woken or reading. It is in [`Waiting`] exactly while it is waiting.
+//! - A watcher is waiting, woken or reading. It is in [`WaiterIndex`] exactly while it waits.
 //!
 //! [`Watches`] is locked while a batch of changes is recorded, and for about 20 µs per read.
 
@@ -282,7 +282,7 @@ impl Watches {
     /// Watches the keys that begin with `prefix`, after the event `after` or from now on.
     ///
     /// # Errors
-    /// The oldest revision that a watch can resume after, if `after` is older.
+    /// If `after` was evicted, returns the oldest revision that a watch can resume after.
     pub(crate) fn watch(
         self: &Arc<Self>,
         prefix: &str,

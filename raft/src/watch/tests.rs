@@ -260,7 +260,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     vec(
         prop_oneof![
             3 => vec(entry(), 1..4).prop_map(Step::Record),
-            4 => (0..4usize, 1..4usize).prop_map(|(reader, most)| Step::Read(reader, most)),
+            4 => (0..4usize, 1..4usize).prop_map(|(reader, limit)| Step::Read(reader, limit)),
             1 => (0..4usize).prop_map(Step::Resume),
         ],
         0..40,
@@ -269,7 +269,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 proptest! {
     /// For any sequence of reads and reconnects, a watcher receives a prefix of its matching
-    /// events, with no gaps or duplicates. It receives all of them unless it is told of an
+    /// events, with no gaps or duplicates. It receives all of them unless it is notified of an
     /// overflow.
     #[test]
     fn watchers_see_no_gaps(steps in steps(), events_max in prop_oneof![1..8usize, Just(10_000)]) {
@@ -297,33 +297,33 @@ proptest! {
                     }
                     watches.record(revision, &mut changes).wake();
                 }
-                Step::Read(which, most) => {
-                    let Some(reader) = &mut readers[which] else { continue };
-                    let ended = reader.read(most);
+                Step::Read(index, limit) => {
+                    let Some(reader) = &mut readers[index] else { continue };
+                    let ended = reader.read(limit);
                     // Compare only revisions. The history tests cover event IDs.
-                    let given: Vec<String> = reader.received.iter().map(|given| {
-                        let (id, key) = given.split_once(' ').unwrap();
+                    let actual: Vec<String> = reader.received.iter().map(|event| {
+                        let (id, key) = event.split_once(' ').unwrap();
                         format!("{} {key}", id.split('.').next().unwrap())
                     }).collect();
                     match ended {
-                        None => prop_assert_eq!(&given, &all[which]),
+                        None => prop_assert_eq!(&actual, &all[index]),
                         Some(ended) => {
                             prop_assert_eq!(ended, WatchOutcome::Overflow);
-                            prop_assert!(events_max < 10_000 && all[which].starts_with(&given));
-                            readers[which] = None;
+                            prop_assert!(events_max < 10_000 && all[index].starts_with(&actual));
+                            readers[index] = None;
                         }
                     }
                 }
-                Step::Resume(which) => {
-                    let Some(reader) = &mut readers[which] else { continue };
+                Step::Resume(index) => {
+                    let Some(reader) = &mut readers[index] else { continue };
                     let after = reader.watcher.position();
-                    match watches.watch(prefixes[which], Some(after)) {
+                    match watches.watch(prefixes[index], Some(after)) {
                         Ok(watcher) => reader.watcher = watcher,
                         // The position is older than the history, so the client gets an error and
                         // starts over.
                         Err(oldest) => {
                             prop_assert!(after.last_complete_revision() < oldest);
-                            readers[which] = None;
+                            readers[index] = None;
                         }
                     }
                 }

@@ -5,8 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::headers::CBOR;
-use hearth_api::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE};
+use hearth_api::headers::{CBOR, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE};
 use http_body_util::Full;
 use hyper::header::{
     ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue, USER_AGENT,
@@ -164,8 +163,10 @@ impl Client {
             let Some(connections) = shared.endpoints.get(index) else {
                 break;
             };
-            let hopeless = backoff.all_tried() && !attempts.is_retry_worthwhile();
-            if at >= retry_until || hopeless && at >= started + shared.options.unreachable_timeout {
+            let all_unreachable = backoff.all_tried() && !attempts.is_retry_worthwhile();
+            if at >= retry_until
+                || all_unreachable && at >= started + shared.options.unreachable_timeout
+            {
                 break;
             }
             sleep_until(at).await;
@@ -363,7 +364,8 @@ impl Client {
             biased;
             result = request => result,
             () = Box::pin(self.wait_until_unresponsive(connections)) => {
-                Err(TransportError::Sent("the node stopped responding to liveness probes".to_owned()))
+                let reason = "the node stopped responding to liveness probes";
+                Err(TransportError::Sent(reason.to_owned()))
             }
         }
     }

@@ -98,8 +98,8 @@ fn retry_decision_for_every_code_and_request_kind() {
 /// Some error codes determine the outcome of a write after a lost attempt, and the others do not. A
 /// new code must be added to one of the two lists.
 #[test]
-fn every_code_is_classified_as_conclusive_or_not() {
-    let expected_conclusive = [
+fn every_code_is_classified_as_definitive_or_not() {
+    let expected_definitive = [
         "body_too_large",
         "headers_too_large",
         "idempotency_key_reused",
@@ -125,7 +125,7 @@ fn every_code_is_classified_as_conclusive_or_not() {
         "unsupported_media_type",
         "uri_too_long",
     ];
-    let expected_inconclusive = [
+    let expected_non_definitive = [
         "address_taken",
         "change_underway",
         "client_timeout",
@@ -166,7 +166,7 @@ fn every_code_is_classified_as_conclusive_or_not() {
         "unknown_transfer_coding",
         "wait_interrupted",
     ];
-    let (conclusive, inconclusive): (Vec<Problem>, Vec<Problem>) =
+    let (definitive, non_definitive): (Vec<Problem>, Vec<Problem>) =
         problems().into_iter().partition(Problem::is_definitive);
     let codes = |problems: Vec<Problem>| {
         problems
@@ -174,8 +174,8 @@ fn every_code_is_classified_as_conclusive_or_not() {
             .map(|problem| problem.code)
             .collect::<Vec<_>>()
     };
-    assert_eq!(codes(conclusive), expected_conclusive);
-    assert_eq!(codes(inconclusive), expected_inconclusive);
+    assert_eq!(codes(definitive), expected_definitive);
+    assert_eq!(codes(non_definitive), expected_non_definitive);
 }
 
 #[test]

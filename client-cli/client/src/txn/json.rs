@@ -61,12 +61,12 @@ pub(super) enum Op {
     },
     Add {
         key: String,
-        #[serde(default = "one")]
+        #[serde(default = "default_increment")]
         by: i64,
     },
 }
 
-fn one() -> i64 {
+fn default_increment() -> i64 {
     1
 }
 

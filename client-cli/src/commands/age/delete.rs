@@ -1,11 +1,11 @@
 //! `hearth age delete`
 
+use hearth_client::client::Client;
 use serde::Serialize;
 
 use crate::support::arguments::{FenceArgs, IdempotencyArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
 
 /// Deletes all ages stored under a name. Succeeds even if there are none.
 #[derive(Debug, clap::Args)]

@@ -1,9 +1,10 @@
 //! `hearth age get`
 
+use hearth_client::client::Client;
+
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
 
 /// Lists the ages stored under a name, oldest entry first. The list is empty for an unknown name.
 #[derive(Debug, clap::Args)]
@@ -13,14 +14,14 @@ pub struct Get {
     pub name: String,
     /// Read consistency options.
     #[command(flatten)]
-    pub freshness: ConsistencyArgs,
+    pub read_args: ConsistencyArgs,
 }
 
 impl Get {
     /// Fetches and prints the age list.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let ages = client
-            .age_get(&self.name, self.freshness.consistency())
+            .age_get(&self.name, self.read_args.consistency())
             .await?;
         match output.format {
             Format::Json => output.json(&ages),

@@ -1,8 +1,9 @@
 //! `hearth age`: lists of ages under a name.
 
+use hearth_client::client::Client;
+
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_client::client::Client;
 
 pub mod delete;
 pub mod get;

@@ -1,9 +1,10 @@
 //! `hearth age put`
 
+use hearth_client::client::Client;
+
 use crate::support::arguments::{FenceArgs, IdempotencyArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
 
 /// Appends an age to the list stored under a name.
 #[derive(Debug, clap::Args)]

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use hearth_client::backup::{BackupVerifier, Header};
 use hearth_s3::Location;
 use hearth_s3::listing::resolve_path;
 
@@ -11,7 +12,6 @@ use super::s3_object;
 use super::summary::print_header;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_client::backup::{BackupVerifier, Header};
 
 /// Reads a backup in full and verifies its checksum. Does not need a running cluster.
 #[derive(Debug, clap::Args)]
@@ -19,7 +19,8 @@ use hearth_client::backup::{BackupVerifier, Header};
     after_help = "Exits with code 1 if the file is corrupt, truncated, in a newer format, or not \
         a backup.\n\
         With -o json: \
-        {\"hearth\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\"keys\",\"names\",\"answers\",\"data_bytes\",\"state_hash\"}."
+        {\"hearth\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\"keys\",\"names\",\
+        \"answers\",\"data_bytes\",\"state_hash\"}."
 )]
 pub struct Inspect {
     /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
@@ -47,26 +48,26 @@ impl Inspect {
 }
 
 async fn download(object: &Location) -> Result<Header, Failure> {
-    let (mut download, mut check) = (object.download_backup().await?, BackupVerifier::default());
+    let (mut download, mut verifier) = (object.download_backup().await?, BackupVerifier::default());
     while let Some(chunk) = download.next().await? {
-        check.update(&chunk);
+        verifier.update(&chunk);
     }
-    check
+    verifier
         .finish()
         .map_err(|error| Failure::Failed(format!("{} {error}", download.url())))
 }
 
 fn read(mut input: impl Read, name: &Path) -> Result<Header, Failure> {
-    let (mut check, mut buffer) = (BackupVerifier::default(), vec![0; 1 << 18]);
+    let (mut verifier, mut buffer) = (BackupVerifier::default(), vec![0; 1 << 18]);
     loop {
         match input.read(&mut buffer) {
             Ok(0) => break,
-            Ok(len) => check.update(&buffer[..len]),
+            Ok(len) => verifier.update(&buffer[..len]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(read_error(name, &error)),
         }
     }
-    check
+    verifier
         .finish()
         .map_err(|invalid| Failure::Failed(format!("{} {invalid}", name.display())))
 }

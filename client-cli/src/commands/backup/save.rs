@@ -5,6 +5,8 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use hearth_client::backup::{BackupVerifier, Header};
+use hearth_client::client::Client;
 use hearth_s3::Location;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -14,8 +16,6 @@ use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_size;
-use hearth_client::backup::{BackupVerifier, Header};
-use hearth_client::client::Client;
 
 /// Writes the backup to a temporary file, verifies its checksum, and then renames it into place.
 ///
@@ -36,7 +36,7 @@ pub struct Save {
     pub force: bool,
     /// Read consistency options.
     #[command(flatten)]
-    pub freshness: ConsistencyArgs,
+    pub read_args: ConsistencyArgs,
 }
 
 impl Save {
@@ -122,8 +122,8 @@ impl Save {
         client: &Client,
         mut write: impl AsyncFnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<Header, Failure> {
-        let mut download = client.backup(self.freshness.consistency()).await?;
-        let (mut check, progress) = (
+        let mut download = client.backup(self.read_args.consistency()).await?;
+        let (mut verifier, progress) = (
             BackupVerifier::default(),
             ProgressBar::new(0).with_style(style()),
         );
@@ -133,18 +133,18 @@ impl Save {
                 Failure::Failed(format!("the backup download was interrupted: {reason}"))
             })?;
             let Some(chunk) = chunk else { break };
-            check.update(&chunk);
+            verifier.update(&chunk);
             write(&chunk).await?;
             if progress.length() == Some(0)
-                && let Some(header) = check.header()
+                && let Some(header) = verifier.header()
             {
                 progress.set_length(header.data_bytes.max(1));
             }
             // The expected length excludes the framing around the data.
-            progress.set_position(check.bytes().min(progress.length().unwrap_or_default()));
+            progress.set_position(verifier.bytes().min(progress.length().unwrap_or_default()));
         }
         progress.finish_and_clear();
-        check
+        verifier
             .finish()
             .map_err(|error| Failure::Failed(format!("the received data {error}")))
     }

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use hearth_client::backup::Header;
+
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::{format_size, printable};
-use hearth_client::backup::Header;
 
 /// Prints the backup header, either one field per line or as JSON.
 pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {

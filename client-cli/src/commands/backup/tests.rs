@@ -5,13 +5,12 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use clap::Parser;
+use hearth_client::mock_server::{MockServer, Reply, sample_backup};
 
 use crate::commands::tests::hearth;
 use crate::commands::{Cli, run};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::mock_server::sample_backup;
-use hearth_client::mock_server::{MockServer, Reply};
 
 const SUMMARY: &str = "\
 cluster: ab

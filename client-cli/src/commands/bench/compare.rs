@@ -29,7 +29,7 @@ impl Compare {
                 "cannot compare different workloads: {before} and {after}"
             )));
         }
-        let mut measures = Vec::new();
+        let mut comparisons = Vec::new();
         for request in &before.requests {
             let Some(other) = after
                 .requests
@@ -39,14 +39,13 @@ impl Compare {
                 continue;
             };
             let pairs = metrics(request).into_iter().zip(metrics(other));
-            measures
-                .extend(pairs.map(|((measure, before), (_, after))| {
-                    (&request.name, measure, before, after)
-                }));
+            comparisons.extend(
+                pairs.map(|((metric, before), (_, after))| (&request.name, metric, before, after)),
+            );
         }
         match output.format {
             Format::Table => {
-                let row = |(request, measure, before, after): (
+                let row = |(request, metric, before, after): (
                     &String,
                     &str,
                     Option<f64>,
@@ -59,28 +58,35 @@ impl Compare {
                         format_cell(ratio(before, after)),
                     ];
                     let [before, after, ratio] = cells.map(Option::unwrap_or_default);
-                    [request.clone(), measure.to_owned(), before, after, ratio]
+                    [request.clone(), metric.to_owned(), before, after, ratio]
                 };
-                let rows = measures.into_iter().map(row).collect();
+                let rows = comparisons.into_iter().map(row).collect();
                 output.table(["REQUEST", "MEASURE", "BEFORE", "AFTER", "RATIO"], rows)?;
             }
             Format::Json => {
-                let json = |(request, measure, before, after): (
+                let json = |(request, metric, before, after): (
                     &String,
                     &str,
                     Option<f64>,
                     Option<f64>,
                 )| {
-                    serde_json::json!({"request": request, "measure": measure, "before": before, "after": after,
-                        "ratio": ratio(before, after)})
+                    serde_json::json!({
+                        "request": request,
+                        "measure": metric,
+                        "before": before,
+                        "after": after,
+                        "ratio": ratio(before, after),
+                    })
                 };
-                output.json(&measures.into_iter().map(json).collect::<Vec<_>>())?;
+                output.json(&comparisons.into_iter().map(json).collect::<Vec<_>>())?;
             }
         }
         output.finish()?;
         if before.settings != after.settings {
             output.note(&format!(
-                "the runs used different settings: {before}; {after}"
+                "the runs used different settings: first ({}), second ({})",
+                describe_settings(&before),
+                describe_settings(&after)
             ));
         }
         for (run, errors) in [("first", &before.errors), ("second", &after.errors)] {
@@ -92,6 +98,16 @@ impl Compare {
             }
         }
         Ok(())
+    }
+}
+
+/// Formats all settings of a run, including the thread count that its summary line omits.
+fn describe_settings(report: &Report) -> String {
+    match report.settings.threads {
+        // `bench watch` has no `--threads`.
+        0 => report.to_string(),
+        1 => format!("{report}; 1 thread"),
+        threads => format!("{report}; {threads} threads"),
     }
 }
 

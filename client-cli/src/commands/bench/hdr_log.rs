@@ -9,9 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
+use hearth_workload::load::Samples;
 
 use crate::support::failure::Failure;
-use hearth_workload::load::Samples;
 
 /// The interval log of one run.
 pub(super) struct HdrLog {

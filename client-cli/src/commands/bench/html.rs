@@ -11,7 +11,10 @@ use super::report::{IntervalStats, Report, format_ms};
 use crate::support::failure::Failure;
 
 const SIZE: (u32, u32) = (900, 300);
-const STYLE: &str = "body{font:16px sans-serif;max-width:900px;margin:2em auto;padding:0 1em;color:#222;background:#fff}table{border-collapse:collapse}td,th{padding:.3em .8em;border-bottom:1px solid #ccc;text-align:right}td:first-child,th:first-child{text-align:left}svg{max-width:100%;height:auto;margin-top:1em}";
+const STYLE: &str = "body{font:16px sans-serif;max-width:900px;margin:2em auto;padding:0 1em;\
+    color:#222;background:#fff}table{border-collapse:collapse}td,th{padding:.3em .8em;\
+    border-bottom:1px solid #ccc;text-align:right}td:first-child,th:first-child{text-align:left}\
+    svg{max-width:100%;height:auto;margin-top:1em}";
 
 /// A chart series: name, colour and points.
 type Series<'a> = (&'a str, RGBColor, Vec<(f64, f64)>);

@@ -5,6 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use hearth_client::client::{Call, Client};
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_workload::load::request::{KEY_PLACEHOLDER, Request};
+use hearth_workload::load::{LoadRunner, Pace, Plan, Samples, http1, request, send_per_key};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::ctrl_c;
 use tokio::time::{MissedTickBehavior, interval_at};
@@ -17,11 +22,6 @@ use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::scratch;
 use crate::support::scratch::reachable_endpoints;
-use hearth_client::client::{Call, Client};
-use hearth_client::endpoint::Endpoint;
-use hearth_client::error::Error;
-use hearth_workload::load::request::{KEY_PLACEHOLDER, Request};
-use hearth_workload::load::{LoadRunner, Pace, Plan, Samples, http1, request, send_per_key};
 
 /// Number of connections used to write the keys before a run and to remove them afterwards.
 const WRITERS: u32 = 64;
@@ -136,7 +136,9 @@ async fn prepare(
             }
         };
         let filled = tokio::select! {
-            filled = filling => filled.map_err(|reason| format!("cannot write the initial keys: {reason}")),
+            filled = filling => {
+                filled.map_err(|reason| format!("cannot write the initial keys: {reason}"))
+            }
             () = progress => Ok(()),
             _ = ctrl_c() => Err("interrupted before the measurement started".to_owned()),
         };

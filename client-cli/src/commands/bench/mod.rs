@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
+use hearth_workload::load::request::KEYS_MAX;
 
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
 use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_workload::load::request::KEYS_MAX;
 
 mod compare;
 mod hdr_log;
@@ -62,7 +62,7 @@ pub enum Bench {
     Get {
         /// Read consistency options.
         #[command(flatten)]
-        freshness: ConsistencyArgs,
+        read_args: ConsistencyArgs,
         /// Load options.
         #[command(flatten)]
         load: LoadArgs,
@@ -77,7 +77,7 @@ pub enum Bench {
         reads: u32,
         /// Read consistency options.
         #[command(flatten)]
-        freshness: ConsistencyArgs,
+        read_args: ConsistencyArgs,
         /// Load options.
         #[command(flatten)]
         load: LoadArgs,
@@ -94,7 +94,7 @@ pub enum Bench {
         #[command(flatten)]
         data: DataArgs,
     },
-    /// Append ages
+    /// Append to age lists
     Age {
         /// Load options.
         #[command(flatten)]
@@ -141,10 +141,18 @@ pub struct LoadArgs {
     pub warm_up: Duration,
     /// Total requests per second across all connections. Latency is measured from each request's
     /// scheduled time, so a stall counts against every request it delays [default: unlimited]
-    #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    #[arg(
+        long,
+        value_name = "PER_SECOND",
+        value_parser = clap::value_parser!(u32).range(1..=10_000_000)
+    )]
     pub rate: Option<u32>,
     /// Number of load generator threads. One thread can keep up with several nodes
-    #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=256))]
+    #[arg(
+        long,
+        default_value_t = 1,
+        value_parser = RangedU64ValueParser::<usize>::new().range(1..=256)
+    )]
     pub threads: usize,
     /// Random seed for key selection. The same seed selects the same keys [default: random]
     #[arg(long)]
@@ -152,8 +160,8 @@ pub struct LoadArgs {
     /// Write an HTML report with charts to this file
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Write an HdrHistogram interval log to this file, with latencies in nanoseconds per second
-    /// and request type
+    /// Write an HdrHistogram interval log to this file: one histogram per second and request type,
+    /// with latencies in nanoseconds
     #[arg(long, value_name = "FILE")]
     pub hdr_log: Option<PathBuf>,
 }
@@ -162,14 +170,22 @@ pub struct LoadArgs {
 #[derive(Debug, Clone, clap::Args)]
 pub struct DataArgs {
     /// Number of keys
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=i64::from(KEYS_MAX)))]
+    #[arg(
+        long,
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(KEYS_MAX))
+    )]
     pub keys: u32,
     /// Select keys from a Zipf distribution with this exponent, e.g. 0.99 [default: uniform
     /// distribution]
     #[arg(long, value_name = "EXPONENT")]
     pub zipf: Option<f64>,
     /// Size of each value, in bytes
-    #[arg(long, default_value_t = 256, value_parser = RangedU64ValueParser::<usize>::new().range(..=VALUE_BYTES_MAX))]
+    #[arg(
+        long,
+        default_value_t = 256,
+        value_parser = RangedU64ValueParser::<usize>::new().range(..=VALUE_BYTES_MAX)
+    )]
     pub value_bytes: usize,
     /// Key prefix. The benchmark's keys are removed after the run
     #[arg(long, default_value = "bench/")]
@@ -194,16 +210,16 @@ impl Bench {
                 data,
             } => (workload::batch(data, operations, json), load),
             Self::Get {
-                freshness,
+                read_args,
                 load,
                 data,
-            } => (workload::get(data, freshness.consistency()), load),
+            } => (workload::get(data, read_args.consistency()), load),
             Self::Mixed {
                 reads,
-                freshness,
+                read_args,
                 load,
                 data,
-            } => (workload::mixed(data, freshness.consistency(), reads), load),
+            } => (workload::mixed(data, read_args.consistency(), reads), load),
             Self::Txn { load, data } => (workload::txn(data), load),
             Self::Age { load, data } => (workload::age(data), load),
             Self::Cpu { load } => (workload::simple("cpu", "/cpu"), load),

@@ -6,13 +6,13 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use hdrhistogram::Histogram;
+use hearth_client::endpoint::Endpoint;
+use hearth_workload::load::Samples;
 use serde::{Deserialize, Serialize};
 
 use super::{DataArgs, LoadArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::endpoint::Endpoint;
-use hearth_workload::load::Samples;
 
 /// Utilization of the busiest thread above which the load generator is considered the bottleneck.
 const BUSY_MAX: f64 = 0.9;

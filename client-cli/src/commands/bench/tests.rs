@@ -1,8 +1,9 @@
 //! Tests for the requests, measurements and output of `hearth bench`.
 
+use hearth_client::mock_server::{MockServer, json, problem};
+
 use super::report::Report;
 use crate::commands::tests::{hearth, hearth_with_stderr};
-use hearth_client::mock_server::{MockServer, json, problem};
 
 /// Runs a short benchmark against a mock server that sends the given replies.
 async fn run(
@@ -110,6 +111,15 @@ async fn saves_renders_and_compares_runs() {
     assert!(
         compared.starts_with("REQUEST  MEASURE") && compared.matches("1.00\n").count() == 7,
         "{compared}"
+    );
+    let other = path("other.json");
+    std::fs::write(&other, text.replace(r#""threads":1"#, r#""threads":4"#)).unwrap();
+    let (_, notes, result) =
+        hearth_with_stderr("127.0.0.1:1", &["bench", "compare", &saved, &other]).await;
+    result.unwrap();
+    assert!(
+        notes.contains("; 1 thread)") && notes.contains("; 4 threads)"),
+        "{notes}"
     );
     let (_, result) = hearth("127.0.0.1:1", &["bench", "compare", &saved, &log]).await;
     assert!(

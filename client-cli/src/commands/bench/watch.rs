@@ -4,17 +4,6 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-
-use super::measure::{self, Observable};
-use super::report::{Report, Settings};
-use crate::support::duration;
-use crate::support::failure::Failure;
-use crate::support::output::Output;
-use crate::support::scratch;
-use crate::support::scratch::{reachable_endpoints, unique_prefix};
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
@@ -23,6 +12,16 @@ use hearth_client::kv::Put;
 use hearth_client::watch::{Watch as Stream, WatchOptions};
 use hearth_workload::check::record::client_per_endpoint;
 use hearth_workload::load::{Pace, Recorder, Samples};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::measure::{self, Observable};
+use super::report::{Report, Settings};
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use crate::support::scratch::{reachable_endpoints, unique_prefix};
+use crate::support::{duration, scratch};
 
 /// Maximum time to wait for each remaining event after the last write.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,7 +33,12 @@ pub struct Watch {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     pub streams: u32,
     /// Writes per second. Every write is delivered to every stream
-    #[arg(long, value_name = "PER_SECOND", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    #[arg(
+        long,
+        value_name = "PER_SECOND",
+        default_value_t = 100,
+        value_parser = clap::value_parser!(u32).range(1..=100_000)
+    )]
     pub rate: u32,
     /// Duration of the write phase
     #[arg(long, default_value = "10s", value_parser = duration::parse)]
@@ -233,8 +237,13 @@ async fn follow(
         tokio::select! {
             event = timeout(wait_limit, stream.next_event()) => match event {
                 Ok(Ok(event)) => next = shared.record_event(&event.key, next) + 1,
-                Ok(Err(error)) => return shared.recorder.record_failure(&format!("a watch stream failed: {error}")),
-                Err(_) => return shared.recorder.record_failure("timed out waiting for the last events"),
+                Ok(Err(error)) => {
+                    let reason = format!("a watch stream failed: {error}");
+                    return shared.recorder.record_failure(&reason);
+                }
+                Err(_) => {
+                    return shared.recorder.record_failure("timed out waiting for the last events");
+                }
             },
             _ = total_rx.changed() => {}
         }

@@ -1,11 +1,5 @@
 //! Defines the requests of each workload.
 
-use hyper::Method;
-use serde_json::json;
-
-use super::DataArgs;
-use crate::support::failure::Failure;
-use crate::support::scratch::unique_prefix;
 use hearth_client::batch;
 use hearth_client::batch::Operation;
 use hearth_client::client::Call;
@@ -15,6 +9,12 @@ use hearth_client::path::{Query, resource_path};
 use hearth_client::retry::RequestKind;
 use hearth_client::txn::{Op, Txn};
 use hearth_workload::load::KeyDistribution;
+use hyper::Method;
+use serde_json::json;
+
+use super::DataArgs;
+use crate::support::failure::Failure;
+use crate::support::scratch::unique_prefix;
 
 /// Builds the request for a key.
 type MakeCall = Box<dyn Fn(&str) -> Result<Call, Error>>;

@@ -5,6 +5,11 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use hearth_client::client::{Call, Client};
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_client::options::Options;
+use hearth_client::retry::RequestKind;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
@@ -15,11 +20,6 @@ use tokio::time::{sleep, timeout};
 use crate::support::failure::Failure;
 use crate::support::hearthd::hearthd_path;
 use crate::sys;
-use hearth_client::client::{Call, Client};
-use hearth_client::endpoint::Endpoint;
-use hearth_client::error::Error;
-use hearth_client::options::Options;
-use hearth_client::retry::RequestKind;
 
 const NODES: u16 = 3;
 /// Range searched for free ports. Lies below the ephemeral port range.

@@ -1,28 +1,28 @@
 //! `hearth check`: verifies a cluster's consistency guarantees under load.
 //!
-//! [`hearth_workload::check`] provides the workload and the checkers. This module adds the command itself, an
-//! optional local cluster with fault injection (`faults`), and the report (`verdict`).
+//! [`hearth_workload::check`] provides the workload and the checkers. This module adds the
+//! command itself, an optional local cluster with fault injection (`faults`), and the report
+//! (`verdict`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_workload::check::record::Record;
+use hearth_workload::check::{clients, lists};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::unix::SignalKind;
 use tokio::time::sleep;
 
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
-use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::support::scratch;
 use crate::support::scratch::{reachable_endpoints, unique_prefix};
-use hearth_client::client::Client;
-use hearth_client::endpoint::Endpoint;
-use hearth_workload::check::record::Record;
-use hearth_workload::check::{clients, lists};
+use crate::support::{duration, scratch};
 
 mod faults;
 mod verdict;
@@ -56,12 +56,12 @@ pub struct Check {
     /// Start a local three-node cluster, and kill and pause its nodes during the check
     #[arg(long)]
     pub faults: bool,
-    /// Also request sums and run the local program
+    /// Also send requests to the compute endpoints, /cpu and /local_program
     #[arg(long)]
     pub compute: bool,
     /// Read consistency options. Any level other than linearizable should fail the check.
     #[command(flatten)]
-    pub freshness: ConsistencyArgs,
+    pub read_args: ConsistencyArgs,
     /// Random seed. The same seed generates the same requests [default: random]
     #[arg(long)]
     pub seed: Option<u64>,
@@ -81,8 +81,8 @@ impl Check {
         output: &mut Output<'_>,
     ) -> Result<(), Failure> {
         if self.duration > DURATION_MAX {
-            let message = "--duration must be at most 1h, because the entire history is kept in memory \
-                until it is checked";
+            let message = "--duration must be at most 1h, because the entire history is kept in \
+                memory until it is checked";
             return Err(Failure::Usage(message.to_owned()));
         }
         if let Some(path) = &self.html {
@@ -145,7 +145,7 @@ impl Check {
         let options = clients::Options {
             clients: self.clients,
             duration: self.duration,
-            consistency: self.freshness.consistency(),
+            consistency: self.read_args.consistency(),
             compute: self.compute,
             seed,
             prefix: prefix.to_owned(),

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hearth_client::mock_server::closed_endpoint;
+use hearth_workload::check::record::Record;
+
 use super::faults::{Fault, FaultKind};
 use super::verdict::{CheckRun, Verdict};
 use crate::commands::tests::hearth;
-use hearth_client::mock_server::closed_endpoint;
-use hearth_workload::check::record::Record;
 
 #[tokio::test]
 async fn fails_without_cluster() {

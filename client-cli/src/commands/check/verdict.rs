@@ -8,16 +8,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use serde_json::json;
-
-use super::faults::{Fault, FaultKind};
-use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
 use hearth_workload::check::record::Record;
 use hearth_workload::check::{
     Change, Key, Operation, Request, Response, Violation, search, timeline,
 };
 use hearth_workload::load::recorder::histogram;
+use serde_json::json;
+
+use super::faults::{Fault, FaultKind};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
 
 /// Number of trailing entries in `CATEGORIES` that apply only with `--compute`.
 const COMPUTE_CATEGORIES: usize = 2;
@@ -154,7 +154,9 @@ impl Verdict {
 
     /// Renders the verdict as a self-contained HTML page.
     pub(super) fn to_html(&self) -> String {
-        const STYLE: &str = "body{font:16px sans-serif;margin:2em;color:#222;background:#fff}table{border-collapse:collapse}td{padding:.2em .6em;border-bottom:1px solid #ccc}td.time{width:30em}i{display:block;height:1em;background:#36c}";
+        const STYLE: &str = "body{font:16px sans-serif;margin:2em;color:#222;background:#fff}\
+            table{border-collapse:collapse}td{padding:.2em .6em;border-bottom:1px solid #ccc}\
+            td.time{width:30em}i{display:block;height:1em;background:#36c}";
         let mut page = format!(
             "<!doctype html><html lang=en><meta charset=utf-8><title>hearth \
              check</title><style>{STYLE}</style><h1>hearth check</h1><p>{}<table>",
@@ -258,24 +260,29 @@ impl Verdict {
                 .map(|operation| format!("client {}: {operation}", operation.client));
             json!({"what": violation.description, "operations": lines.collect::<Vec<_>>()})
         };
-        let subject = |CategoryStats {
-                           name,
-                           completed,
-                           rejected,
-                           unknown,
-                           ..
-                       }: &CategoryStats| json!({"about": name, "answered": completed, "refused": rejected, "unknown": unknown});
+        let category = |stats: &CategoryStats| {
+            json!({
+                "about": stats.name,
+                "answered": stats.completed,
+                "refused": stats.rejected,
+                "unknown": stats.unknown,
+            })
+        };
         let fault = |kind: FaultKind| {
             let (injected, effective) = self.run.fault_counts(kind);
             json!({"fault": kind.name(), "times": injected, "noticed": effective})
         };
+        let faults = FaultKind::ALL
+            .into_iter()
+            .filter(|_| self.run.faults.is_some());
+        let violations = self.violations.iter().take(PRINTED_VIOLATIONS_MAX);
         json!({
             "linearizable": self.violations.is_empty() && self.inconclusive_reasons.is_empty(),
-            "answers": self.categories.iter().map(|subject| subject.completed).sum::<u64>(),
-            "subjects": self.categories.iter().map(subject).collect::<Vec<_>>(),
-            "faults": FaultKind::ALL.into_iter().filter(|_| self.run.faults.is_some()).map(fault).collect::<Vec<_>>(),
+            "answers": self.categories.iter().map(|stats| stats.completed).sum::<u64>(),
+            "subjects": self.categories.iter().map(category).collect::<Vec<_>>(),
+            "faults": faults.map(fault).collect::<Vec<_>>(),
             "violations_total": self.violations.len(),
-            "violations": self.violations.iter().take(PRINTED_VIOLATIONS_MAX).map(violation).collect::<Vec<_>>(),
+            "violations": violations.map(violation).collect::<Vec<_>>(),
             "doubts": self.inconclusive_reasons,
             "seed": self.seed,
         })

@@ -1,14 +1,14 @@
 //! `hearth cluster add`
 
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+use hearth_client::membership::{MembershipChange, MembershipChangeResponse, NewMember, NewRole};
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_change};
 use super::start::{NewNode, cannot_reach_members, issue_command, start_command};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
-use hearth_client::endpoint::Endpoint;
-use hearth_client::membership::{MembershipChange, MembershipChangeResponse, NewMember, NewRole};
 
 /// Reserves a member ID for a new node and prints the command that starts it.
 #[derive(Debug, clap::Args)]
@@ -35,7 +35,7 @@ pub struct Add {
     pub learner: bool,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: ConfirmArgs,
+    pub confirm_args: ConfirmArgs,
 }
 
 /// JSON output: the membership change and the start command.
@@ -59,14 +59,14 @@ impl Add {
             replaces: None,
             is_secured: client.endpoints().any(Endpoint::is_tls),
         };
-        add(&node, &self.consent, client, output).await
+        add(&node, &self.confirm_args, client, output).await
     }
 }
 
 /// Reserves a member ID for `node` and prints how to start it.
 pub(super) async fn add(
     node: &NewNode<'_>,
-    consent: &ConfirmArgs,
+    confirm_args: &ConfirmArgs,
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
@@ -81,7 +81,7 @@ pub(super) async fn add(
         },
         replaces: node.replaces.map(str::to_owned),
     });
-    let Some(changed) = apply_change(&change, consent, client, output).await? else {
+    let Some(changed) = apply_change(&change, confirm_args, client, output).await? else {
         return Ok(());
     };
     if output.format == Format::Table {
@@ -136,8 +136,9 @@ pub(super) async fn add(
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::tests::hearth_with_stderr;
     use hearth_client::mock_server::{MockServer, json, problem};
+
+    use crate::commands::tests::hearth_with_stderr;
 
     const CHANGED: &str = r#"{"change":"add n4","dry_run":false,"revision":7,
         "before":{"leader":"n1","quorum":1,"failures_left":0,"members":[]},

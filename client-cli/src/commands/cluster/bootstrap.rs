@@ -10,7 +10,8 @@ use crate::support::hearthd::exec_hearthd;
 /// Runs `hearthd bootstrap`. Looks for `hearthd` next to this executable, then in PATH.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Run it on the machine of the initial member whose name sorts first, before or after starting the node.
+Run it on the machine of the initial member whose name sorts first, before or after starting the \
+node.
 Do not run it for a node that lost its disk: start that node with --rejoin.")]
 pub struct Bootstrap {
     /// The node's data directory

@@ -3,15 +3,15 @@
 use std::io::{self, Write};
 
 use clap::Args;
-
-use crate::support::confirm::{confirm, require_terminal};
-use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
 use hearth_client::client::Client;
 use hearth_client::cluster::Role;
 use hearth_client::membership::{
     ChangeMode, MemberSummary, Membership, MembershipChange, MembershipChangeResponse,
 };
+
+use crate::support::confirm::{confirm, require_terminal};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
 
 /// Options for confirming a membership change.
 #[derive(Debug, Default, Args)]

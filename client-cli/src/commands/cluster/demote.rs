@@ -1,10 +1,11 @@
 //! `hearth cluster demote`
 
+use hearth_client::client::Client;
+use hearth_client::membership::MembershipChange;
+
 use super::change::{ConfirmArgs, apply_and_report};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_client::client::Client;
-use hearth_client::membership::MembershipChange;
 
 /// Demotes a voter to a learner.
 #[derive(Debug, clap::Args)]
@@ -17,7 +18,7 @@ pub struct Demote {
     pub member: String,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: ConfirmArgs,
+    pub confirm_args: ConfirmArgs,
 }
 
 impl Demote {
@@ -25,7 +26,7 @@ impl Demote {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         apply_and_report(
             &MembershipChange::Demote(self.member),
-            &self.consent,
+            &self.confirm_args,
             client,
             output,
         )

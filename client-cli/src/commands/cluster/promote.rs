@@ -1,10 +1,11 @@
 //! `hearth cluster promote`
 
+use hearth_client::client::Client;
+use hearth_client::membership::MembershipChange;
+
 use super::change::{ConfirmArgs, apply_and_report};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_client::client::Client;
-use hearth_client::membership::MembershipChange;
 
 /// Promotes a learner to a voter.
 #[derive(Debug, clap::Args)]
@@ -18,7 +19,7 @@ pub struct Promote {
     pub member: String,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: ConfirmArgs,
+    pub confirm_args: ConfirmArgs,
 }
 
 impl Promote {
@@ -26,7 +27,7 @@ impl Promote {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         apply_and_report(
             &MembershipChange::Promote(self.member),
-            &self.consent,
+            &self.confirm_args,
             client,
             output,
         )

@@ -1,10 +1,11 @@
 //! `hearth cluster remove`
 
+use hearth_client::client::Client;
+use hearth_client::membership::MembershipChange;
+
 use super::change::{ConfirmArgs, apply_and_report};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_client::client::Client;
-use hearth_client::membership::MembershipChange;
 
 /// Permanently removes a member.
 #[derive(Debug, clap::Args)]
@@ -18,7 +19,7 @@ pub struct Remove {
     pub member: String,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: ConfirmArgs,
+    pub confirm_args: ConfirmArgs,
 }
 
 impl Remove {
@@ -26,7 +27,7 @@ impl Remove {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         apply_and_report(
             &MembershipChange::Remove(self.member),
-            &self.consent,
+            &self.confirm_args,
             client,
             output,
         )

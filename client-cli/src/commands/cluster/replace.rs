@@ -1,12 +1,13 @@
 //! `hearth cluster replace`
 
+use hearth_client::client::Client;
+use hearth_client::endpoint::Endpoint;
+
 use super::add::add;
 use super::change::ConfirmArgs;
 use super::start::NewNode;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_client::client::Client;
-use hearth_client::endpoint::Endpoint;
 
 /// Reserves a member ID for a node that replaces an existing member, and prints the command that
 /// starts it.
@@ -31,7 +32,7 @@ pub struct Replace {
     pub http: Option<Endpoint>,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: ConfirmArgs,
+    pub confirm_args: ConfirmArgs,
 }
 
 impl Replace {
@@ -45,6 +46,6 @@ impl Replace {
             replaces: Some(&self.old),
             is_secured: client.endpoints().any(Endpoint::is_tls),
         };
-        add(&node, &self.consent, client, output).await
+        add(&node, &self.confirm_args, client, output).await
     }
 }

@@ -125,8 +125,8 @@ mod tests {
             replaces: None,
             is_secured,
         };
-        let addresses = "--peer-listen 0.0.0.0:7080 --peer-advertise host4:7080 --http-listen 0.0.0.0:8080 \
-            --http-advertise host4:8080";
+        let addresses = "--peer-listen 0.0.0.0:7080 --peer-advertise host4:7080 --http-listen \
+            0.0.0.0:8080 --http-advertise host4:8080";
         let expected =
             format!("hearthd --config n4/hearthd.toml --name n4 --join host1:7080 {addresses}");
         assert_eq!(start_command(&node(true), &cluster), expected);

@@ -2,13 +2,13 @@
 
 use std::io;
 
+use hearth_client::membership::MembershipChangeResponse;
+use hearth_client::mock_server::{Reply, json as reply, text_reply};
 use serde_json::json;
 
 use super::change::print_preview;
 use crate::commands::tests::Transcript;
 use crate::support::output::{Format, Output};
-use hearth_client::membership::MembershipChangeResponse;
-use hearth_client::mock_server::{Reply, json as reply, text_reply};
 
 /// Builds a membership from entries such as `n1 voter` or `n3 voter unreachable`. The first entry
 /// is the leader.

@@ -2,12 +2,13 @@
 
 use std::cmp::Reverse;
 
-use super::change::{ConfirmArgs, apply_change};
-use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
 use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Role, State};
 use hearth_client::membership::MembershipChange;
+
+use super::change::{ConfirmArgs, apply_change};
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
 
 /// Transfers leadership to another voter.
 #[derive(Debug, clap::Args)]
@@ -21,7 +22,7 @@ pub struct Transfer {
     pub to: Option<String>,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: ConfirmArgs,
+    pub confirm_args: ConfirmArgs,
 }
 
 impl Transfer {
@@ -29,12 +30,12 @@ impl Transfer {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         // Choose the target on the client, so that the confirmation prompt can name it.
         let to = match self.to {
-            None if !self.consent.yes => successor(&client.cluster().await?),
+            None if !self.confirm_args.yes => successor(&client.cluster().await?),
             to => to,
         };
         let Some(changed) = apply_change(
             &MembershipChange::Transfer(to),
-            &self.consent,
+            &self.confirm_args,
             client,
             output,
         )

@@ -1,11 +1,12 @@
 //! `hearth cluster update-address`
 
-use super::change::{ConfirmArgs, apply_and_report};
-use crate::support::failure::Failure;
-use crate::support::output::Output;
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::membership::{MembershipChange, NewAddress};
+
+use super::change::{ConfirmArgs, apply_and_report};
+use crate::support::failure::Failure;
+use crate::support::output::Output;
 
 /// Updates the address of a member that cannot announce it itself.
 #[derive(Debug, clap::Args)]
@@ -14,7 +15,9 @@ use hearth_client::membership::{MembershipChange, NewAddress};
         only if the node and the other members can no longer reach each other.\n\
         With -o json: the response of PUT /v1/cluster/members/{member}/address."
 )]
-#[command(group(clap::ArgGroup::new("address").required(true).multiple(true).args(["peer", "http"])))]
+#[command(group(
+    clap::ArgGroup::new("address").required(true).multiple(true).args(["peer", "http"])
+))]
 pub struct UpdateAddress {
     /// Name or ID of the member
     pub member: String,
@@ -26,7 +29,7 @@ pub struct UpdateAddress {
     pub http: Option<Endpoint>,
     /// Confirmation options.
     #[command(flatten)]
-    pub consent: ConfirmArgs,
+    pub confirm_args: ConfirmArgs,
 }
 
 impl UpdateAddress {
@@ -41,6 +44,6 @@ impl UpdateAddress {
             member: self.member,
             address,
         };
-        apply_and_report(&change, &self.consent, client, output).await
+        apply_and_report(&change, &self.confirm_args, client, output).await
     }
 }

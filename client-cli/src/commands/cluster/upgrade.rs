@@ -1,14 +1,14 @@
 //! `hearth cluster upgrade`
 
+use hearth_client::client::Client;
+use hearth_client::cluster::{ClusterStatus, Member};
+use hearth_client::error::{Error, Outcome};
+use hearth_client::membership::{ChangeMode, MembershipChange};
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_and_report};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
-use hearth_client::cluster::{ClusterStatus, Member};
-use hearth_client::error::{Error, Outcome};
-use hearth_client::membership::{ChangeMode, MembershipChange};
 
 /// The risk that `--commit` accepts implicitly.
 const NO_DOWNGRADE: &str = "no-downgrade";

@@ -1,9 +1,10 @@
 //! `hearth cluster verify`: checks that all members hold the same data.
 
-use crate::support::failure::Failure;
-use crate::support::output::{Colour, Format, Output};
 use hearth_client::client::Client;
 use hearth_client::verification::{FindingKind, MemberVerification, VerifyResponse};
+
+use crate::support::failure::Failure;
+use crate::support::output::{Colour, Format, Output};
 
 /// Makes every member hash its data at the same revision, and compares the hashes.
 ///
@@ -79,9 +80,10 @@ fn summary(verification: &VerifyResponse) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use hearth_client::mock_server::{MockServer, json};
+
     use crate::commands::tests::{hearth, stdout_of};
     use crate::support::failure::Failure;
-    use hearth_client::mock_server::{MockServer, json};
 
     const DIFFERENT: &str = r#"{"equal":false,"complete":true,"revision":77,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},

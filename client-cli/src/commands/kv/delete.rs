@@ -1,16 +1,16 @@
 //! `hearth kv delete`
 
 use clap::ArgGroup;
+use hearth_client::client::Client;
+use hearth_client::kv;
+use hearth_client::kv::Condition;
+use hearth_client::list::{List, PAGE_KEYS_MAX};
 use serde::Serialize;
 
 use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
-use hearth_client::kv;
-use hearth_client::kv::Condition;
-use hearth_client::list::{List, PAGE_KEYS_MAX};
 
 /// Deletes a key, or atomically deletes all keys with a prefix.
 #[derive(Debug, clap::Args)]
@@ -119,20 +119,19 @@ async fn delete_prompt(prefix: &str, client: &Client) -> Result<String, Failure>
         ..List::default()
     };
     let page = client.kv_list(&list).await?;
-    let more = if page.next.is_some() {
-        "more than "
-    } else {
-        ""
-    };
+    if page.next.is_some() {
+        return Ok(format!(
+            "Delete all keys that begin with {prefix:?} (more than {})?",
+            page.items.len()
+        ));
+    }
     let count = format_key_count(page.items.len() as u64);
     let begin = if page.items.len() == 1 {
         "begins"
     } else {
         "begin"
     };
-    Ok(format!(
-        "Delete the {more}{count} that {begin} with {prefix:?}?"
-    ))
+    Ok(format!("Delete the {count} that {begin} with {prefix:?}?"))
 }
 
 fn format_key_count(count: u64) -> String {

@@ -1,10 +1,11 @@
 //! `hearth kv export`
 
+use hearth_client::client::Client;
+
 use super::list::List;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
 
 /// Prints keys and values as JSON lines, for `hearth kv import`.
 #[derive(Debug, clap::Args)]
@@ -19,7 +20,7 @@ pub struct Export {
     pub prefix: String,
     /// Read consistency of the first page. Later pages are at least as recent.
     #[command(flatten)]
-    pub freshness: ConsistencyArgs,
+    pub read_args: ConsistencyArgs,
 }
 
 impl Export {
@@ -34,7 +35,7 @@ impl Export {
             reverse: false,
             values: true,
             keys_only: false,
-            freshness: self.freshness,
+            read_args: self.read_args,
         };
         list.run(client, output).await
     }

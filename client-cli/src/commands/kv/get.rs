@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use hearth_client::client::Client;
+use hearth_client::kv::Value;
 use serde::Serialize;
 
 use super::format::{ValueOutput, to_millis};
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
-use hearth_client::kv::Value;
 
 /// Prints the exact bytes of a value. On a terminal, adds a missing final newline and does not
 /// print binary values.
@@ -25,7 +25,7 @@ pub struct Get {
     pub key: String,
     /// Read consistency options.
     #[command(flatten)]
-    pub freshness: ConsistencyArgs,
+    pub read_args: ConsistencyArgs,
     /// Write the value to this file, overwriting it; `-` writes to stdout even if the value is
     /// binary
     #[arg(long, value_name = "FILE")]
@@ -48,7 +48,7 @@ impl Get {
     /// Fetches and prints the value.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let value = client
-            .kv_get(&self.key, self.freshness.consistency())
+            .kv_get(&self.key, self.read_args.consistency())
             .await?;
         let value = value.ok_or_else(|| Failure::KeyNotFound(self.key.clone()))?;
         let file = self

@@ -8,6 +8,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
+use hearth_client::batch::{BODY_BYTES_MAX, BatchOpResult, OPERATIONS_MAX, Operation};
+use hearth_client::client::Client;
+use hearth_client::error::{Error, Problem};
+use hearth_client::idempotency::IdempotencyKey;
+use hearth_client::kv::Condition;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 use serde_json::json;
@@ -15,11 +20,6 @@ use serde_json::json;
 use crate::support::arguments::FenceArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::batch::{BODY_BYTES_MAX, BatchOpResult, OPERATIONS_MAX, Operation};
-use hearth_client::client::Client;
-use hearth_client::error::{Error, Problem};
-use hearth_client::idempotency::IdempotencyKey;
-use hearth_client::kv::Condition;
 
 /// Maximum line length. Fits a 1 MiB value with every byte escaped, plus the other fields.
 const LINE_BYTES_MAX: u64 = 8 << 20;
@@ -332,11 +332,11 @@ fn rejected_operation(error: &Error) -> Option<(usize, &str)> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use hearth_client::error::Outcome;
 
     use super::*;
     use crate::commands::Cli;
     use crate::exit_report::ExitReport;
-    use hearth_client::error::Outcome;
 
     #[test]
     fn reports_unknown_outcome_without_idempotency_key() {

@@ -1,5 +1,8 @@
 //! `hearth kv list`
 
+use hearth_client::client::Client;
+use hearth_client::list;
+use hearth_client::list::{Item, PAGE_KEYS_MAX};
 use serde::Serialize;
 
 use super::format::{ValueOutput, preview, to_millis};
@@ -7,9 +10,6 @@ use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Columns, Format, Output};
 use crate::support::text::{format_size, format_ttl};
-use hearth_client::client::Client;
-use hearth_client::list;
-use hearth_client::list::{Item, PAGE_KEYS_MAX};
 
 /// Lists keys in byte order.
 #[derive(Debug, clap::Args)]
@@ -29,7 +29,12 @@ pub struct List {
     #[arg(long, value_name = "KEY")]
     pub after: Option<String>,
     /// Maximum number of keys to list
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 100,
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
     pub limit: u64,
     /// List all keys, page by page. Concurrent writes may or may not be included
     #[arg(long, conflicts_with = "limit")]
@@ -45,7 +50,7 @@ pub struct List {
     pub keys_only: bool,
     /// Read consistency of the first page. Later pages are at least as recent.
     #[command(flatten)]
-    pub freshness: ConsistencyArgs,
+    pub read_args: ConsistencyArgs,
 }
 
 #[derive(Serialize)]
@@ -73,7 +78,7 @@ impl List {
             page_keys: Some(page_keys),
             values: self.values,
             reverse: self.reverse,
-            consistency: self.freshness.consistency(),
+            consistency: self.read_args.consistency(),
         });
         let mut table = Columns::new([
             "KEY",

@@ -4,6 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::ArgGroup;
+use hearth_client::client::Client;
+use hearth_client::error::Error;
+use hearth_client::kv;
+use hearth_client::kv::Condition;
 use serde::Serialize;
 
 use super::input::read_input;
@@ -11,10 +15,6 @@ use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
-use hearth_client::error::Error;
-use hearth_client::kv;
-use hearth_client::kv::Condition;
 
 /// Sets a key to a value.
 #[derive(Debug, clap::Args)]

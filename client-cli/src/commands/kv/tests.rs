@@ -1,8 +1,9 @@
 //! Tests for the requests and output of the `hearth kv` commands.
 
+use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, problem};
+
 use crate::commands::tests::{hearth, hearth_with_stderr, stdout_of};
 use crate::support::failure::Failure;
-use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, problem};
 
 fn value(bytes: &[u8]) -> Reply {
     let headers = vec![
@@ -297,7 +298,7 @@ async fn kv_delete_prefix_prompts_and_prints_count() {
     let Err(Failure::Usage(text)) = result else {
         panic!("{result:?}")
     };
-    let question = "Delete the more than 1 key that begins with \"a/\"?";
+    let question = "Delete all keys that begin with \"a/\" (more than 1)?";
     assert_eq!(
         text,
         format!(

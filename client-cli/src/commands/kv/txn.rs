@@ -2,14 +2,15 @@
 
 use std::path::PathBuf;
 
+use hearth_client::client::Client;
+use hearth_client::txn;
+use hearth_client::txn::{TxnOpResult, TxnResponse};
+
 use super::format::preview;
 use super::input::read_input;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
-use hearth_client::txn;
-use hearth_client::txn::{TxnOpResult, TxnResponse};
 
 /// Applies several operations atomically: those in `then` if all conditions in `if` hold, otherwise
 /// those in `else`.
@@ -18,16 +19,18 @@ use hearth_client::txn::{TxnOpResult, TxnResponse};
 The transaction is a JSON object. Every part is optional:
 
   {\"if\":   [{\"key\":\"lock\",\"exists\":false}, {\"key\":\"mode\",\"text\":\"on\"}],
-   \"then\": [{\"op\":\"put\",\"key\":\"lock\",\"text\":\"me\",\"ttl\":\"30s\"}, {\"op\":\"add\",\"key\":\"visits\"}],
+   \"then\": [{\"op\":\"put\",\"key\":\"lock\",\"text\":\"me\",\"ttl\":\"30s\"}, {\"op\":\"add\",\
+    \"key\":\"visits\"}],
    \"else\": [{\"op\":\"get\",\"key\":\"lock\"}]}
 
-A condition has a key and one of exists (true or false), revision (0 means that the key is absent), text, or value (base64). \
-The operations are put (key, text or value, optional content_type, optional ttl or session), delete (key), get (key) and add (key, \
-optional by, default 1; the value is a decimal 64-bit integer). Each operation sees the effects of earlier ones. The limit is 128 \
-operations and 128 conditions.
+A condition has a key and one of exists (true or false), revision (0 means that the key is \
+absent), text, or value (base64). The operations are put (key, text or value, optional \
+content_type, optional ttl or session), delete (key), get (key) and add (key, optional by, \
+default 1; the value is a decimal 64-bit integer). Each operation sees the effects of earlier \
+ones. The limit is 128 operations and 128 conditions.
 
-The command succeeds even if `else` was applied. With -o json: {\"succeeded\",\"revision\",\"results\":[{\"op\",\"key\",…}]}, with values in \
-base64.")]
+The command succeeds even if `else` was applied. With -o json: {\"succeeded\",\"revision\",\
+\"results\":[{\"op\",\"key\",…}]}, with values in base64.")]
 pub struct Txn {
     /// File containing the transaction; `-` reads from stdin
     #[arg(default_value = "-")]

@@ -3,6 +3,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use hearth_client::client::Client;
+use hearth_client::watch::{Change, Event, WatchOptions, WatchUpdate};
 use serde::Serialize;
 
 use super::format::{ValueOutput, preview, to_millis};
@@ -10,8 +12,6 @@ use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::{Columns, Format, Output};
 use crate::support::text::format_size;
-use hearth_client::client::Client;
-use hearth_client::watch::{Change, Event, WatchOptions, WatchUpdate};
 
 /// Streams every change to keys with a prefix, in revision order and exactly once. Stop it with
 /// Ctrl-C.

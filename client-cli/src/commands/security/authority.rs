@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use hearth_client::tokens::Role;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SerialNumber, date_time_ymd,
@@ -12,7 +13,6 @@ use rcgen::{
 use super::certificate::Certificate;
 use super::secret::random;
 use crate::support::failure::Failure;
-use hearth_client::tokens::Role;
 
 /// Amount by which new certificates are backdated, so that machines with slow clocks accept them
 /// immediately.

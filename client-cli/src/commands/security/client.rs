@@ -3,19 +3,18 @@
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
+use hearth_client::tls::format_timestamp;
+use hearth_client::tokens::Role;
 use serde::Serialize;
 
 use super::DIR;
 use super::authority::{Authority, Subject, Validity};
 use super::revoke::is_revoked;
-use crate::support::arguments::name;
-use crate::support::arguments::role_parser;
+use crate::support::arguments::{name, role_parser};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::shell_quote;
 use crate::support::{duration, private_files};
-use hearth_client::tls::format_timestamp;
-use hearth_client::tokens::Role;
 
 /// Issues or renews a client certificate. Revoke it with `hearth security revoke`.
 #[derive(Debug, clap::Args)]
@@ -34,7 +33,12 @@ pub struct Client {
     #[arg(long, value_name = "DIR", default_value = DIR)]
     pub dir: PathBuf,
     /// Validity period of the certificate, limited by that of the CA
-    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = duration::parse_long)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "365d",
+        value_parser = duration::parse_long
+    )]
     pub valid_for: Duration,
 }
 

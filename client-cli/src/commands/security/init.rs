@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hearth_client::tokens::Role;
 use serde::Serialize;
 
 use super::DIR;
@@ -17,7 +18,6 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::shell_quote;
 use crate::support::{duration, private_files};
-use hearth_client::tokens::Role;
 
 /// Name of the initial token and client certificate.
 const ADMIN: &str = "admin";
@@ -49,10 +49,20 @@ pub struct Init {
     #[arg(long, value_name = "DIR")]
     pub install_dir: Option<PathBuf>,
     /// Validity period of the certificates
-    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = duration::parse_long)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "365d",
+        value_parser = duration::parse_long
+    )]
     pub valid_for: Duration,
     /// Validity period of the CAs
-    #[arg(long, value_name = "DURATION", default_value = "3650d", value_parser = duration::parse_long)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "3650d",
+        value_parser = duration::parse_long
+    )]
     pub ca_valid_for: Duration,
 }
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
+use hearth_client::tls::format_timestamp;
 use serde::Serialize;
 
 use super::DIR;
@@ -16,7 +17,6 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::shell_quote;
 use crate::support::{duration, private_files};
-use hearth_client::tls::format_timestamp;
 
 /// Generates the directory for a new node, or renews the certificates of an existing node.
 #[derive(Debug, clap::Args)]
@@ -38,7 +38,12 @@ pub struct Issue {
     #[arg(long, value_name = "DIR")]
     pub install_dir: Option<PathBuf>,
     /// Validity period of the certificates, limited by that of the CA
-    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = duration::parse_long)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "365d",
+        value_parser = duration::parse_long
+    )]
     pub valid_for: Duration,
 }
 

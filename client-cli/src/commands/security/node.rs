@@ -5,6 +5,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use hearth_client::endpoint::is_loopback;
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
@@ -12,7 +13,6 @@ use super::authority::{Authority, IssuedCertificate, Subject, Validity};
 use crate::support::arguments::name;
 use crate::support::failure::Failure;
 use crate::support::private_files;
-use hearth_client::endpoint::is_loopback;
 
 /// Ports of the first node on a machine.
 const HTTP_PORT: u16 = 8080;
@@ -37,9 +37,9 @@ const PEER_FILES: [(&str, &str); 3] = [
     ("peer_ca", "peer-ca.crt"),
 ];
 /// Comment written above the commented-out [`PEER_FILES`] settings.
-const PEER_TLS_COMMENT: &str = "\n# Alternative to peer_secret; all nodes must use the same method. Certificates prevent one \
-    node from impersonating\n# another, but they expire, and a node with an expired certificate \
-    can no longer reach its peers.\n";
+const PEER_TLS_COMMENT: &str = "\n# Alternative to peer_secret; all nodes must use the same \
+    method. Certificates prevent one node from impersonating\n# another, but they expire, and a \
+    node with an expired certificate can no longer reach its peers.\n";
 /// Data directory of a node that is installed as a service.
 const INSTALLED_DATA: &str = "/var/lib/hearth";
 

@@ -14,11 +14,12 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::private_files;
 
-/// Revokes the file token and all client certificates with this name, by updating every tokens.toml
-/// in the directory.
+/// Revokes the token and all client certificates with this name, by updating every tokens.toml in
+/// the directory.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The revocation takes effect on a node when its tokens.toml is copied there. Later certificates need another name.
+The revocation takes effect on a node when its tokens.toml is copied there. A revoked \
+name cannot be reused for a new certificate.
 To revoke a token from `hearth token create`, use `hearth token revoke`.
 With -o json: {\"name\",\"files\":[]}.")]
 pub struct Revoke {

@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
+use hearth_client::tokens::Role;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 
 use crate::support::failure::Failure;
-use hearth_client::tokens::Role;
 
 /// A node's local token file (`security.tokens`).
 #[derive(Debug, Serialize, Deserialize)]

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use hearth_client::tls::format_timestamp;
 use serde::Serialize;
 
 use super::DIR;
@@ -13,7 +14,6 @@ use super::revoke::is_revoked;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::shell_quote;
-use hearth_client::tls::format_timestamp;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Certificates with fewer days left than this should be renewed.
@@ -179,7 +179,7 @@ impl CertificateStatus {
 
     fn to_output(&self) -> CertificateOutput<'_> {
         let Certificate {
-            common_name: whose,
+            common_name,
             role,
             names,
             ..
@@ -187,7 +187,7 @@ impl CertificateStatus {
         let days_left = self.days_left.unwrap_or_default();
         CertificateOutput {
             file: &self.file,
-            whose,
+            whose: common_name,
             role,
             names,
             ends_at: self.expiry_date(),

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use hearth_client::mock_server::{MockServer, json};
+use hearth_client::tokens::Role;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -20,8 +22,6 @@ use super::secret::{TokenFile, hash};
 use crate::commands::tests::{Transcript, run_parsed, without_environment};
 use crate::support::failure::Failure;
 use crate::usage::parse;
-use hearth_client::mock_server::{MockServer, json};
-use hearth_client::tokens::Role;
 
 /// Runs `hearth security LINE --dir DIR`. Returns the output and the result.
 async fn security(line: &str, dir: &Path) -> (String, Result<(), Failure>) {
@@ -110,10 +110,10 @@ fn is_client(dir: &Path, file: &str, ca: &str) -> bool {
 #[tokio::test]
 async fn init_creates_expected_files_with_owner_only_modes() {
     let (_root, dir) = initialized("init n1=10.0.0.1,node1.example n2=10.0.0.2").await;
-    let top_level = "admin.crt admin.key admin.token ca.crt ca.key n1 n2 peer-ca.crt peer-ca.key peer.secret \
-        tokens.toml";
-    let node = "ca.crt hearthd.toml peer-ca.crt peer.crt peer.key peer.secret server.crt server.key \
-        tokens.toml";
+    let top_level = "admin.crt admin.key admin.token ca.crt ca.key n1 n2 peer-ca.crt peer-ca.key \
+        peer.secret tokens.toml";
+    let node = "ca.crt hearthd.toml peer-ca.crt peer.crt peer.key peer.secret server.crt \
+        server.key tokens.toml";
     let node_files = |name: &str| {
         node.split(' ')
             .map(|file| format!("{name}/{file}"))
@@ -331,7 +331,7 @@ async fn configurations_list_all_nodes_and_files() {
             && security.len() == 8
     );
 
-    let (_folder, dir) = initialized("init n1=host1 --install-dir /etc/hearth").await;
+    let (_root, dir) = initialized("init n1=host1 --install-dir /etc/hearth").await;
     let table = toml::from_str::<toml::Table>(&read(&dir, "n1/hearthd.toml")).unwrap();
     assert_eq!(
         table["security"]["tls_key"].as_str(),

@@ -1,11 +1,12 @@
 //! `hearth session end`
 
-use crate::support::failure::Failure;
-use crate::support::output::Output;
 use hearth_client::client::Client;
 
-/// Closes a session, deleting its keys and releasing its locks. Its client finds out at the next
-/// renewal.
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+
+/// Closes a session, deleting its keys and releasing its locks. Its client detects this at the
+/// next renewal.
 #[derive(Debug, clap::Args)]
 pub struct End {
     /// Session ID, as shown by `hearth session list`

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use hearth_client::client::Client;
+use hearth_client::sessions::SessionInfo;
+
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_ttl;
-use hearth_client::client::Client;
-use hearth_client::sessions::SessionInfo;
 
 /// Lists all sessions, oldest first.
 #[derive(Debug, clap::Args)]

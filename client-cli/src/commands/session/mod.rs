@@ -1,8 +1,9 @@
 //! `hearth session`: lists and closes client sessions.
 
+use hearth_client::client::Client;
+
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_client::client::Client;
 
 pub mod end;
 pub mod list;

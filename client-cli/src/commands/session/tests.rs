@@ -1,8 +1,9 @@
 //! Golden requests and output of the session and lock commands. The `supervision` cluster tests run
 //! commands under real locks.
 
-use crate::commands::tests::Transcript;
 use hearth_client::mock_server::{Reply, json, problem, text_reply};
+
+use crate::commands::tests::Transcript;
 
 const LOCK: &str = r#"{"name":"nightly","permits":1,"holders":[{"session":12,"token":14}],
     "waiting":[{"session":13,"token":15,"value":"10.0.0.7:9000"}]}"#;

@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
+use hearth_client::client::Client;
+use hearth_client::tokens::{NewToken, Role};
 use serde::Serialize;
 
 use super::info::TokenOutput;
-use crate::support::arguments::name;
-use crate::support::arguments::role_parser;
+use crate::support::arguments::{name, role_parser};
 use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_ttl;
-use hearth_client::client::Client;
-use hearth_client::tokens::{NewToken, Role};
 
 /// Creates a token. Only the token is printed to stdout, so that it can be redirected to a file.
 #[derive(Debug, clap::Args)]

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use hearth_client::client::Client;
+use hearth_client::tokens::TokenSource;
+use serde::Serialize;
+
 use super::info::TokenOutput;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_ttl;
-use hearth_client::client::Client;
-use hearth_client::tokens::TokenSource;
-use serde::Serialize;
 
 /// Lists the cluster's tokens and those in the responding node's token file.
 #[derive(Debug, clap::Args)]

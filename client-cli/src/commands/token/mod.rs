@@ -1,8 +1,9 @@
 //! `hearth token`: manages API tokens.
 
+use hearth_client::client::Client;
+
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use hearth_client::client::Client;
 
 pub mod create;
 mod info;

@@ -1,10 +1,10 @@
 //! `hearth token revoke`
 
+use hearth_client::client::Client;
 use serde::Serialize;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use hearth_client::client::Client;
 
 /// Revokes a token. All nodes reject it within a second.
 #[derive(Debug, clap::Args)]

@@ -1,7 +1,8 @@
 //! Compares the requests and output of every `hearth token` command with `transcript.txt`.
 
-use crate::commands::tests::{Transcript, hearth_with_stderr};
 use hearth_client::mock_server::{MockServer, Reply, json, problem, text_reply};
+
+use crate::commands::tests::{Transcript, hearth_with_stderr};
 
 const SECRET: &str = "hearth_0123456789abcdef_5ec7e7";
 

@@ -12,16 +12,16 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
+use hearth_client::client::Client;
+use hearth_client::endpoint::{Endpoint, is_loopback};
+use hearth_client::options::{Options, Token};
+use hearth_client::tls::{Identity, Tls};
 use hyper::header::HeaderValue;
 
 use super::duration;
 use super::failure::Failure;
 use super::output::Output;
 use crate::support::context_file::{Context, Contexts};
-use hearth_client::client::Client;
-use hearth_client::endpoint::{Endpoint, is_loopback};
-use hearth_client::options::{Options, Token};
-use hearth_client::tls::{Identity, Tls};
 
 /// Client ports of the `hearthd dev` nodes.
 const DEFAULT_PORTS: [u16; 3] = [8080, 8081, 8082];

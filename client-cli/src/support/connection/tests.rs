@@ -5,10 +5,11 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use hearth_client::mock_server::{MockServer, json};
+
 use crate::commands::tests::{run_parsed, without_environment};
 use crate::support::failure::Failure;
 use crate::usage::parse;
-use hearth_client::mock_server::{MockServer, json};
 
 /// Runs `hearth LINE` with the contexts in `file`.
 async fn hearth(file: &Path, line: &str) -> (String, Result<(), Failure>) {

@@ -24,9 +24,9 @@ pub fn check(operations: &[Operation], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Vi
 
 fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<Violation> {
     let mut violations = Vec::new();
-    let mut report = |what: String, operations: Vec<usize>| {
+    let mut report = |description: String, operations: Vec<usize>| {
         violations.push(Violation {
-            description: what,
+            description,
             operations,
         })
     };
@@ -95,13 +95,13 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
                     .is_some_and(|revision| (revision <= *at) != (*position_in_list < seen.len()))
             });
         if let Some((position_in_list, _)) = mismatch {
-            let what = format!(
+            let description = format!(
                 "a read at revision {at} returned {} ages, which does not match the list at that \
                  revision",
                 seen.len()
             );
             report(
-                what,
+                description,
                 appended[position_in_list].into_iter().chain([*i]).collect(),
             );
         }

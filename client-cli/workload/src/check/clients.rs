@@ -5,15 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use hyper::Method;
-use hyper::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
-use tokio::task::JoinSet;
-use tokio::time::sleep;
-
-use super::streams::parse_number;
-use super::{Key, ObservedValue, Operation, Request, Response};
 use hearth_client::client::{Call, Client};
 use hearth_client::connection;
 use hearth_client::endpoint::Endpoint;
@@ -24,6 +15,15 @@ use hearth_client::path::{Query, resource_path};
 use hearth_client::retry::RequestKind;
 use hearth_client::txn::{Op, Txn};
 use hearth_client::wire::format_ms;
+use hyper::Method;
+use hyper::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::streams::parse_number;
+use super::{Key, ObservedValue, Operation, Request, Response};
 
 /// Number of registers in use at a time. It is small so that clients contend for them.
 const REGISTERS: u32 = 8;

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Operation, Request, clients};
 use hearth_client::client::{Call, Client};
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
@@ -10,6 +9,8 @@ use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::Consistency;
 use hearth_client::path::{Query, resource_path};
 use hearth_client::retry::RequestKind;
+
+use super::{Operation, Request, clients};
 
 /// Maximum number of reads of one list while waiting for every member to respond. A load balancer
 /// decides which member serves each read. If it picks one of five at random, a member is missed for

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::{Duration, Instant};
 
-use tokio::time::{sleep, timeout};
-
-use super::lists::{self, Lists};
-use super::streams::{Stream, difference};
-use super::{Change, Key, Operation, Violation, check_history, clients};
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::Put;
+use tokio::time::{sleep, timeout};
+
+use super::lists::{self, Lists};
+use super::streams::{Stream, difference};
+use super::{Change, Key, Operation, Violation, check_history, clients};
 
 /// Time to wait for the last keys to expire. Exceeds the longest TTL plus any delay by the leader.
 const EXPIRY_WAIT: Duration = Duration::from_secs(5);

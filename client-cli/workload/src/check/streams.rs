@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Change, Key};
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::watch;
 use hearth_client::watch::{Watch, WatchOptions, WatchUpdate};
+
+use super::{Change, Key};
 
 /// An open watch stream. It receives every write made after it was opened.
 pub struct Stream {

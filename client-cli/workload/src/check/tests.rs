@@ -1,7 +1,8 @@
 //! Tests that the checkers detect histories containing a single anomaly.
 
-use super::*;
 use hearth_client::mock_server::{MockServer, Reply, json};
+
+use super::*;
 
 const MS: Duration = Duration::from_millis(1);
 const K: Key = Key::Register(1);
@@ -395,8 +396,8 @@ fn detects_diverging_streams() {
         ..changes[0]
     }];
     assert_eq!(streams::difference(&changes[..1], &late), None);
-    let expected = "after 1 changes, the first has register/00000001 = 4 at revision 2 and the second has \
-        register/00000001 = 4 at revision 3";
+    let expected = "after 1 changes, the first has register/00000001 = 4 at revision 2 and the \
+        second has register/00000001 = 4 at revision 3";
     assert_eq!(
         streams::difference(&changes, &[changes[0], changes[2]]).unwrap(),
         expected

@@ -75,14 +75,14 @@ impl Display for Operation {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let Self {
             request,
-            response: answer,
+            response,
             begin,
             end,
             ..
         } = self;
         write!(
             f,
-            "{:.3} to {:.3} ms: {request}: {answer}",
+            "{:.3} to {:.3} ms: {request}: {response}",
             ms(*begin),
             ms(*end)
         )

@@ -4,13 +4,12 @@
 use std::io;
 use std::time::Duration;
 
+use hearth_client::endpoint::Endpoint;
+use hearth_client::tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-
-use hearth_client::endpoint::Endpoint;
-use hearth_client::tls;
 
 /// Initial capacity of the response buffer, in bytes.
 const RESPONSE_BUFFER_BYTES: usize = 4096;

@@ -50,7 +50,7 @@ pub trait Requester {
     /// # Errors
     /// Returns the reason for the failure. The text must be identical for all errors of the same
     /// kind.
-    fn ask(
+    fn send_request(
         &mut self,
         operation: usize,
         key: u32,
@@ -107,7 +107,7 @@ pub async fn drive<R: Requester>(
         && let Some(due) = requester.ready(due).await
     {
         let operation = plan.sample_operation(&mut rng);
-        let request = requester.ask(operation, plan.keys.sample(&mut rng));
+        let request = requester.send_request(operation, plan.keys.sample(&mut rng));
         let result = limit.within(request, now.max(due)).await;
         now = Instant::now();
         let is_measured = now >= plan.begin;
@@ -148,7 +148,8 @@ impl RequestTimer {
                 () = &mut self.timer => {
                     // The timer was usually set for an earlier request.
                     let is_over = Instant::now() >= end;
-                    self.timer.as_mut().reset(if is_over { end + self.timeout } else { end }.into());
+                    let deadline = if is_over { end + self.timeout } else { end };
+                    self.timer.as_mut().reset(deadline.into());
                     if is_over {
                         return None;
                     }

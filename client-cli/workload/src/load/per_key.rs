@@ -48,7 +48,7 @@ pub async fn send_per_key<R: Requester + Send + 'static>(
 async fn send_with_retry(requester: &mut impl Requester, key: u32) -> Result<(), String> {
     let mut last_error = String::new();
     for _ in 0..ATTEMPTS_MAX {
-        match timeout(REQUEST_TIMEOUT, requester.ask(0, key)).await {
+        match timeout(REQUEST_TIMEOUT, requester.send_request(0, key)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(reason)) => last_error = reason,
             Err(_) => last_error = "the request timed out".to_owned(),

@@ -1,11 +1,11 @@
 //! Prepared requests. A request is serialized once, and only the digits of the key change between
 //! sends.
 
+use hearth_client::connection::describe_io_error;
 use serde::Deserialize;
 
 use crate::load::Requester;
 use crate::load::http1::{Connection, ResponseHead};
-use hearth_client::connection::describe_io_error;
 
 /// Number of digits in a key, after its leading letter.
 const KEY_DIGITS: usize = 8;
@@ -29,10 +29,10 @@ impl Template {
     pub fn new(bytes: Vec<u8>) -> Self {
         let placeholders = bytes.windows(KEY_PLACEHOLDER.len()).enumerate();
         let placeholders = placeholders.filter(|(_, window)| *window == KEY_PLACEHOLDER.as_bytes());
-        let digits_at = placeholders.map(|(offset, _)| offset + 1).collect();
+        let digit_offsets = placeholders.map(|(offset, _)| offset + 1).collect();
         Self {
             bytes,
-            digit_offsets: digits_at,
+            digit_offsets,
         }
     }
 
@@ -111,7 +111,7 @@ pub struct PreparedRequester {
 }
 
 impl Requester for PreparedRequester {
-    async fn ask(&mut self, operation: usize, key: u32) -> Result<(), String> {
+    async fn send_request(&mut self, operation: usize, key: u32) -> Result<(), String> {
         match self.requests.get_mut(operation) {
             Some(request) => request.send(&mut self.connection, key).await,
             None => Err("unknown operation".to_owned()),

@@ -38,7 +38,7 @@ impl LoadRunner {
     ) -> io::Result<Self> {
         let plan = Arc::new(plan);
         let (stop, stopped) = watch::channel(());
-        let (utilization_tx, ended) = mpsc::unbounded_channel();
+        let (utilization_tx, utilization_rx) = mpsc::unbounded_channel();
         let mut parts: Vec<Vec<_>> = (0..threads.max(1)).map(|_| Vec::new()).collect();
         for (index, (requester, pace)) in connections.into_iter().enumerate() {
             let rng = StdRng::seed_from_u64(seed.wrapping_add(index as u64));
@@ -90,7 +90,7 @@ impl LoadRunner {
         Ok(Self {
             operations: plan.weights.len(),
             recorders,
-            utilization_rx: ended,
+            utilization_rx,
             _stop: stop,
         })
     }

@@ -15,7 +15,7 @@ struct FaultyRequester {
 }
 
 impl Requester for FaultyRequester {
-    async fn ask(&mut self, operation: usize, _key: u32) -> Result<(), String> {
+    async fn send_request(&mut self, operation: usize, _key: u32) -> Result<(), String> {
         let number = self.request_count.fetch_add(1, Ordering::Relaxed);
         if number == 5 {
             std::future::pending::<()>().await;
@@ -29,10 +29,10 @@ impl Requester for FaultyRequester {
     }
 }
 
-fn plan(shares: Vec<u32>, warm_up: Duration, length: Duration) -> Plan {
+fn plan(weights: Vec<u32>, warm_up: Duration, length: Duration) -> Plan {
     let begin = Instant::now() + warm_up;
     Plan {
-        weights: shares,
+        weights,
         keys: KeyDistribution::Uniform(10),
         timeout: 20 * MS,
         begin,

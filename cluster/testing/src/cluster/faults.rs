@@ -34,7 +34,7 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`Cluster::partition`].
-    pub fn starve(&self, nodes: &[usize]) -> Result<()> {
+    pub fn block_replication(&self, nodes: &[usize]) -> Result<()> {
         let network = self
             .network
             .as_ref()

@@ -72,7 +72,7 @@ impl Cluster {
             };
             let disk = options
                 .power_loss
-                .map(|names| Disk::mount(&mount_point, names))
+                .map(|semantics| Disk::mount(&mount_point, semantics))
                 .transpose()?;
             let mount_point = volume
                 .as_ref()

@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_workload::load::Requester;
-use hearth_workload::load::http1;
 use hearth_workload::load::http1::Connection;
+use hearth_workload::load::{Requester, http1};
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, READY_TIMEOUT};
@@ -49,8 +48,8 @@ struct Backend {
 }
 
 impl SharedState {
-    fn elapsed_ms_at(&self, moment: Instant) -> u64 {
-        u64::try_from(moment.saturating_duration_since(self.started).as_millis())
+    fn elapsed_ms_at(&self, instant: Instant) -> u64 {
+        u64::try_from(instant.saturating_duration_since(self.started).as_millis())
             .unwrap_or(u64::MAX)
     }
 }
@@ -169,7 +168,7 @@ impl Requester for BalancedClient {
         self.last_result.is_ok().then_some(due)
     }
 
-    async fn ask(&mut self, _: usize, _: u32) -> Result<(), String> {
+    async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
         self.last_result = self.send().await;
         self.sent += 1;
         self.last_result

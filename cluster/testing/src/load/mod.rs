@@ -1,7 +1,7 @@
 //! Load generation for tests and benchmarks.
 //!
-//! A [`Load`] runs clients in the request loop of `hearth bench`, [`hearth_workload::load::drive`]. To
-//! add a kind of load, implement [`Requester`], which defines what one client sends and when.
+//! A [`Load`] runs clients in the request loop of `hearth bench`, [`hearth_workload::load::drive`].
+//! To add a kind of load, implement [`Requester`], which defines what one client sends and when.
 
 pub mod balanced;
 
@@ -147,12 +147,12 @@ impl<R: Requester + Send> Requester for StoppableClient<'_, R> {
         }
     }
 
-    fn ask(
+    fn send_request(
         &mut self,
         operation: usize,
         key: u32,
     ) -> impl Future<Output = Result<(), String>> + Send {
-        self.client.ask(operation, key)
+        self.client.send_request(operation, key)
     }
 }
 
@@ -246,7 +246,7 @@ mod tests {
     async fn in_flight_request_at_finish_counts_for_latency_only() {
         struct GatedClient(Arc<tokio::sync::Barrier>);
         impl Requester for GatedClient {
-            async fn ask(&mut self, _: usize, _: u32) -> Result<(), String> {
+            async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
                 self.0.wait().await;
                 self.0.wait().await;
                 Ok(())

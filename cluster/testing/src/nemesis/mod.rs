@@ -123,10 +123,10 @@ pub struct RoundReport {
 impl fmt::Display for RoundReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
-            acquisitions: held,
+            acquisitions,
             checks,
             operations,
-            succeeded: answered,
+            succeeded,
             state,
         } = self;
         if *operations == 0 {
@@ -139,9 +139,9 @@ impl fmt::Display for RoundReport {
         }
         write!(
             f,
-            "{answered} of {operations} operations succeeded, with no violations; {held} lock \
-             acquisitions, none over the holder limit; checked {checks:?}; all states equal at \
-             log index {}",
+            "{succeeded} of {operations} operations succeeded, with no violations; {acquisitions} \
+             lock acquisitions, none over the holder limit; checked {checks:?}; all states equal \
+             at log index {}",
             state.0
         )
     }
@@ -192,7 +192,7 @@ impl Nemesis {
         let endpoints = self.cluster.endpoints();
         let options = clients::Options {
             clients: CLIENTS_PER_NODE * u32::try_from(endpoints.len())?,
-            duration: duration,
+            duration,
             consistency: Consistency::Linearizable,
             compute: false,
             seed: self.random.random(),
@@ -401,7 +401,7 @@ impl Nemesis {
             FaultKind::Kill => self.cluster.kill(node)?,
             FaultKind::Pause => self.cluster.pause(node)?,
             FaultKind::PowerLoss | FaultKind::ClusterPowerLoss => {
-                let losses = [Loss::All, Loss::Pages, Loss::Sectors, Loss::Names];
+                let losses = [Loss::All, Loss::Pages, Loss::Sectors, Loss::Dirents];
                 let loss = losses[self.random.random_range(0..losses.len())];
                 let all: Vec<usize> = (0..self.cluster.nodes().len()).collect();
                 let nodes = if fault.kind == FaultKind::PowerLoss {

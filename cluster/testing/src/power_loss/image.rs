@@ -1,7 +1,7 @@
 //! The disk image: files and directories, both as visible to processes and as durable on disk.
 //!
 //! Each directory has a current and a durable set of entries. A directory change stays in
-//! `unsynced` until it becomes durable under the rules of [`Names`].
+//! `unsynced` until it becomes durable under the rules of [`DirectorySemantics`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -135,7 +135,7 @@ impl Image {
         directory: InodeNumber,
     ) -> Result<&BTreeMap<OsString, InodeNumber>, FsError> {
         match &self.inode(directory)?.kind {
-            InodeKind::Directory { current: now, .. } => Ok(now),
+            InodeKind::Directory { current, .. } => Ok(current),
             InodeKind::File(_) => Err(FsError::NotDirectory),
         }
     }
@@ -274,29 +274,26 @@ impl Image {
     pub(super) fn lose_power(&mut self, loss: Loss, random: &mut StdRng) {
         let probability = random.random_range(0.1..0.9);
         let parts = |bytes| DataSurvival::Parts { bytes, probability };
-        let (data, names_kept) = match loss {
+        let (data, dirent_survival) = match loss {
             Loss::All => (DataSurvival::Nothing, 0.0),
             Loss::Pages => (parts(PAGE_BYTES), 1.0),
             Loss::Sectors => (parts(SECTOR_BYTES), 1.0),
-            Loss::Names => (DataSurvival::Everything, probability),
+            Loss::Dirents => (DataSurvival::Everything, probability),
         };
         let mut unsynced = std::mem::take(&mut self.unsynced);
         match self.semantics {
             // The journal is written in order.
-            DirectorySemantics::Ext4 if loss == Loss::Names => {
+            DirectorySemantics::Ext4 if loss == Loss::Dirents => {
                 unsynced.truncate(random.random_range(0..=unsynced.len()));
             }
-            _ => unsynced.retain(|_| random.random_bool(names_kept)),
+            _ => unsynced.retain(|_| random.random_bool(dirent_survival)),
         }
         self.persist(unsynced);
         for inode in self.inodes.values_mut() {
             inode.open_handles = 0;
             match &mut inode.kind {
                 InodeKind::File(contents) => contents.lose_power(data, random),
-                InodeKind::Directory {
-                    current: now,
-                    durable,
-                } => now.clone_from(durable),
+                InodeKind::Directory { current, durable } => current.clone_from(durable),
             }
         }
         self.commit += 1;
@@ -357,12 +354,12 @@ impl Image {
                 named.changed_in = self.commit;
             }
             if let Some(Inode {
-                kind: InodeKind::Directory { current: now, .. },
+                kind: InodeKind::Directory { current, .. },
                 modified,
                 ..
             }) = self.inodes.get_mut(directory)
             {
-                let before = assign(now, name, *number);
+                let before = assign(current, name, *number);
                 self.needs_gc |= before.is_some();
                 *modified = SystemTime::now();
             }
@@ -404,12 +401,8 @@ impl Image {
                 .filter_map(|(.., number)| *number),
         );
         for inode in self.inodes.values() {
-            if let InodeKind::Directory {
-                current: now,
-                durable,
-            } = &inode.kind
-            {
-                used.extend(now.values().chain(durable.values()));
+            if let InodeKind::Directory { current, durable } = &inode.kind {
+                used.extend(current.values().chain(durable.values()));
             }
         }
         self.inodes.retain(|number, inode| {

@@ -17,7 +17,7 @@ pub enum Loss {
     Sectors,
     /// Random unsynced creates, renames and removals are lost, as far as the directory semantics
     /// allow. All data survives.
-    Names,
+    Dirents,
 }
 
 /// The rules that determine when directory changes become durable.
@@ -39,7 +39,7 @@ impl fmt::Display for Loss {
             Loss::All => "all",
             Loss::Pages => "pages",
             Loss::Sectors => "sectors",
-            Loss::Names => "names",
+            Loss::Dirents => "dirents",
         })
     }
 }

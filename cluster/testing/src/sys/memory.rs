@@ -49,15 +49,15 @@ pub(crate) fn flip_memory(pid: i32, pattern: &[u8]) -> Result<usize> {
 /// Returns the addresses of all matches that start within one chunk after `from`.
 fn find(memory: &File, from: u64, end: u64, pattern: &[u8]) -> Vec<u64> {
     static ZEROS: [u8; 2 * CHUNK_BYTES] = [0; 2 * CHUNK_BYTES];
-    let wanted = CHUNK_BYTES + pattern.len() - 1;
-    let mut chunk = vec![0; wanted.min(usize::try_from(end - from).unwrap_or(wanted))];
+    let read_bytes = CHUNK_BYTES + pattern.len() - 1;
+    let mut chunk = vec![0; read_bytes.min(usize::try_from(end - from).unwrap_or(read_bytes))];
     // Some regions, such as device mappings, cannot be read. Most other memory was never written,
     // and comparing it with zeros is much faster than searching it.
     if memory.read_exact_at(&mut chunk, from).is_err() || chunk == ZEROS[..chunk.len()] {
         return Vec::new();
     }
-    let places = chunk.windows(pattern.len()).enumerate();
-    places
+    let windows = chunk.windows(pattern.len()).enumerate();
+    windows
         .filter(|(_, window)| *window == pattern)
         .map(|(at, _)| from + at as u64)
         .collect()

@@ -236,7 +236,7 @@ async fn rejects_invalid_backup_without_side_effects() {
         .replace('1', "2")
         .into_bytes();
     let restored = prepare_single_node();
-    for (name, bytes, part) in [
+    for (name, bytes, expected) in [
         ("flipped", &flipped, "is damaged"),
         ("cut", &good[..good.len() / 2].to_vec(), "is truncated"),
         ("newer", &[&newer, &good[16..]].concat(), ""),
@@ -246,12 +246,12 @@ async fn rejects_invalid_backup_without_side_effects() {
         std::fs::write(&file, bytes).unwrap();
         let inspected = expect_failure(&hearth(&cluster, dir, &["backup", "inspect", name]));
         assert!(
-            inspected.contains(name) && inspected.contains(part),
+            inspected.contains(name) && inspected.contains(expected),
             "{inspected}"
         );
         let restore_error = expect_failure(&restore(&restored, &file));
         assert!(
-            restore_error.contains(name) && restore_error.contains(part),
+            restore_error.contains(name) && restore_error.contains(expected),
             "{restore_error}"
         );
         assert!(!restored.node(0).data_dir.exists());

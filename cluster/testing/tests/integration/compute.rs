@@ -50,12 +50,12 @@ async fn compute_needs_no_quorum() {
     .unwrap();
 
     let near = |sum: u64| sum.abs_diff(5_000_000) < 92_200;
-    let one = client.get("cpu").await.unwrap();
-    assert!(matches!(source(&one), "pool" | "live"));
+    let single = client.get("cpu").await.unwrap();
+    assert!(matches!(source(&single), "pool" | "live"));
     assert!(
-        near(one.json().unwrap().as_u64().unwrap()),
+        near(single.json().unwrap().as_u64().unwrap()),
         "{}",
-        one.text()
+        single.text()
     );
     let three = client.get("cpu?count=3").await.unwrap();
     assert_eq!(source(&three), "live");

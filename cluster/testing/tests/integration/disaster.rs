@@ -56,7 +56,7 @@ async fn wait_for_failure(cluster: &mut Cluster, i: usize) -> String {
     fs::read_to_string(&cluster.node(i).log).unwrap()
 }
 
-async fn await_log(cluster: &Cluster, i: usize, text: &str) {
+async fn wait_for_log(cluster: &Cluster, i: usize, text: &str) {
     let contains = async || {
         let log = fs::read_to_string(&cluster.node(i).log).unwrap();
         if log.contains(text) { Ok(()) } else { Err(log) }
@@ -190,7 +190,7 @@ async fn manual_bootstrap_happens_only_once() {
     })
     .unwrap();
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
-    await_log(&cluster, 0, "hearth cluster bootstrap").await;
+    wait_for_log(&cluster, 0, "hearth cluster bootstrap").await;
     expect_exit_code(
         0,
         hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"]),
@@ -211,7 +211,7 @@ async fn manual_bootstrap_happens_only_once() {
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
     // This message is logged after all three nodes have been running with empty data directories
     // for ten seconds.
-    await_log(&cluster, 1, "hearth cluster bootstrap").await;
+    wait_for_log(&cluster, 1, "hearth cluster bootstrap").await;
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
 }
 
@@ -247,9 +247,9 @@ async fn rejoin_works_while_replace_is_still_configured() {
         .await
         .unwrap();
 
-    let spare = cluster.add_node("n5", &[]).unwrap();
-    cluster.restart(spare).await.unwrap();
-    let peer = cluster.node(spare).peer.to_string();
+    let standby = cluster.add_node("n5", &[]).unwrap();
+    cluster.restart(standby).await.unwrap();
+    let peer = cluster.node(standby).peer.to_string();
     let advice = expect_exit_code(
         1,
         hearth(
@@ -305,7 +305,7 @@ async fn empty_nodes_join_a_restored_member_with_their_old_configuration() {
     let (mut cluster, backups) = lost_cluster_with_backup().await;
     // A service manager may have started the empty node before the operator restores it.
     cluster.spawn(1).unwrap();
-    await_log(&cluster, 1, "data_dir is empty").await;
+    wait_for_log(&cluster, 1, "data_dir is empty").await;
     cluster.kill(1).unwrap();
     cluster.wait_released(1).unwrap();
     let mut restore = cli::command(

@@ -271,7 +271,7 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
         .unwrap();
     wait_quarantined(&cluster, bad).await.unwrap();
 
-    cluster.starve(&[good]).unwrap();
+    cluster.block_replication(&[good]).unwrap();
     let workload = Workload::start(&[cluster.node(leader).client.clone()], 8, "last");
     workload
         .wait_acknowledged(&[0], WRITES, 2 * READY_TIMEOUT)
@@ -279,7 +279,7 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
         .unwrap();
     cluster.kill(leader).unwrap();
     let ledger = workload.stop().await.unwrap();
-    cluster.starve(&[]).unwrap();
+    cluster.block_replication(&[]).unwrap();
 
     let killed = Instant::now();
     cluster.leader_among(&[good]).await.unwrap();

@@ -22,14 +22,14 @@ use serde_json::{Value, json};
 const PLACEHOLDER: &str = "n1";
 
 /// Returns harmless payloads that only reveal whether they were interpreted. A shell would create
-/// the file `mark`.
-fn corpus(mark: &Path) -> Vec<String> {
-    let mark = mark.display();
+/// the file `marker`.
+fn corpus(marker: &Path) -> Vec<String> {
+    let marker = marker.display();
     vec![
         "' OR '1'='1' --".to_owned(),
         "\"; SELECT 1; --".to_owned(),
-        format!("; touch {mark} #"),
-        format!("$(touch {mark})`touch {mark}`"),
+        format!("; touch {marker} #"),
+        format!("$(touch {marker})`touch {marker}`"),
         "../../../../etc/hostname".to_owned(),
         "%2e%2e%2f%00%0d%0a+".to_owned(),
         "x\r\nSet-Cookie: forged=1\r\n\r\nforged".to_owned(),
@@ -55,15 +55,16 @@ fn samples() -> Vec<(&'static str, Value)> {
         {"op": "add", "key": "n", "by": 1},
     ]);
     let conditions = json!([
-        {"key": "k", "text": "t"}, {"key": "k", "value": "dA=="}, {"key": "k", "exists": true}, {"key": "k", "revision": 1},
-        {"key": "l", "token": 1},
+        {"key": "k", "text": "t"}, {"key": "k", "value": "dA=="}, {"key": "k", "exists": true},
+        {"key": "k", "revision": 1}, {"key": "l", "token": 1},
     ]);
     vec![
         ("put /age", json!({"name": "Ada", "age": 36})),
         (
             "post /v1/batch",
             json!({"operations": [
-                {"op": "put", "key": "k", "text": "t", "content_type": "text/plain", "ttl": "1h", "idempotency_key": "i1"},
+                {"op": "put", "key": "k", "text": "t", "content_type": "text/plain", "ttl": "1h",
+                 "idempotency_key": "i1"},
                 {"op": "put", "key": "s", "text": "t", "session": null},
                 {"op": "put", "key": "k", "value": "dA==", "exists": true},
                 {"op": "add", "key": "n", "by": 1, "revision": 0, "idempotency_key": "i2"},
@@ -79,7 +80,10 @@ fn samples() -> Vec<(&'static str, Value)> {
         ("post /v1/cluster/leader", json!({"to": "n1"})),
         (
             "post /v1/cluster/members",
-            json!({"name": "n2", "peer": "127.0.0.1:1", "http": "127.0.0.1:2", "replaces": "n1", "role": "voter"}),
+            json!({
+                "name": "n2", "peer": "127.0.0.1:1", "http": "127.0.0.1:2", "replaces": "n1",
+                "role": "voter",
+            }),
         ),
         (
             "put /v1/cluster/members/{member}/address",
@@ -146,7 +150,7 @@ impl Field<'_> {
 
 impl Operation<'_> {
     fn fields(&self) -> Vec<Field<'_>> {
-        // Every request accepts this header, so [`check_identifiers`] tests it separately.
+        // Every request accepts this header, so `check_identifiers` tests it separately.
         let parameters = self
             .parameters
             .iter()
@@ -442,9 +446,9 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
         ..Options::default()
     })
     .await?;
-    let (node, mark) = (cluster.node(0), cluster.directory().join("mark"));
+    let (node, marker) = (cluster.node(0), cluster.directory().join("mark"));
     let client = &node.client;
-    let texts = corpus(&mark);
+    let texts = corpus(&marker);
     for text in &texts {
         check_identifiers(client, text)
             .await
@@ -480,7 +484,7 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
         }
     }
     println!("{sent} requests");
-    ensure!(!mark.exists(), "a payload was executed by a shell");
+    ensure!(!marker.exists(), "a payload was executed by a shell");
     check_log(&node.log, log_format)
 }
 

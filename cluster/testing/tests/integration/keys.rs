@@ -182,7 +182,10 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
     let json_type = ("content-type", "application/json");
     let body = json!({
         "if": [{"key": "counter", "exists": false}],
-        "then": [{"op": "add", "key": "counter", "by": 5}, {"op": "put", "key": "note", "text": "héllo"}],
+        "then": [
+            {"op": "add", "key": "counter", "by": 5},
+            {"op": "put", "key": "note", "text": "héllo"},
+        ],
         "else": [{"op": "add", "key": "note"}],
     })
     .to_string();

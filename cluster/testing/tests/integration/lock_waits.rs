@@ -69,7 +69,7 @@ async fn cancel_duplicate_after_grant(wait: Duration) {
         follower.revision().await > before
     })
     .await;
-    cluster.starve(&[follower_index]).unwrap();
+    cluster.block_replication(&[follower_index]).unwrap();
     leader
         .ok(&format!("DELETE /v1/locks/job?session={first}"), "")
         .await;
@@ -82,7 +82,7 @@ async fn cancel_duplicate_after_grant(wait: Duration) {
     sleep(WAIT).await;
     duplicate.abort();
     sleep(MARGIN).await;
-    cluster.starve(&[]).unwrap();
+    cluster.block_replication(&[]).unwrap();
     assert_eq!(
         follower.holder("job").await,
         (reply.status == 200).then_some(waiter)

@@ -379,7 +379,10 @@ async fn learner_serves_full_api() {
         ("put", &json!("k1"))
     );
 
-    let transaction = json!({"if": [{"key": "k1", "text": "v"}], "then": [{"op": "put", "key": "k2", "text": "w"}]});
+    let transaction = json!({
+        "if": [{"key": "k1", "text": "v"}],
+        "then": [{"op": "put", "key": "k2", "text": "w"}],
+    });
     let reply = client
         .request(Method::POST, "v1/txn", &[], transaction.to_string())
         .await
@@ -485,14 +488,14 @@ async fn concurrent_changes_are_serialized() {
     let named = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
 
     // Two changes request the same name.
-    let (entry, other) = tokio::join!(
+    let (first, second) = tokio::join!(
         submit(leader, reserve_member("n4", "127.0.0.1:1")),
         submit(leader, reserve_member("n4", "127.0.0.1:2"))
     );
-    let (accepted, rejected) = if entry.is_ok() {
-        ("127.0.0.1:1", other)
+    let (accepted, rejected) = if first.is_ok() {
+        ("127.0.0.1:1", second)
     } else {
-        ("127.0.0.1:2", entry)
+        ("127.0.0.1:2", first)
     };
     assert_eq!(rejection_code(rejected), "name_taken");
     assert_eq!(members().await, [named("n4", accepted)]);
@@ -508,7 +511,7 @@ async fn concurrent_changes_are_serialized() {
 
     // The first change stalls because its entry is not replicated. The second is sent through
     // another node.
-    cluster.starve(&followers).unwrap();
+    cluster.block_replication(&followers).unwrap();
     let log_end = async || {
         cluster
             .node(leader)
@@ -528,7 +531,7 @@ async fn concurrent_changes_are_serialized() {
         );
         in_progress.await.unwrap();
         let rejected = submit(followers[0], MembershipChange::Remove(member("n5"))).await;
-        cluster.starve(&[]).unwrap();
+        cluster.block_replication(&[]).unwrap();
         rejected
     };
     let (accepted, rejected) =
@@ -561,7 +564,7 @@ async fn rejects_impossible_and_risky_changes() {
 
     // The learner responds to heartbeats, but receives no entries while writes continue.
     let leader = cluster.leader().await.unwrap();
-    cluster.starve(&[3]).unwrap();
+    cluster.block_replication(&[3]).unwrap();
     for round in 0..20 {
         let key = format!("k{round}");
         assert_eq!(
@@ -580,7 +583,7 @@ async fn rejects_impossible_and_risky_changes() {
         ),
         "not_caught_up"
     );
-    cluster.starve(&[]).unwrap();
+    cluster.block_replication(&[]).unwrap();
 
     for (requested, expected) in [
         (MembershipChange::Remove(member("n9")), "member_not_found"),
@@ -745,7 +748,7 @@ async fn writes_resume_while_transfer_target_is_paused() {
         let client = cluster.node(other).client.clone();
         let term = client.metric("hearth_raft_term").await?;
         // Make the target miss an entry, so that it cannot become leader before it is paused.
-        cluster.starve(&[target])?;
+        cluster.block_replication(&[target])?;
         let put = client.put_key("k", "v").await;
         let to = MembershipChange::Transfer(Some(cluster.node(target).name.clone()));
         let via_leader = [cluster.node(leader)];
@@ -790,7 +793,7 @@ async fn writes_resume_while_transfer_target_is_paused() {
             .unwrap();
         }
         cluster.resume(target).unwrap();
-        cluster.starve(&[]).unwrap();
+        cluster.block_replication(&[]).unwrap();
         cluster.wait_ready().await.unwrap();
         ensure!(
             is_conclusive,

@@ -29,9 +29,9 @@ async fn misbehaving_clients_break_no_guarantee() {
     clients.wait_for_checks().await.unwrap();
 
     let leader = cluster.leader().await.unwrap();
-    cluster.starve(&[(leader + 1) % 3]).unwrap();
+    cluster.block_replication(&[(leader + 1) % 3]).unwrap();
     sleep(Duration::from_secs(4)).await;
-    cluster.starve(&[]).unwrap();
+    cluster.block_replication(&[]).unwrap();
     clients.wait_for_checks().await.unwrap();
 
     cluster.partition(&[leader]).unwrap();

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use hearth_testing::fault_injection::{
-    FREQUENT_CHECKPOINT_FLAGS, Fault, Injection, Moment, Target, Trial,
+    FREQUENT_CHECKPOINT_FLAGS, Fault, Injection, Phase, Target, Trial,
 };
 use hearth_testing::http::Outcome;
 use hearth_testing::power_loss::Disk;
@@ -88,7 +88,7 @@ fn unsynced_data_is_lost_fully_or_partially() {
         let expected = match loss {
             Loss::All => (false, false, false),
             Loss::Pages => (true, false, false),
-            Loss::Sectors | Loss::Names => (true, true, false),
+            Loss::Sectors | Loss::Dirents => (true, true, false),
         };
         assert_eq!(
             (mixed(found.len()), mixed(PAGE), mixed(SECTOR)),
@@ -102,9 +102,9 @@ fn unsynced_data_is_lost_fully_or_partially() {
 #[test]
 #[ignore = "needs root: mounts a FUSE file system"]
 fn unsynced_directory_changes_are_lost_as_semantics_allow() {
-    for rules in [DirectorySemantics::Ext4, DirectorySemantics::Strict] {
+    for semantics in [DirectorySemantics::Ext4, DirectorySemantics::Strict] {
         let change = |with_sync: bool| {
-            let (disk, _directory) = after_loss(rules, Loss::Names, 7, |path| {
+            let (disk, _directory) = after_loss(semantics, Loss::Dirents, 7, |path| {
                 for number in 0..FILES {
                     fs::write(path.join(format!("removed-{number}")), "").unwrap();
                     fs::write(path.join(format!("old-{number}")), "").unwrap();
@@ -127,7 +127,7 @@ fn unsynced_directory_changes_are_lost_as_semantics_allow() {
             names(disk.path()).unwrap()
         };
         let synced = change(true);
-        assert_eq!(synced.len(), 2 * FILES, "{rules}: {synced:?}");
+        assert_eq!(synced.len(), 2 * FILES, "{semantics}: {synced:?}");
         assert!(
             synced
                 .iter()
@@ -139,16 +139,16 @@ fn unsynced_directory_changes_are_lost_as_semantics_allow() {
         let [created, removed, old, new] = ["created-", "removed-", "old-", "new-"].map(count);
         assert!(
             (1..FILES).contains(&created) && (1..FILES).contains(&removed),
-            "{rules}: {found:?}"
+            "{semantics}: {found:?}"
         );
-        assert!((1..FILES).contains(&new), "{rules}: {found:?}");
-        assert_eq!(old + new, FILES, "{rules}: a rename must be atomic");
+        assert!((1..FILES).contains(&new), "{semantics}: {found:?}");
+        assert_eq!(old + new, FILES, "{semantics}: a rename must be atomic");
         // The ext4 journal is cut at some point, and all earlier changes survive.
         let in_order = (0..created).all(|number| found.contains(&format!("created-{number}")));
         assert_eq!(
             in_order,
-            rules == DirectorySemantics::Ext4,
-            "{rules}: {found:?}"
+            semantics == DirectorySemantics::Ext4,
+            "{semantics}: {found:?}"
         );
     }
 }
@@ -156,8 +156,8 @@ fn unsynced_directory_changes_are_lost_as_semantics_allow() {
 #[test]
 #[ignore = "needs root: mounts a FUSE file system"]
 fn strict_semantics_require_directory_sync_for_new_file() {
-    let write = |rules, also_directories: bool| {
-        let (disk, _directory) = after_loss(rules, Loss::All, 1, |path| {
+    let write = |semantics, also_directories: bool| {
+        let (disk, _directory) = after_loss(semantics, Loss::All, 1, |path| {
             let directory = path.join("directory");
             fs::create_dir(&directory).unwrap();
             let mut file = File::create_new(directory.join("file")).unwrap();
@@ -285,14 +285,14 @@ async fn acknowledged_writes_survive_power_loss() {
         ..Options::default()
     };
     let mut trial = Trial::new(options, seed::random(0)).unwrap();
-    for (moment, loss, target) in [
-        (Moment::Founding, Loss::Names, Target::All),
-        (Moment::Load, Loss::Sectors, Target::All),
-        (Moment::Checkpoint, Loss::Pages, Target::All),
-        (Moment::Rest, Loss::All, Target::One),
+    for (phase, loss, target) in [
+        (Phase::Bootstrap, Loss::Dirents, Target::All),
+        (Phase::Load, Loss::Sectors, Target::All),
+        (Phase::Checkpoint, Loss::Pages, Target::All),
+        (Phase::Idle, Loss::All, Target::One),
     ] {
         let injection = Injection {
-            moment,
+            phase,
             fault: Fault::Power(loss),
             target,
         };

@@ -73,7 +73,7 @@ async fn lagging_node_rejects_revoked_token() {
         .await;
     let keepalive = format!("POST /v1/sessions/{}/keepalive", app.session().await);
     app.revision().await;
-    cluster.starve(&[follower_index]).unwrap();
+    cluster.block_replication(&[follower_index]).unwrap();
     leader.ok("DELETE /v1/tokens/app", "").await;
     leader.ok("PUT /v1/kv/secret", "x").await;
 
@@ -92,7 +92,7 @@ async fn lagging_node_rejects_revoked_token() {
     let requests = requests.map(|(line, body)| (line, app.spawn(line, body)));
     // Lets the requests authenticate against the stale state. A late request is rejected anyway.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    cluster.starve(&[]).unwrap();
+    cluster.block_replication(&[]).unwrap();
     let mut statuses = Vec::new();
     for (line, request) in requests {
         statuses.push((line, request.await.unwrap().status));

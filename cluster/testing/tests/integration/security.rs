@@ -42,7 +42,7 @@ fn secret_flag(directory: &Path, i: usize) -> String {
 
 /// Returns options for three nodes with a stable leader, so that no write fails because of an
 /// election.
-fn steady_options() -> Options {
+fn stable_leader_options() -> Options {
     Options {
         flags: STABLE_LEADER_FLAGS.map(str::to_owned).to_vec(),
         ..Options::default()
@@ -52,7 +52,7 @@ fn steady_options() -> Options {
 /// Starts three nodes, each with its own secret file containing `secrets`.
 async fn start_with_secrets(secrets: &str) -> (Cluster, TempDir) {
     let directory = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::prepare(steady_options()).unwrap();
+    let mut cluster = Cluster::prepare(stable_leader_options()).unwrap();
     for i in 0..3 {
         std::fs::write(secret_path(directory.path(), i), secrets).unwrap();
         cluster.add_flag(i, secret_flag(directory.path(), i));
@@ -71,7 +71,7 @@ async fn start_with_certificates() -> (Cluster, TempDir) {
             .await
             .unwrap();
     }
-    let mut cluster = Cluster::prepare(steady_options()).unwrap();
+    let mut cluster = Cluster::prepare(stable_leader_options()).unwrap();
     for i in 0..3 {
         for (flag, file) in [
             ("cert", "peer.crt"),
@@ -378,14 +378,14 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
         to: 0,
     }
     .record();
-    let talk = async {
+    let exchange = async {
         drop(
             PeerConnection::handshake(connect(relay, 1, &second).await, &bootstrap_handshake, &[])
                 .await
                 .unwrap(),
         );
     };
-    let (recorded, ()) = tokio::join!(record_connection(listener, first), talk);
+    let (recorded, ()) = tokio::join!(record_connection(listener, first), exchange);
     let rejection = "rejected a connection on the peer port";
     assert!(!std::fs::read_to_string(&log).unwrap().contains(rejection));
     let mut intruder = TcpStream::connect(first).await.unwrap();

@@ -58,41 +58,44 @@ struct BadStart<'a> {
 impl BadStart<'_> {
     async fn check(self) -> Result<()> {
         let Self {
-            description: what,
+            description,
             arguments,
             code,
-            expected_in_stderr: names,
+            expected_in_stderr,
             untouched,
         } = self;
         let before = listing(untouched)?;
         let output = run_to_exit(&arguments, EXIT_TIMEOUT)
             .await
-            .context(what.to_owned())?;
+            .context(description.to_owned())?;
         let after = listing(untouched)?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        println!("{what}: {}", stderr.trim_end());
+        println!("{description}: {}", stderr.trim_end());
         ensure!(
             output.status.code() == Some(code),
-            "{what}: {}, expected exit code {code}: {stderr}",
+            "{description}: {}, expected exit code {code}: {stderr}",
             output.status
         );
-        for name in names {
-            ensure!(stderr.contains(&name), "{what}: no {name:?} in {stderr}");
+        for expected in expected_in_stderr {
+            ensure!(
+                stderr.contains(&expected),
+                "{description}: no {expected:?} in {stderr}"
+            );
         }
         ensure!(
             !stderr.contains("panicked") && !stderr.contains("RUST_BACKTRACE"),
-            "{what}: {stderr}"
+            "{description}: {stderr}"
         );
         ensure!(
             stderr.trim_end().lines().count() == 1,
-            "{what}: more than one line: {stderr}"
+            "{description}: more than one line: {stderr}"
         );
         let changed: Vec<_> = before
             .keys()
             .chain(after.keys())
             .filter(|p| before.get(*p) != after.get(*p))
             .collect();
-        ensure!(changed.is_empty(), "{what}: changed {changed:?}");
+        ensure!(changed.is_empty(), "{description}: changed {changed:?}");
         Ok(())
     }
 }

@@ -46,7 +46,7 @@ async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
     let mut watch = follower.client.watch("config", "").await.unwrap();
     let mut election = follower.observe("job").await;
     // The follower applies these writes together when it catches up.
-    cluster.starve(&[follower_index]).unwrap();
+    cluster.block_replication(&[follower_index]).unwrap();
     let (burst, release) = (
         ["PUT /v1/kv/config", "PUT /v1/kv/other"].repeat(8),
         format!("DELETE /v1/locks/job?session={holder}"),
@@ -54,7 +54,7 @@ async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
     for line in [&burst[..], &[&release], &burst].concat() {
         leader.ok(line, "").await;
     }
-    cluster.starve(&[]).unwrap();
+    cluster.block_replication(&[]).unwrap();
     for _ in 0..16 {
         assert_eq!(next_event(&mut watch).await.kind, "put");
     }

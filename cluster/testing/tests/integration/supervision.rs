@@ -174,7 +174,7 @@ impl Fixture {
     }
 
     /// Acquires a permit of the lock `job`, and returns the session.
-    async fn occupy(&self, permits: u32) -> u64 {
+    async fn acquire_permit(&self, permits: u32) -> u64 {
         let new = NewSession {
             ttl: WAIT_TIMEOUT * 10,
             name: String::new(),
@@ -285,7 +285,7 @@ async fn no_descendant_survives_external_release() {
     let fixture = Fixture::start().await;
     for (permits, end_session) in [(1, false), (1, true), (2, false)] {
         if permits > 1 {
-            fixture.occupy(permits).await;
+            fixture.acquire_permit(permits).await;
         }
         let holder = fixture
             .spawn_tree(&format!("lock job --ttl 1h --grace 5m --permits {permits}"))
@@ -336,8 +336,8 @@ async fn signals_terminate_script_and_its_child() {
 #[tokio::test]
 async fn command_that_handles_or_ignores_signal_keeps_lock() {
     let fixture = Fixture::start().await;
-    let job = "trap 'echo reload >log' USR1; trap 'exit 9' TERM; kill -HUP $$; echo ready >log; while \
-        :; do sleep 1; done";
+    let job = "trap 'echo reload >log' USR1; trap 'exit 9' TERM; kill -HUP $$; \
+        echo ready >log; while :; do sleep 1; done";
     let script = r#"trap '' HUP; exec "$CLI" lock job -q --ttl 5m -- sh -c "$JOB" 2>stderr"#;
     let holder = fixture.shell(script).env("JOB", job).spawn().unwrap();
     fixture.read("log", "ready").await;
@@ -357,8 +357,8 @@ async fn command_that_handles_or_ignores_signal_keeps_lock() {
 )]
 async fn command_reads_terminal_and_receives_ctrl_c_once() {
     let fixture = Fixture::start().await;
-    let job = "trap 'echo interrupt >>log' INT; trap 'exit 5' ALRM; read line </dev/tty; echo $line \
-        >log; while :; do sleep 1; done";
+    let job = "trap 'echo interrupt >>log' INT; trap 'exit 5' ALRM; read line </dev/tty; \
+        echo $line >log; while :; do sleep 1; done";
     let (holder, mut keyboard) =
         fixture.spawn_on_terminal(r#"exec "$CLI" lock job --ttl 5m -- sh -c "$JOB""#, job);
     keyboard.write_all(b"typed\n").unwrap();
@@ -426,7 +426,7 @@ async fn slow_first_endpoint_does_not_stop_command() {
 #[tokio::test]
 async fn standby_survives_outage_and_session_loss() {
     let mut fixture = Fixture::start().await;
-    let holder = fixture.occupy(1).await;
+    let holder = fixture.acquire_permit(1).await;
     let standby = fixture.spawn("elect job standby --ttl 8s", "true");
     fixture.waiter().await;
     fixture.cluster.kill(0).unwrap();
@@ -450,7 +450,7 @@ async fn standby_survives_outage_and_session_loss() {
 #[tokio::test]
 async fn exit_codes_and_messages() {
     let fixture = Fixture::start().await;
-    fixture.occupy(1).await;
+    fixture.acquire_permit(1).await;
     for (arguments, code, message) in [
         ("job --", 2, "is empty"),
         ("job -- ''", 2, "is empty"),
@@ -483,7 +483,7 @@ async fn exit_codes_and_messages() {
 #[tokio::test]
 async fn waiter_reports_process_and_host_and_exits_on_sigint() {
     let fixture = Fixture::start().await;
-    fixture.occupy(1).await;
+    fixture.acquire_permit(1).await;
     let script = format!(
         r#"exec "$CLI" lock job -q --ttl 5m -- /srv/{}"#,
         "é".repeat(200)
@@ -506,7 +506,7 @@ async fn waiter_reports_process_and_host_and_exits_on_sigint() {
 #[tokio::test]
 async fn every_write_honours_the_fence() {
     let fixture = Fixture::start().await;
-    fixture.occupy(1).await;
+    fixture.acquire_permit(1).await;
     let token = fixture.client.lock("job").await.unwrap().holders[0].token;
     fs::write(fixture.path("txn"), r#"{"then":[{"op":"add","key":"k1"}]}"#).unwrap();
     fs::write(fixture.path("lines"), r#"{"key":"k2","value":"v"}"#).unwrap();
@@ -547,7 +547,7 @@ async fn every_write_honours_the_fence() {
 #[tokio::test]
 async fn transactions_and_batches_attach_keys_to_sessions() {
     let fixture = Fixture::start().await;
-    let session = fixture.occupy(1).await;
+    let session = fixture.acquire_permit(1).await;
     let txn =
         serde_json::json!({"then": [{"op": "put", "key": "a", "text": "", "session": session}]});
     let output = fixture

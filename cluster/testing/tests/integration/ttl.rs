@@ -168,7 +168,7 @@ async fn ttls_survive_failover_and_restart() {
         let survived = wait::retry(wait::ROUNDS, async |round| {
             cluster.restart_all().await?;
             let leader = cluster.leader().await?;
-            let witness = cluster.node((leader + 1) % 3).client.clone();
+            let reader = cluster.node((leader + 1) % 3).client.clone();
             let writer = cluster.node(leader).client.clone();
             let ttl = Duration::from_secs(LONG_TTL_S * round as u64);
             let long_lived = put(&writer, &format!("{scenario}-later-{round}"), ttl).await;
@@ -189,13 +189,13 @@ async fn ttls_survive_failover_and_restart() {
                 due: elected_at.max(short_lived.due),
                 ..short_lived
             }
-            .wait_for_expiry(&witness)
+            .wait_for_expiry(&reader)
             .await;
             ensure!(
                 elected_at < long_lived.earliest,
                 "{scenario} took too long, so the round is inconclusive"
             );
-            let second = long_lived.wait_for_expiry(&witness).await;
+            let second = long_lived.wait_for_expiry(&reader).await;
             println!(
                 "{scenario}: the short TTL expired {first:?} after the election, and the long TTL \
                  {second:?} late; the limit is {LATENESS_MAX:?}"

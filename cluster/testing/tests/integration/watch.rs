@@ -400,15 +400,15 @@ async fn restarted_node_reports_oldest_revision() {
     cluster.wait_converged().await.unwrap();
     assert!(cluster.terminate(0).await.unwrap().success());
     cluster.restart(0).await.unwrap();
-    let gone = clients[0].get("v1/watch?prefix=k&after=0").await.unwrap();
-    let problem = gone.json().unwrap();
+    let compacted = clients[0].get("v1/watch?prefix=k&after=0").await.unwrap();
+    let problem = compacted.json().unwrap();
     assert_eq!(
-        (gone.status, &problem["code"]),
+        (compacted.status, &problem["code"]),
         (410, &json!("compacted")),
         "{}",
-        gone.text()
+        compacted.text()
     );
-    let oldest: u64 = gone.header("hearth-oldest-revision").parse().unwrap();
+    let oldest: u64 = compacted.header("hearth-oldest-revision").parse().unwrap();
     assert!(
         problem["detail"]
             .as_str()

@@ -128,16 +128,16 @@ impl Cpu {
         if config.waiting_max == 0 {
             return Err(CpuSetupError::Zero("compute.cpu.waiting_max"));
         }
-        let draws: Result<Vec<_>, _> = (0..config.threads)
+        let samplers: Result<Vec<_>, _> = (0..config.threads)
             .map(|_| Sampler::from_system())
             .collect();
-        let draws = draws.map_err(CpuSetupError::Randomness)?;
+        let samplers = samplers.map_err(CpuSetupError::Randomness)?;
         let workers = Workers::start(
             "cpu",
             NICENESS,
             config.waiting_max,
             WORKER_BATCH_JOBS,
-            draws,
+            samplers,
         )
         .map_err(CpuSetupError::Threads)?;
         let (workers, pool) = (
@@ -145,11 +145,11 @@ impl Cpu {
             Arc::new(Pool::new(config.pool, metrics.endpoint("cpu"))),
         );
         if config.pool.size > 0 {
-            let draws = Sampler::from_system().map_err(CpuSetupError::Randomness)?;
+            let sampler = Sampler::from_system().map_err(CpuSetupError::Randomness)?;
             let (workers, pool) = (workers.clone(), pool.clone());
-            let producer = thread::Builder::new().name("cpu-ahead".to_owned());
+            let producer = thread::Builder::new().name("cpu-producer".to_owned());
             producer
-                .spawn(move || produce(&pool, &workers, draws))
+                .spawn(move || produce(&pool, &workers, sampler))
                 .map_err(CpuSetupError::Threads)?;
         }
         Ok(Self {
@@ -270,8 +270,8 @@ impl Drop for Cpu {
     }
 }
 
-fn to_cpu_error(rejection: JobError) -> CpuError {
-    match rejection {
+fn to_cpu_error(error: JobError) -> CpuError {
+    match error {
         JobError::Full => CpuError::Overloaded {
             retry_after: RETRY_AFTER,
         },

@@ -88,7 +88,11 @@ impl LocalProgramConfig {
         if self.running_max.saturating_add(self.waiting_max) > Self::PERMITS_MAX {
             return Err(ConfigError::new(
                 "compute.local_program.waiting_max",
-                "is too large",
+                format!(
+                    "{} is too large: its sum with running_max must be at most {}",
+                    self.waiting_max,
+                    Self::PERMITS_MAX
+                ),
             ));
         }
         if self.pool.size > 0 && self.precompute_max() == 0 {

@@ -71,14 +71,17 @@ impl LocalProgram {
         config.check()?;
         // Descriptors inherited from a supervisor may lack close-on-exec.
         if let Err(error) = crate::sys::mark_close_on_exec() {
-            warn!(%error, "cannot set close-on-exec on inherited file descriptors; local programs may \
-                inherit them");
+            warn!(
+                %error,
+                "cannot set close-on-exec on inherited file descriptors; local programs may \
+                 inherit them"
+            );
         }
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         let spawner_count = config.running_max.min(SPAWNERS_PER_CORE * cores);
         let start_precompute_spawner = |precompute_limit| {
             Workers::start(
-                "program-ahead",
+                "program-pool",
                 PRODUCER_NICENESS,
                 precompute_limit,
                 1,

@@ -71,10 +71,7 @@ async fn run(shared: Arc<RunnerState>, slot: Slot) -> Result<Duration, LocalProg
         .supervise(slot, RunPurpose::Precompute, reply)
         .await;
     let lost = |_| Err(LocalProgramError::lost("the node is shutting down"));
-    let Exit {
-        status,
-        cpu_time: used,
-    } = response.await.unwrap_or_else(lost)?;
+    let Exit { status, cpu_time } = response.await.unwrap_or_else(lost)?;
     shared.pool.fill([status]);
-    Ok(used)
+    Ok(cpu_time)
 }

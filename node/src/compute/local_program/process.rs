@@ -215,10 +215,10 @@ fn wait(id: Pid) -> io::Result<Option<ProcessExit>> {
         let seconds = Duration::from_secs(u64::try_from(time.tv_sec).unwrap_or_default());
         seconds + Duration::from_micros(u64::try_from(time.tv_usec).unwrap_or_default())
     };
-    let used = time(usage.ru_utime) + time(usage.ru_stime);
+    let cpu_time = time(usage.ru_utime) + time(usage.ru_stime);
     Ok(Some(ProcessExit {
         status: ExitStatus::from_raw(status),
-        cpu_time: used,
+        cpu_time,
     }))
 }
 

@@ -135,7 +135,12 @@ impl RunnerState {
             }
         };
         process.kill();
-        debug!(%error, process = id.as_raw_pid(), output = output.text(), "killed the local program");
+        debug!(
+            %error,
+            process = id.as_raw_pid(),
+            output = output.text(),
+            "killed the local program"
+        );
         // Reply before releasing the permits: the program may be slow to die, and counts against
         // the limit until then.
         let _ = reply.send(Err(error));
@@ -185,20 +190,14 @@ impl RunnerState {
         id: Pid,
         output: Output,
     ) -> Result<Exit, LocalProgramError> {
-        let ProcessExit {
-            status,
-            cpu_time: used,
-        } = exit.map_err(|error| {
+        let ProcessExit { status, cpu_time } = exit.map_err(|error| {
             self.metrics.count(Outcome::Lost);
             LocalProgramError::Lost(error)
         })?;
         // An exit code has eight bits. A program without an exit code was terminated by a signal.
         if let Some(status) = status.code().and_then(|code| u8::try_from(code).ok()) {
             self.metrics.count(Outcome::Ok);
-            return Ok(Exit {
-                status,
-                cpu_time: used,
-            });
+            return Ok(Exit { status, cpu_time });
         }
         self.metrics.count(Outcome::Signal);
         let signal = status.signal().unwrap_or_default();

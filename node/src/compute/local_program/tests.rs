@@ -62,7 +62,7 @@ impl Fixture {
     }
 
     async fn run(&self) -> Result<u8, LocalProgramError> {
-        self.result().await.map(|answer| answer.value)
+        self.result().await.map(|result| result.value)
     }
 
     /// Returns the value of a metric, named as in the Prometheus text format.
@@ -703,7 +703,8 @@ async fn dropping_last_handle_kills_precompute_runs() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: RLIMIT_DATA")]
 async fn limits_are_set() {
     // The limits are set after the program starts, so it polls until it sees them.
-    let script = "until [ \"$(ulimit -n) $(ulimit -d) $(ulimit -f) $(ulimit -c)\" = '77 524288 2048 0' ]; \
+    let script = "until [ \"$(ulimit -n) $(ulimit -d) $(ulimit -f) $(ulimit -c)\" = \
+                  '77 524288 2048 0' ]; \
         do /bin/sleep 0.01; done; exit 6";
     let limits = LocalProgramConfig {
         memory_bytes_max: 512 << 20,

@@ -327,7 +327,7 @@ fn parse(body: &[u8]) -> Result<(String, u8), Problem> {
     let age = match fields.remove("age") {
         Some(Value::Number(number)) => JsonInteger::<u64>::try_from(number)
             .ok()
-            .map(|whole| whole.0),
+            .map(|integer| integer.0),
         Some(Value::String(digits)) if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
             digits.parse().ok()
         }
@@ -423,7 +423,10 @@ mod tests {
 
         /// JSON-like input never causes a panic, and any accepted value is within the limits.
         #[test]
-        fn handles_arbitrary_json(body in "[\\[{]?(\"(name|age|x)\"[:,]|[-0-9.e]{1,25}|\"[^\"]{0,9}\"|null|[\\[\\]{},:]){0,12}") {
+        fn handles_arbitrary_json(
+            body in "[\\[{]?(\"(name|age|x)\"[:,]|[-0-9.e]{1,25}|\
+                \"[^\"]{0,9}\"|null|[\\[\\]{},:]){0,12}"
+        ) {
             if let Ok((name, age)) = parse(body.as_bytes()) {
                 prop_assert!((1..=256).contains(&name.len()) && age <= AGE_YEARS_MAX);
             }

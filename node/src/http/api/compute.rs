@@ -24,14 +24,15 @@ const HEARTH_SOURCE: HeaderName = HeaderName::from_static("hearth-source");
 const COUNT_MAX: usize = 1000;
 
 errors!(CpuErrors: InvalidParameter, Overloaded, Internal);
-errors!(LocalProgramErrors: InvalidParameter, Overloaded, ProgramNotStarted, ProgramFailed, ProgramTimeout);
+errors!(LocalProgramErrors: InvalidParameter, Overloaded, ProgramNotStarted, ProgramFailed,
+    ProgramTimeout);
 
-/// The query parameters of `/cpu`, parsed by [`count`].
+/// The query parameters of `/cpu`, parsed by [`parse_count`].
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct CpuQuery {
     /// Number of sums to return. If set, the response is an array, even for a count of 1.
@@ -68,16 +69,26 @@ impl ToSchema for Sums {}
     get, path = "/cpu", tag = "compute", operation_id = "cpu",
     params(CpuQuery),
     responses(
-        (status = 200, description = "The sum, or an array of sums if `count` is set", body = Sums, content_type = "application/json",
-            headers(("hearth-source" = String, description = "`pool` if the result was precomputed, otherwise `live`"))),
+        (
+            status = 200,
+            description = "The sum, or an array of sums if `count` is set",
+            body = Sums,
+            content_type = "application/json",
+            headers((
+                "hearth-source" = String,
+                description = "`pool` if the result was precomputed, otherwise `live`"
+            ))
+        ),
         CpuErrors,
     ),
 )]
 pub(crate) async fn cpu(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
     match parse_count(&uri)? {
-        None => Ok(json_response(app.compute.cpu.sum(app.urgency()).await?)),
+        None => Ok(json_response(
+            app.compute.cpu.sum(app.cpu_priority()).await?,
+        )),
         Some(count) => Ok(json_response(
-            app.compute.cpu.sums(count, app.urgency()).await?,
+            app.compute.cpu.sums(count, app.cpu_priority()).await?,
         )),
     }
 }
@@ -89,8 +100,16 @@ pub(crate) async fn cpu(State(app): State<Arc<App>>, uri: Uri) -> Result<Respons
 #[utoipa::path(
     get, path = "/local_program", tag = "compute", operation_id = "local_program",
     responses(
-        (status = 200, description = "The exit status", body = u8, content_type = "application/json",
-            headers(("hearth-source" = String, description = "`pool` if the result was precomputed, otherwise `live`"))),
+        (
+            status = 200,
+            description = "The exit status",
+            body = u8,
+            content_type = "application/json",
+            headers((
+                "hearth-source" = String,
+                description = "`pool` if the result was precomputed, otherwise `live`"
+            ))
+        ),
         LocalProgramErrors,
     ),
 )]

@@ -20,7 +20,15 @@ errors!(PageErrors: InvalidParameter);
 /// A page that shows members, keys, ages, locks and sessions. It loads no external resources.
 #[utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
-    responses((status = 200, description = "An HTML page", body = String, content_type = "text/html"), PageErrors),
+    responses(
+        (
+            status = 200,
+            description = "An HTML page",
+            body = String,
+            content_type = "text/html"
+        ),
+        PageErrors,
+    ),
 )]
 pub(crate) async fn page(uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;

@@ -38,7 +38,15 @@ pub(crate) async fn document(State(app): State<Arc<App>>, uri: Uri) -> Result<Re
 /// A page that renders the OpenAPI document. It loads no external resources.
 #[utoipa::path(
     get, path = "/docs", tag = "documentation", operation_id = "docs",
-    responses((status = 200, description = "An HTML page", body = String, content_type = "text/html"), DocsErrors),
+    responses(
+        (
+            status = 200,
+            description = "An HTML page",
+            body = String,
+            content_type = "text/html"
+        ),
+        DocsErrors,
+    ),
 )]
 pub(crate) async fn page(uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;

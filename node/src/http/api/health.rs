@@ -20,7 +20,7 @@ errors!(HealthErrors: InvalidParameter);
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "documents the parameters; the parser rejects unknown ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 struct ReportQuery {
     /// Print a line for every check, not only for failing checks. `?verbose` without a value means
@@ -32,7 +32,7 @@ struct ReportQuery {
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "documents the parameters; the parser rejects unknown ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 struct ExcludeQuery {
     /// A check to skip. May be repeated. Load balancers should exclude `disk`, because reads and
@@ -67,7 +67,15 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 #[utoipa::path(
     get, path = "/livez", tag = "health", operation_id = "livez",
     params(ReportQuery),
-    responses((status = 200, description = "The process is responding", body = String, content_type = "text/plain"), HealthErrors),
+    responses(
+        (
+            status = 200,
+            description = "The process is responding",
+            body = String,
+            content_type = "text/plain"
+        ),
+        HealthErrors,
+    ),
 )]
 pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
     let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
@@ -82,8 +90,18 @@ pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
     get, path = "/readyz", tag = "health", operation_id = "readyz",
     params(ReportQuery, ExcludeQuery),
     responses(
-        (status = 200, description = "The node is ready", body = String, content_type = "text/plain"),
-        (status = 503, description = "The node is not ready. The body lists the failing checks", body = String, content_type = "text/plain"),
+        (
+            status = 200,
+            description = "The node is ready",
+            body = String,
+            content_type = "text/plain"
+        ),
+        (
+            status = 503,
+            description = "The node is not ready. The body lists the failing checks",
+            body = String,
+            content_type = "text/plain"
+        ),
         HealthErrors,
     ),
 )]
@@ -138,8 +156,18 @@ pub(crate) async fn readiness(app: &App) -> String {
 #[utoipa::path(
     get, path = "/leader", tag = "health", operation_id = "leader",
     responses(
-        (status = 200, description = "This node is the leader", body = String, content_type = "text/plain"),
-        (status = 503, description = "This node is not the leader", body = String, content_type = "text/plain"),
+        (
+            status = 200,
+            description = "This node is the leader",
+            body = String,
+            content_type = "text/plain"
+        ),
+        (
+            status = 503,
+            description = "This node is not the leader",
+            body = String,
+            content_type = "text/plain"
+        ),
         HealthErrors,
     ),
 )]
@@ -221,7 +249,7 @@ fn checks(app: &App) -> Vec<Check> {
     checks.push(("fsync", stall));
     let state = status
         .quarantine
-        .map_or(Ok(()), |difference| Err(difference.to_string()));
+        .map_or(Ok(()), |divergence| Err(divergence.to_string()));
     checks.push(("state", state));
     checks.push((
         "disk",

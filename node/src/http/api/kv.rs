@@ -55,7 +55,7 @@ errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, 
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct PutQuery {
     /// Time until the key expires, from 1 ms to 100 years, such as `30s` or `1h30m`. If omitted,
@@ -88,8 +88,8 @@ pub(crate) struct PutQuery {
                 ("etag" = String, description = "The key's revision in quotes"),
                 (
                     "hearth-expires-in" = String,
-                    description = "Time until the key expires, such as `1500ms`. Absent if the key \
-                        has no TTL"
+                    description = "Time until the key expires, such as `1500ms`. Absent if the \
+                        key has no TTL"
                 ),
                 (
                     "hearth-session" = u64,
@@ -104,8 +104,8 @@ pub(crate) struct PutQuery {
                 ("etag" = String, description = "The key's revision in quotes"),
                 (
                     "hearth-expires-in" = String,
-                    description = "Time until the key expires, such as `1500ms`. Absent if the key \
-                        has no TTL"
+                    description = "Time until the key expires, such as `1500ms`. Absent if the \
+                        key has no TTL"
                 ),
                 (
                     "hearth-session" = u64,

@@ -37,7 +37,7 @@ errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge,
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct ListQuery {
     /// The key prefix, up to 1,024 bytes. If omitted, all keys are listed.
@@ -64,7 +64,7 @@ pub(crate) struct ListQuery {
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct DeleteQuery {
     /// The prefix of the keys to delete, 1 to 1,024 bytes.

@@ -22,7 +22,15 @@ errors!(ScrapeErrors: Overloaded, InvalidParameter);
 /// response uses that format instead and includes traces of slow and fast requests as exemplars.
 #[utoipa::path(
     get, path = "/metrics", tag = "health", operation_id = "metrics",
-    responses((status = 200, description = "All metric families", body = String, content_type = "text/plain"), ScrapeErrors),
+    responses(
+        (
+            status = 200,
+            description = "All metric families",
+            body = String,
+            content_type = "text/plain"
+        ),
+        ScrapeErrors,
+    ),
 )]
 pub(crate) async fn scrape(
     caller: Caller,

@@ -22,7 +22,6 @@ use crate::http::request::session::{not_found, parse_id};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::response::{data_headers, json_string_bytes, take_page};
 
-/// Default session TTL.
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum length of a session name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
@@ -36,15 +35,15 @@ errors!(OpenErrors: InvalidParameter, InvalidHeader, LockLost, IdempotencyKeyReu
     IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
 errors!(ListErrors: InvalidParameter, Overloaded, NoLeader);
 errors!(GetErrors: InvalidParameter, SessionNotFound, Overloaded, NoLeader);
-errors!(EndErrors: InvalidParameter, InvalidHeader, SessionNotFound, LockLost, IdempotencyKeyReused,
-    IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
+errors!(CloseErrors: InvalidParameter, InvalidHeader, SessionNotFound, LockLost,
+    IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// Query parameters for opening a session.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct OpenQuery {
     /// Session TTL, such as `30s`, from 1 second to 1 day. The session expires if it is not renewed
@@ -61,7 +60,7 @@ pub(crate) struct OpenQuery {
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct ListQuery {
     /// The session ID after which to start: the `next` value of the previous page.
@@ -301,7 +300,7 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
 #[utoipa::path(
     delete, path = "/v1/sessions/{id}", tag = "sessions", operation_id = "session_end",
     params(("id" = u64, Path, description = "The session ID"), WriteHeaders),
-    responses((status = 204, description = "The session was closed"), EndErrors),
+    responses((status = 204, description = "The session was closed"), CloseErrors),
 )]
 pub(crate) async fn end(
     caller: Caller,

@@ -57,8 +57,8 @@ pub(crate) async fn create(
     if caller.app.access.is_none() {
         // Otherwise, anyone who can reach the node now could keep access after authentication is
         // enabled.
-        let detail = "cannot create a token while authentication is disabled. Set security.tokens first, \
-            for example with hearth security init";
+        let detail = "cannot create a token while authentication is disabled. Set \
+            security.tokens first, for example with hearth security init";
         return Err(Problem::new(Code::Impossible, detail));
     }
     let (grant, ttl_ms) = validate(read(&caller, &head, body).await?)?;

@@ -565,14 +565,15 @@ mod tests {
     #[test]
     fn parses_complete_transaction() {
         let body = r#"{
-            "if": [{"key":"a","exists":true},{"key":"b","revision":7},{"key":"c","revision":0},{"key":"d","text":"x"},
-                {"key":"jobs","token":17}],
+            "if": [{"key":"a","exists":true},{"key":"b","revision":7},{"key":"c","revision":0},
+                {"key":"d","text":"x"},{"key":"jobs","token":17}],
             "then": [
                 {"op":"put","key":"a","value":"AP8=","content_type":"x/y","ttl":"1500ms"},
                 {"op":"put","key":"b","text":""},
                 {"op":"add","key":"n"}
             ],
-            "else": [{"op":"get","key":"a"},{"op":"delete","key":"b"},{"op":"add","key":"n","by":-5}]
+            "else": [{"op":"get","key":"a"},{"op":"delete","key":"b"},
+                {"op":"add","key":"n","by":-5}]
         }"#;
         let (txn, keys) = parse(body.as_bytes()).unwrap();
         let tests: Vec<Predicate> = txn

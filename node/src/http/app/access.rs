@@ -130,7 +130,7 @@ impl AccessControl {
         })
     }
 
-    /// Authenticates a request from `client` with these `headers`. `certified` is the result of
+    /// Authenticates a request from `client` with these `headers`. `client_cert` is the result of
     /// verifying the connection's client certificate.
     ///
     /// # Errors
@@ -139,7 +139,7 @@ impl AccessControl {
     pub(crate) async fn authenticate(
         &self,
         headers: &HeaderMap,
-        certified: &ClientCertIdentity,
+        client_cert: &ClientCertIdentity,
         client: IpAddr,
         store: &StoreCell,
     ) -> Result<ClientIdentity, Problem> {
@@ -151,7 +151,7 @@ impl AccessControl {
             ));
         }
         let Some(header) = headers.get(AUTHORIZATION) else {
-            return match certified {
+            return match client_cert {
                 Some(Ok((_, expires_at))) if *expires_at <= SystemTime::now() => Err(self.deny(
                     AuthFailure::Invalid,
                     "the client certificate has expired. Renew it",
@@ -422,7 +422,6 @@ enum TokenLookup {
     Expired,
     /// The ID exists, but the secret does not match.
     WrongSecret,
-    /// The ID is unknown.
     UnknownId,
 }
 
@@ -433,7 +432,10 @@ fn look_up_replicated(token: &Token, view: &hearth_raft::State, clock_ms: u64) -
     let record: TokenRecord = match serde_json::from_slice(stored.data) {
         Ok(record) => record,
         Err(error) => {
-            tracing::error!(id = token.id, %error, "failed to decode a stored token, which was written by a later release");
+            tracing::error!(
+                id = token.id, %error,
+                "failed to decode a stored token, which was written by a later release"
+            );
             return TokenLookup::WrongSecret;
         }
     };

@@ -1,7 +1,7 @@
 //! Admission control: limits the number of store requests that a node handles at once, and their
 //! memory.
 //!
-//! Writes, and reads that need the leader, pass through a [`AdmissionGate`]. A limited number of
+//! Writes, and reads that need the leader, pass through an [`AdmissionGate`]. A limited number of
 //! each may be in flight, a limited number may wait with a timeout, and the rest are rejected
 //! immediately and told to retry. Client requests therefore queue here, at a few hundred bytes
 //! each, and not inside Raft. Raft's own traffic, health checks, metrics, compute requests and
@@ -98,7 +98,8 @@ impl AdmissionGate {
         operations: usize,
     ) -> Result<Permit, Problem> {
         let timeout = self.limits.waiting_timeout;
-        tokio::time::timeout(timeout, self.batched.acquire(principal, operations)).await.map_err(|_| {
+        let acquire = self.batched.acquire(principal, operations);
+        tokio::time::timeout(timeout, acquire).await.map_err(|_| {
             let limit = self.batched.limit(principal);
             let detail = format!(
                 "no capacity for {operations} batch operations (limit {limit}) within {timeout:?} \

@@ -127,7 +127,7 @@ impl App {
 
     /// Returns the priority of compute work. It yields to writes, regardless of which node received
     /// them.
-    pub(crate) fn urgency(&self) -> CpuPriority {
+    pub(crate) fn cpu_priority(&self) -> CpuPriority {
         match self.store.get() {
             Some(store) if self.activity.is_writing(store.revision()) => CpuPriority::Background,
             _ => CpuPriority::Immediate,

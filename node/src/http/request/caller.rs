@@ -46,7 +46,9 @@ impl FromRequestParts<Arc<App>> for Caller {
 
 impl Caller {
     pub(crate) fn principal(&self) -> Option<&Principal> {
-        self.credentials.as_ref().map(|holder| &*holder.principal)
+        self.credentials
+            .as_ref()
+            .map(|identity| &*identity.principal)
     }
 
     /// Returns the name of the principal.

@@ -18,7 +18,7 @@ use crate::http::response::data_headers;
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct ReadQuery {
     /// `linearizable` (the default) reflects every write acknowledged before the read started.
@@ -146,7 +146,10 @@ mod tests {
         /// No query makes the parser panic, and any accepted query round-trips through its
         /// canonical form.
         #[test]
-        fn arbitrary_queries_round_trip(query in "((consistency|max_staleness|c|)(=|)(linearizable|local|[0-9]{0,25}(ms|s|h|y|)|\\PC{0,5})(&|)){0,3}") {
+        fn arbitrary_queries_round_trip(
+            query in "((consistency|max_staleness|c|)(=|)\
+                (linearizable|local|[0-9]{0,25}(ms|s|h|y|)|\\PC{0,5})(&|)){0,3}"
+        ) {
             let Ok(uri) = Uri::try_from(format!("/k?{query}")) else { return Ok(()) };
             let Ok(parsed) = Consistency::from_query(&uri) else { return Ok(()) };
             let canonical = match parsed {
@@ -156,7 +159,8 @@ mod tests {
                     // No number may have more than 12 digits.
                     const YEAR_SECONDS: u64 = 31_557_600;
                     let (seconds, ms) = (time.as_secs(), time.subsec_millis());
-                    format!("max_staleness={}y{}s{ms}ms", seconds / YEAR_SECONDS, seconds % YEAR_SECONDS)
+                    let (years, seconds) = (seconds / YEAR_SECONDS, seconds % YEAR_SECONDS);
+                    format!("max_staleness={years}y{seconds}s{ms}ms")
                 }
             };
             let reparsed = Consistency::from_query(&format!("/k?{canonical}").parse().unwrap());

@@ -186,7 +186,10 @@ mod tests {
     proptest! {
         /// Every valid key round-trips, whether or not its slashes are encoded.
         #[test]
-        fn keys_round_trip(key_in in "\\PC{1,256}|[\u{0}-\u{7f}]{1,64}|[/.%]{1,16}", slashes: bool) {
+        fn keys_round_trip(
+            key_in in "\\PC{1,256}|[\u{0}-\u{7f}]{1,64}|[/.%]{1,16}",
+            slashes: bool
+        ) {
             let uri = format!("/v1/kv/{}", encoded(&key_in, slashes)).parse().unwrap();
             prop_assert_eq!(key(&uri).unwrap(), key_in);
         }
@@ -204,7 +207,9 @@ mod tests {
         /// No path makes the parsers panic. Accepted values are within the limits, and accepted
         /// keys round-trip.
         #[test]
-        fn arbitrary_paths_parse_safely(tail in vec(prop_oneof![Just(b'%'), Just(b'/'), any::<u8>()], 0..80)) {
+        fn arbitrary_paths_parse_safely(
+            tail in vec(prop_oneof![Just(b'%'), Just(b'/'), any::<u8>()], 0..80)
+        ) {
             for prefix in ["/v1/kv/", "/age/", "/"] {
                 let Ok(uri) = Uri::try_from([prefix.as_bytes(), &tail].concat()) else { continue };
                 if let Ok(parsed) = key(&uri) {

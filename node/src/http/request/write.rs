@@ -105,8 +105,8 @@ impl WriteOptions {
         }
         match written.reply {
             Reply::KeyReused => {
-                let detail = "Idempotency-Key: already used for a different request. Use a unique key for \
-                    each request";
+                let detail = "Idempotency-Key: already used for a different request. Use a unique \
+                    key for each request";
                 Err(Problem::new(Code::IdempotencyKeyReused, detail).with_headers(headers))
             }
             Reply::SessionFailed(SessionError::NotHeld) => Err(not_held().with_headers(headers)),

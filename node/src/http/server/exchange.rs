@@ -251,7 +251,10 @@ fn log_request(
     let (method, status) = (method.as_str(), status.as_u16());
     let duration_ms = elapsed.as_secs_f64() * 1000.0;
     if is_slow {
-        tracing::warn!(request_id = id, %client, method, route, status, duration_ms, "slow request");
+        tracing::warn!(
+            request_id = id, %client, method, route, status, duration_ms,
+            "slow request"
+        );
     } else {
         tracing::debug!(request_id = id, %client, method, route, status, duration_ms, "request");
     }

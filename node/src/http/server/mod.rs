@@ -248,7 +248,7 @@ impl HttpServer {
                      {headers_max} headers"
                 ),
             )
-            .with_limit(Limit::HeadBytes),
+            .with_limit(Limit::HeaderBytes),
             StatusCode::URI_TOO_LONG => Problem::new(
                 Code::UriTooLong,
                 format!(

@@ -4,9 +4,9 @@
 //! A client that gets no response retries a write on another node with the same idempotency key.
 //! The first attempt must not be applied after the cached response to the retry has expired, so
 //! each request tracks its age. The client reports the age at the time of sending
-//! ([`idempotency`](crate::http::request::idempotency)), but only the node knows how long the
-//! request then sat unread. A running node reads incoming data immediately, so the total pause time
-//! since the socket was last seen empty is an upper bound on that delay.
+//! (`Idempotency-Key-Age`), but only the node knows how long the request then sat unread. A running
+//! node reads incoming data immediately, so the total pause time since the socket was last seen
+//! empty is an upper bound on that delay.
 //!
 //! **Known limitations.** The first half second of each pause goes undetected. A pipelined request
 //! waits for the previous response, and that wait is not counted. Neither is network delay, which

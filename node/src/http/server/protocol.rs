@@ -100,8 +100,8 @@ fn check_transfer_coding(headers: &HeaderMap) -> Result<(), Problem> {
 /// back.
 fn check_content(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(CONTENT_RANGE) {
-        let detail = "Content-Range: partial writes are not supported. Send the complete value without \
-            this header";
+        let detail = "Content-Range: partial writes are not supported. Send the complete value \
+            without this header";
         return Err(Problem::new(Code::InvalidHeader, detail));
     }
     let is_identity = |coding: &HeaderValue| {

@@ -347,7 +347,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         drop(tokio::time::timeout(option.soft_ttl(), wait_for_response).await);
         match last {
             Some(Ok(response)) => response,
-            Some(Err(result)) => Err(network_error(result)),
+            Some(Err(error)) => Err(network_error(error)),
             None => Err(network_error(format!(
                 "{}: no response yet",
                 self.address()
@@ -370,8 +370,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             return stream_append_sequential(self, input, option);
         }
         let peer: &'s Self = self;
-        let responses = stream::unfold(Some(SessionState::begin(input)), move |stage| async move {
-            stage?.next(peer).await
+        let responses = stream::unfold(Some(SessionState::begin(input)), move |state| async move {
+            state?.next(peer).await
         });
         let responses: BoxStream<'s, _> = Box::pin(responses);
         Box::pin(std::future::ready(Ok(responses)))
@@ -495,8 +495,8 @@ where
         }
     }
 
-    /// Returns the next response, or `None` once the input has ended and every request has been
-    /// answered.
+    /// Returns the next response, or `None` once the input has ended and every request has a
+    /// response.
     async fn next(self, peer: &Peer) -> Option<SessionStep<S>> {
         let mut session = match self {
             Self::Connected(session) => session,

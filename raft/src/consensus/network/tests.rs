@@ -58,16 +58,16 @@ impl Follower {
         caller.read_introduction().await.unwrap();
         caller.admit(&AdmissionV1::Admitted).await.unwrap();
         let Caller {
-            handshake: hello,
+            handshake,
             mut reader,
             mut writer,
             ..
         } = caller;
-        self.channels.lock().unwrap().push(hello.channel);
+        self.channels.lock().unwrap().push(handshake.channel);
         let mut received = 0;
         while let Some(frame) = reader.next().await.unwrap() {
             received += 1;
-            let response = match hello.channel {
+            let response = match handshake.channel {
                 Channel::Forward if received > 1 => {
                     if self.announces_shutdown {
                         let end = frame::encode("response", 0, &ResponseV1::Stopped).unwrap();

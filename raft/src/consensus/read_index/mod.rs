@@ -16,8 +16,7 @@
 //!   leader queries them.
 //! - The index covers everything that any node may have exposed: the entries that this leader has
 //!   applied, and hence acknowledged, and those that it advertised as committed, which followers
-//!   may have applied first
-//!   ([`crate::transport::peers::advertised_commit`]).
+//!   may have applied first ([`crate::transport::peers::advertised_commit`]).
 //! - Entries committed by earlier leaders are covered by an entry that this leader committed in its
 //!   own term, with the same vote and in the same process ([`TermCommit`]). A restarted node still
 //!   holds its old vote, but does not lead with it and has no such confirmation.
@@ -70,9 +69,9 @@ pub(crate) struct ReadIndex {
 
 struct QuorumChecker {
     raft: Raft,
-    held_vote: Arc<CurrentVote>,
+    current_vote: Arc<CurrentVote>,
     peers: Arc<Peers>,
-    published: StateHandle,
+    state_handle: StateHandle,
     term_commit: Mutex<Option<TermCommit>>,
     /// The last quorum that confirmed this node's leadership, including this node.
     last_quorum: Mutex<BTreeSet<u64>>,
@@ -82,15 +81,15 @@ impl ReadIndex {
     /// Starts the task that queries the other voters. The task stops when this value is dropped.
     pub(crate) fn new(
         raft: Raft,
-        held_vote: Arc<CurrentVote>,
+        current_vote: Arc<CurrentVote>,
         peers: Arc<Peers>,
-        published: StateHandle,
+        state_handle: StateHandle,
     ) -> Self {
         let checker = Arc::new(QuorumChecker {
             raft,
-            held_vote,
+            current_vote,
             peers,
-            published,
+            state_handle,
             term_commit: Mutex::default(),
             last_quorum: Mutex::default(),
         });
@@ -103,8 +102,8 @@ impl ReadIndex {
     }
 
     /// Returns the vote that this node holds.
-    pub(crate) fn held_vote(&self) -> VoteV1 {
-        self.checker.held_vote.get()
+    pub(crate) fn current_vote(&self) -> VoteV1 {
+        self.checker.current_vote.get()
     }
 
     /// Returns whether a majority of the known voters, not counting this node, follow the leader
@@ -162,7 +161,7 @@ impl QuorumChecker {
             .term_commit
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        term_commit.filter(|term_commit| term_commit.vote == self.held_vote.get())
+        term_commit.filter(|term_commit| term_commit.vote == self.current_vote.get())
     }
 
     /// Returns an index that covers everything acknowledged, or exposed by any node, before this
@@ -170,7 +169,7 @@ impl QuorumChecker {
     fn index(&self, term_commit: TermCommit) -> u64 {
         term_commit
             .index
-            .max(self.published.applied_index())
+            .max(self.state_handle.applied_index())
             .max(self.peers.advertised_commit.index())
     }
 
@@ -258,7 +257,7 @@ impl QuorumChecker {
     /// Waits until the first entry of this node's term is committed. Needed once each time the node
     /// becomes the leader.
     async fn await_term_commit(&self) -> Result<TermCommit, ReadRejectionV1> {
-        let vote = self.held_vote.get();
+        let vote = self.current_vote.get();
         let decided = |metrics: &RaftMetrics<TypeConfig>| {
             !is_leader_with(metrics, vote) || commit_index_in_term(metrics, vote).is_some()
         };

@@ -103,7 +103,7 @@ async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclu
         .unwrap();
 }
 
-/// openraft purges the log up to the snapshot that it is given (invariant 4). During startup, the
+/// openraft purges the log up to the snapshot that it is given. During startup, the
 /// snapshot must therefore exclude entries that were only replayed. After startup, a follower gets
 /// the latest state.
 #[tokio::test]

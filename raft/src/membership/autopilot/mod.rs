@@ -7,7 +7,7 @@
 //!   failure. The rest remain standby learners.
 //! - If enabled, a voter that has been dead for a long time is removed, and a standby learner
 //!   replaces it.
-//! - A member's addresses are updated when it announces new ones, unless another member already
+//! - A member's addresses are updated when it advertises new ones, unless another member already
 //!   uses them.
 
 use std::collections::BTreeSet;

@@ -120,15 +120,15 @@ fn removes_dead_voter_only_if_three_voters_remain() {
     }
 }
 
-/// Has the three members announce the peer addresses in `announced`. Returns the addresses to be
+/// Has the three members advertise the peer addresses in `advertised`. Returns the addresses to be
 /// stored and the address conflicts.
-fn announce_addresses(announced: &[&str]) -> (Vec<String>, Vec<String>) {
+fn advertise_addresses(advertised: &[&str]) -> (Vec<String>, Vec<String>) {
     let mut view = make_view(3, 3, &[]);
     let addresses = |peer: &&str| NodeAddresses {
         peer: (*peer).to_owned(),
         http: String::new(),
     };
-    view.advertised = (1..).zip(announced.iter().map(addresses)).collect();
+    view.advertised = (1..).zip(advertised.iter().map(addresses)).collect();
     let next = next_change(&view, &[]).map_or_else(|| view.members.clone(), |(_, next)| next);
     assert_eq!(next.voters, view.members.voters);
     let conflicts = view.address_conflicts().into_iter();
@@ -141,7 +141,7 @@ fn announce_addresses(announced: &[&str]) -> (Vec<String>, Vec<String>) {
 }
 
 #[test]
-fn stores_announced_address_unless_it_conflicts() {
+fn stores_advertised_address_unless_it_conflicts() {
     let cases: [([&str; 3], [&str; 3], &[&str]); 6] = [
         (["h1:1", "h2:1", "h3:1"], ["h1:1", "h2:1", "h3:1"], &[]),
         (["h1:1", "new:1", "h3:1"], ["h1:1", "new:1", "h3:1"], &[]),
@@ -165,9 +165,9 @@ fn stores_announced_address_unless_it_conflicts() {
             &["n1 at h2:1 of n2", "n2 at h3:1 of n3"],
         ),
     ];
-    for (announced, expected_addresses, expected_conflicts) in cases {
-        let (addresses, conflicts) = announce_addresses(&announced);
-        assert_eq!(addresses, expected_addresses, "{announced:?}");
-        assert_eq!(conflicts, expected_conflicts, "{announced:?}");
+    for (advertised, expected_addresses, expected_conflicts) in cases {
+        let (addresses, conflicts) = advertise_addresses(&advertised);
+        assert_eq!(addresses, expected_addresses, "{advertised:?}");
+        assert_eq!(conflicts, expected_conflicts, "{advertised:?}");
     }
 }

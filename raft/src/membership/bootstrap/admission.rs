@@ -118,7 +118,7 @@ impl BootstrapAdmission {
 
     /// Starts the first term once a majority has joined. Returns when every initial member has
     /// joined or been removed.
-    pub(crate) async fn finish_bootstrap(self: Arc<Self>, raft: Raft, published: StateHandle) {
+    pub(crate) async fn finish_bootstrap(self: Arc<Self>, raft: Raft, state_handle: StateHandle) {
         let members = {
             let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
             if !identity.is_bootstrap_node() {
@@ -136,7 +136,7 @@ impl BootstrapAdmission {
         };
         self.wait_for_members(
             &members,
-            &published,
+            &state_handle,
             members.len() - majority(members.len()),
         )
         .await;
@@ -148,7 +148,7 @@ impl BootstrapAdmission {
                 tokio::time::sleep(INITIALIZE_RETRY_DELAY).await;
             }
         }
-        self.wait_for_members(&members, &published, 0).await;
+        self.wait_for_members(&members, &state_handle, 0).await;
     }
 
     /// Waits until at most `absent_max` of `members` have yet to join, and logs their names
@@ -156,13 +156,13 @@ impl BootstrapAdmission {
     async fn wait_for_members(
         &self,
         members: &[(u64, Member)],
-        published: &StateHandle,
+        state_handle: &StateHandle,
         absent_max: usize,
     ) {
         let mut joining = self.pending_members.subscribe();
         let mut is_warning_due = false;
         loop {
-            let replicated = published.with_state(|state| Arc::clone(&state.membership));
+            let replicated = state_handle.with_state(|state| Arc::clone(&state.membership));
             let absent = absent_members(members, &self.pending_members.borrow(), &replicated);
             if absent.len() <= absent_max {
                 return;

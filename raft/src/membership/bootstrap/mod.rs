@@ -99,7 +99,7 @@ pub(crate) struct EmptyNode {
     pub(crate) invited_to: Option<u128>,
     /// Record of the status that this node has reported to its peers.
     pub(crate) fence: Mutex<BootstrapFence>,
-    pub(crate) processes: Arc<PeerRegistry>,
+    pub(crate) registry: Arc<PeerRegistry>,
     pub(crate) policy: BootstrapPolicy,
 }
 
@@ -220,7 +220,7 @@ impl EmptyNode {
     /// Polls the other members until enough are up and it is certain that no cluster exists.
     /// Returns the highest feature level that all responding nodes support.
     async fn gather(&self) -> Result<u16, BootstrapError> {
-        let (majority, outside_min) = (
+        let (majority, denials_min) = (
             majority(self.members.len()),
             required_denials(self.members.len()),
         );
@@ -230,16 +230,16 @@ impl EmptyNode {
             tracing::info!("{}", self.bootstrap_advice());
         }
         loop {
-            let (mut empty, mut outside) = (1, 0);
+            let (mut empty, mut denials) = (1, 0);
             let (mut missing, mut level) = (Vec::new(), LEVEL_LATEST);
             for (member, response) in self.query_peers().await {
                 match response {
                     Ok((BootstrapResponseV1::Empty, version)) => {
-                        (empty, outside) = (empty + 1, outside + 1);
+                        (empty, denials) = (empty + 1, denials + 1);
                         level = level.min(feature_level_for_version(version));
                     }
                     Ok((BootstrapResponseV1::ListMismatch(list), _)) => {
-                        outside += 1;
+                        denials += 1;
                         missing.push(format!("{member} has initial_cluster {list}"));
                     }
                     Ok((BootstrapResponseV1::Restored, _)) => {
@@ -249,10 +249,10 @@ impl EmptyNode {
                     Err(error) => missing.push(describe_unreachable(member, &error)),
                 }
             }
-            if let Some((caller, _)) = self.processes.foreign_caller.borrow().clone() {
+            if let Some((caller, _)) = self.registry.foreign_caller.borrow().clone() {
                 return Err(BootstrapError::KnownElsewhere(caller));
             }
-            let is_agreed = empty >= majority && outside >= outside_min;
+            let is_agreed = empty >= majority && denials >= denials_min;
             if is_agreed && started.elapsed() >= self.policy.listen_for && is_permitted() {
                 return Ok(level);
             }
@@ -446,7 +446,7 @@ impl EmptyNode {
         match single_call::call(
             &member.peer,
             &handshake,
-            &self.processes,
+            &self.registry,
             &RequestV1::Bootstrap(request),
         )
         .await?
@@ -487,7 +487,7 @@ impl EmptyNode {
             node_id: 0,
             name: &self.name,
         };
-        let Some(caller) = accept_handshake(stream, &local, &self.processes).await? else {
+        let Some(caller) = accept_handshake(stream, &local, &self.registry).await? else {
             return Ok(());
         };
         let Caller {
@@ -528,12 +528,11 @@ fn describe_unreachable(member: &Member, error: &CallError) -> String {
     }
 }
 
-fn already_formed(own: &str, member: &Member) -> BootstrapError {
-    let (own, name, peer) = (own.to_owned(), member.name.clone(), member.peer.clone());
+fn already_formed(local_name: &str, member: &Member) -> BootstrapError {
     BootstrapError::AlreadyFormed {
-        local_name: own,
-        name,
-        peer,
+        local_name: local_name.to_owned(),
+        name: member.name.clone(),
+        peer: member.peer.clone(),
     }
 }
 

@@ -146,7 +146,7 @@ impl Node {
             members,
             invited_to,
             fence: Mutex::default(),
-            processes: PeerRegistry::new(NodeAddresses::default(), None),
+            registry: PeerRegistry::new(NodeAddresses::default(), None),
         }
     }
 
@@ -196,7 +196,7 @@ impl Node {
                 continue;
             };
             let Caller {
-                handshake: hello,
+                handshake,
                 mut reader,
                 mut writer,
                 ..
@@ -210,7 +210,7 @@ impl Node {
             };
             let response = ResponseV1::Bootstrap(
                 admission
-                    .handle_request(&hello.from_name, VERSION, &request, &empty_membership())
+                    .handle_request(&handshake.from_name, VERSION, &request, &empty_membership())
                     .unwrap(),
             );
             writer

@@ -301,7 +301,7 @@ pub(crate) struct JoinClient {
     pub(crate) addresses: Vec<String>,
     /// The reservation persisted before the last restart, if any.
     pub(crate) reservation: Option<Identity>,
-    pub(crate) processes: Arc<PeerRegistry>,
+    pub(crate) registry: Arc<PeerRegistry>,
 }
 
 impl JoinClient {
@@ -319,7 +319,7 @@ impl JoinClient {
         };
         tokio::select! {
             joined = self.request_until_joined() => joined,
-            never = serve_handshakes(listener, &local, &self.processes) => match never {},
+            never = serve_handshakes(listener, &local, &self.registry) => match never {},
         }
     }
 
@@ -466,7 +466,7 @@ impl JoinClient {
     ) -> Option<bool> {
         let (cluster_id, id) = (identity.cluster_id, identity.node_id);
         let handshake = HandshakeV1::new(Channel::Control, cluster_id, id, &identity.name, 0);
-        if is_same_cluster(&self.processes.connect(address, &handshake).await) != Some(true) {
+        if is_same_cluster(&self.registry.connect(address, &handshake).await) != Some(true) {
             return None;
         }
         let mut leader = None;
@@ -500,7 +500,7 @@ impl JoinClient {
         match single_call::call(
             address,
             &handshake,
-            &self.processes,
+            &self.registry,
             &RequestV1::Join(request),
         )
         .await?

@@ -243,8 +243,8 @@ impl MembershipView {
                 }
                 // The leader would overwrite the change with the addresses that the member
                 // advertises.
-                let announced = self.with_advertised_addresses(&next);
-                let effective = &announced.all[&id];
+                let advertised = self.with_advertised_addresses(&next);
+                let effective = &advertised.all[&id];
                 if peer.as_ref().is_some_and(|peer| effective.peer != *peer)
                     || http.as_ref().is_some_and(|http| effective.http != *http)
                 {

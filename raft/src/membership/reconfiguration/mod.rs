@@ -583,8 +583,8 @@ impl MembershipManager {
     /// Returns the addresses advertised by the members in `reachable_ids`. An unreachable member
     /// may have moved since it last advertised.
     fn advertised_addresses(&self, reachable_ids: &BTreeSet<u64>) -> BTreeMap<u64, NodeAddresses> {
-        let (own_id, processes) = (*self.raft.node_id(), &self.peers.registry);
-        let own = processes.introduction();
+        let (own_id, registry) = (*self.raft.node_id(), &self.peers.registry);
+        let own = registry.introduction();
         let own = NodeAddresses {
             peer: own.peer,
             http: own.http,
@@ -592,7 +592,7 @@ impl MembershipManager {
         let own = (!own.peer.is_empty()).then_some((own_id, own));
         let others = reachable_ids.iter().filter(|id| **id != own_id);
         others
-            .filter_map(|id| Some((*id, processes.advertised_addresses(*id)?)))
+            .filter_map(|id| Some((*id, registry.advertised_addresses(*id)?)))
             .chain(own)
             .collect()
     }

@@ -615,7 +615,7 @@ impl State {
     ) -> Result<(), Reply> {
         let failed = only_if
             .iter()
-            .find(|expect| !self.precondition_holds(expect, current));
+            .find(|precondition| !self.precondition_holds(precondition, current));
         match failed {
             None => Ok(()),
             Some(Precondition::Held { .. }) => Err(Reply::SessionFailed(SessionError::NotHeld)),

@@ -16,7 +16,7 @@ fn plain(op: &Op) -> Command {
 }
 
 fn idempotent(op: &Op, key: &str) -> Command {
-    Command::encode_once(
+    Command::encode_idempotent(
         &Default::default(),
         op,
         &key.parse().unwrap(),
@@ -244,7 +244,7 @@ fn later_operations_see_earlier_ones() {
     };
     let TxnReply { succeeded, results } = *reply;
     assert!(succeeded);
-    let (got, rest) = results.split_last().unwrap();
+    let (read, rest) = results.split_last().unwrap();
     let expected = [
         TxnResult::Deleted { existed: true },
         TxnResult::Get(None),
@@ -253,11 +253,11 @@ fn later_operations_see_earlier_ones() {
         TxnResult::Added(-2),
     ];
     assert_eq!(rest, expected);
-    let TxnResult::Get(Some(got)) = got else {
-        panic!("{got:?}")
+    let TxnResult::Get(Some(read)) = read else {
+        panic!("{read:?}")
     };
     assert_eq!(
-        (&*got.value, got.revision, got.created_revision),
+        (&*read.value, read.revision, read.created_revision),
         (&b"-2"[..], 3, 3)
     );
     assert_eq!(

@@ -63,7 +63,7 @@ fn invalid_token_cannot_write_or_replay() {
     let write = |state: &mut State, name| {
         let (key, window) = ("shared".parse().unwrap(), Duration::from_secs(60));
         let command =
-            Command::encode_once(&context_of(name), &put(name, b""), &key, window).unwrap();
+            Command::encode_idempotent(&context_of(name), &put(name, b""), &key, window).unwrap();
         apply_at(state, state.revision() + 1, 0, command).reply
     };
     for name in ["a", "b", "short"] {

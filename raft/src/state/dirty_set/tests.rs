@@ -60,8 +60,8 @@ fn checkpoint_captures_all_changes() {
                 // evicted.
                 0 => {
                     let key = format!("i{}", rng.random_range(0..8)).parse().unwrap();
-                    Command::encode_once(&Default::default(), &op, &key, Duration::from_millis(20))
-                        .unwrap()
+                    let window = Duration::from_millis(20);
+                    Command::encode_idempotent(&Default::default(), &op, &key, window).unwrap()
                 }
                 _ => Command::encode(&op).unwrap(),
             };

@@ -279,7 +279,7 @@ impl items::ItemSink for NullSink {
 }
 
 /// Returns one precondition of each kind.
-fn expectations() -> Vec<Precondition> {
+fn all_preconditions() -> Vec<Precondition> {
     vec![
         Precondition::Exists,
         Precondition::Absent,
@@ -355,14 +355,14 @@ fn golden_bytes_on_disk() {
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
                 ttl_ms: NonZeroU64::new(258),
-                only_if: expectations(),
+                only_if: all_preconditions(),
             },
         ),
         (
             "delete if",
             Op::DeleteIf {
                 key: "a".into(),
-                only_if: expectations(),
+                only_if: all_preconditions(),
             },
         ),
         ("delete prefix", Op::DeletePrefix { prefix: "a".into() }),
@@ -372,7 +372,7 @@ fn golden_bytes_on_disk() {
             "age delete if",
             Op::AgeDeleteIf {
                 name: "n".into(),
-                only_if: expectations(),
+                only_if: all_preconditions(),
             },
         ),
         (
@@ -432,7 +432,7 @@ fn golden_bytes_on_disk() {
             Op::Add {
                 key: "a".into(),
                 by: -258,
-                only_if: expectations(),
+                only_if: all_preconditions(),
             },
         ),
         ("create token", create_token("t", 258)),
@@ -452,7 +452,8 @@ fn golden_bytes_on_disk() {
         ..context_of("t")
     };
     let idempotent =
-        Command::encode_once(&context, &put("a", b"v"), &key, Duration::from_millis(258)).unwrap();
+        Command::encode_idempotent(&context, &put("a", b"v"), &key, Duration::from_millis(258))
+            .unwrap();
     line(
         "command idempotent",
         idempotent.with_clock(258).bytes().to_vec(),

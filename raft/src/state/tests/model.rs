@@ -80,7 +80,7 @@ impl Model {
         if let Some(cached) = self
             .cached_replies
             .iter()
-            .find(|a| a.key == key && a.expires > self.clock)
+            .find(|cached| cached.key == key && cached.expires > self.clock)
         {
             return match cached.op == *op {
                 true => ApplyResult {
@@ -174,7 +174,7 @@ impl Model {
             }
             Op::Txn(txn) => self.txn(revision, txn, bytes_max),
             Op::Expire { keys_max } => {
-                let mut due: Vec<(u64, String)> = self
+                let mut expired: Vec<(u64, String)> = self
                     .keys
                     .iter()
                     .filter_map(|(key, v)| {
@@ -183,16 +183,16 @@ impl Model {
                             .map(|index| (index, key.clone()))
                     })
                     .collect();
-                due.sort();
-                while due.len() > *keys_max as usize {
-                    due.remove(keys_max.div_ceil(2) as usize);
+                expired.sort();
+                while expired.len() > *keys_max as usize {
+                    expired.remove(keys_max.div_ceil(2) as usize);
                 }
-                for (_, key) in &due {
+                for (_, key) in &expired {
                     self.keys.remove(key);
                 }
                 self.evict_expired();
                 Reply::Expired {
-                    keys: due.len() as u64,
+                    keys: expired.len() as u64,
                 }
             }
             Op::PutInSession {
@@ -285,15 +285,15 @@ impl Model {
     fn failed_precondition(&self, only_if: &[Precondition], current: Option<u64>) -> Option<Reply> {
         only_if
             .iter()
-            .find(|expect| !self.holds(expect, current))
+            .find(|precondition| !self.holds(precondition, current))
             .map(|failed| match failed {
                 Precondition::Held { .. } => Reply::SessionFailed(SessionError::NotHeld),
                 _ => Reply::PreconditionFailed { current },
             })
     }
 
-    fn holds(&self, expect: &Precondition, current: Option<u64>) -> bool {
-        match (expect, current) {
+    fn holds(&self, precondition: &Precondition, current: Option<u64>) -> bool {
+        match (precondition, current) {
             (Precondition::Exists, current) => current.is_some(),
             (Precondition::Absent, current) => current.is_none(),
             (Precondition::Revisions(_), None) => false,
@@ -383,7 +383,9 @@ impl Model {
         let succeeded = txn.conditions.iter().all(|Condition { key, test }| {
             let value = self.keys.get(key);
             match test {
-                Predicate::Expect(expect) => self.holds(expect, value.map(|v| v.revision)),
+                Predicate::Expect(precondition) => {
+                    self.holds(precondition, value.map(|v| v.revision))
+                }
                 Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
             }
         });
@@ -459,8 +461,8 @@ impl Model {
                     }
                 }
             };
-            if let TxnResult::Get(Some(got)) = &result {
-                read += got.value.len() as u64;
+            if let TxnResult::Get(Some(txn_value)) = &result {
+                read += txn_value.value.len() as u64;
                 if read > bytes_max {
                     *self = before;
                     let reason = TxnError::ResultTooLarge { bytes_max };
@@ -546,7 +548,7 @@ impl Model {
         let expected: Vec<(&str, u64)> = self
             .cached_replies
             .iter()
-            .map(|a| (a.key.as_str(), a.revision))
+            .map(|reply| (reply.key.as_str(), reply.revision))
             .collect();
         assert_eq!(cached, expected);
     }
@@ -570,8 +572,8 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
             session, only_if, ..
         } => {
             pick_session(session);
-            for expect in only_if {
-                if let Precondition::Held { lock, token } = expect
+            for precondition in only_if {
+                if let Precondition::Held { lock, token } = precondition
                     && let Some(entry) = model
                         .locks
                         .get(lock)
@@ -648,7 +650,7 @@ fn ttl() -> impl Strategy<Value = Option<NonZeroU64>> {
 }
 
 /// Uses small revisions, to match the number of steps.
-fn expect() -> impl Strategy<Value = Precondition> {
+fn precondition() -> impl Strategy<Value = Precondition> {
     prop_oneof![
         Just(Precondition::Exists),
         Just(Precondition::Absent),
@@ -686,7 +688,7 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
 
 fn condition() -> impl Strategy<Value = Condition> {
     let test = prop_oneof![
-        expect().prop_map(Predicate::Expect),
+        precondition().prop_map(Predicate::Expect),
         value().prop_map(Predicate::Value)
     ];
     (key(), test).prop_map(|(key, test)| Condition { key, test })
@@ -698,24 +700,24 @@ fn op() -> impl Strategy<Value = Op> {
         4 => (key(), value(), content_type())
             .prop_map(|(key, value, content_type)|
                 Op::Put { key: key.into(), value, content_type }),
-        4 => (key(), value(), content_type(), ttl(), vec(expect(), 0..2)).prop_map(
+        4 => (key(), value(), content_type(), ttl(), vec(precondition(), 0..2)).prop_map(
             |(key, value, content_type, ttl_ms, only_if)| Op::PutWith {
                 key: key.into(), value, content_type, ttl_ms, only_if
             }
         ),
         2 => key().prop_map(|key| Op::Delete { key: key.into() }),
-        2 => (key(), vec(expect(), 1..3))
+        2 => (key(), vec(precondition(), 1..3))
             .prop_map(|(key, only_if)| Op::DeleteIf { key: key.into(), only_if }),
         1 => prop::sample::select(vec!["a", "a/", "b", "zz"])
             .prop_map(|prefix| Op::DeletePrefix { prefix: prefix.into() }),
         2 => (name(), 0..=150u8).prop_map(|(name, age)| Op::AgeAppend { name, age }),
         1 => name().prop_map(|name| Op::AgeDelete { name }),
-        1 => (name(), vec(expect(), 1..3))
+        1 => (name(), vec(precondition(), 1..3))
             .prop_map(|(name, only_if)| Op::AgeDeleteIf { name, only_if }),
         4 => (vec(condition(), 0..3), vec(txn_op(), 0..6), vec(txn_op(), 0..6))
             .prop_map(|(conditions, then, or_else)| Op::Txn(Txn { conditions, then, or_else })),
         2 => (1..3u32).prop_map(|keys_max| Op::Expire { keys_max }),
-        1 => (key(), -9..9i64, vec(expect(), 0..2))
+        1 => (key(), -9..9i64, vec(precondition(), 0..2))
             .prop_map(|(key, by, only_if)| Op::Add { key, by, only_if }),
         8 => session_op(),
     ]
@@ -728,7 +730,7 @@ fn session_op() -> impl Strategy<Value = Op> {
         3 => (1000..5000u64).prop_map(|ttl_ms| Op::OpenSession { ttl_ms, metadata: Bytes::new() }),
         1 => (session(), any::<bool>())
             .prop_map(|(session, expired)| Op::EndSession { session, expired }),
-        3 => (key(), value(), content_type(), session(), vec(expect(), 0..2)).prop_map(
+        3 => (key(), value(), content_type(), session(), vec(precondition(), 0..2)).prop_map(
             |(key, value, content_type, session, only_if)| Op::PutInSession {
                 key: key.into(), value, content_type, session, only_if
             }
@@ -785,7 +787,7 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                     Some(key) => {
                         let (key, window) =
                             (key.parse().unwrap(), Duration::from_millis(WINDOW_MS));
-                        Command::encode_once(&Default::default(), &op, &key, window).unwrap()
+                        Command::encode_idempotent(&Default::default(), &op, &key, window).unwrap()
                     }
                 };
                 let payload = EntryPayload::Normal(command.with_clock(clock_ms));

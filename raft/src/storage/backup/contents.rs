@@ -17,12 +17,12 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// # Errors
 /// Returns any error from `out`.
 pub(crate) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
-    let urgency = ThrottleControl::default();
+    let throttle_control = ThrottleControl::default();
     let buffered = io::BufWriter::with_capacity(
         CHUNK_BYTES,
         ThrottledWriter {
             out,
-            throttle: Throttle::new(&urgency),
+            throttle: Throttle::new(&throttle_control),
         },
     );
     let mut writer = ItemWriter::new(buffered, StreamKind::Backup)?;
@@ -31,13 +31,13 @@ pub(crate) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
         ..state.clone()
     };
     writer.put(&ItemV1::meta(&state))?;
-    for part in items::entries(&state, items::START) {
-        part.write_to(&mut writer)?;
+    for entry in items::entries(&state, items::START) {
+        entry.write_to(&mut writer)?;
     }
     writer.finish()?.flush()
 }
 
-/// Verifies the entire output of [`write`], holding one item in memory at a time.
+/// Verifies the entire output of [`write()`], holding one item in memory at a time.
 ///
 /// # Errors
 /// Returns `InvalidData` with the offset if the data is corrupt or truncated, or any error from
@@ -49,7 +49,7 @@ pub(crate) fn check(input: impl Read) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the state from the output of [`write`].
+/// Reads the state from the output of [`write()`].
 ///
 /// # Errors
 /// See [`check`].

@@ -11,7 +11,7 @@
 //! hearth-backup 1                             format version
 //! {"hearth":"0.1.0","cluster_id":"…",…}       see [`BackupHeader`]
 //! …                                           items
-//! xxh3 2d06800538d394c20000000000000000       128-bit XXH3 of all before the preceding newline
+//! xxh3 2d06800538d394c20000000000000000       128-bit XXH3 of the data before the preceding LF
 //! ```
 //!
 //! The first and last lines have the same form in every format version, so any release can check
@@ -460,7 +460,7 @@ mod tests {
         let newer = [b"hearth-backup 7\n", &good[16..]].concat();
         let mut flipped = good.clone();
         flipped[good.len() / 2] ^= 1;
-        for (bytes, part) in [
+        for (bytes, fragment) in [
             (&b""[..], "is not a Hearth backup"),
             (b"\xff\x00\x12", "is not a Hearth backup"),
             (
@@ -475,7 +475,7 @@ mod tests {
         ] {
             let error = read(&path, bytes).unwrap_err().to_string();
             assert!(
-                error.contains(part) && error.contains(path.to_str().unwrap()),
+                error.contains(fragment) && error.contains(path.to_str().unwrap()),
                 "{error}"
             );
         }

@@ -66,7 +66,7 @@ pub(super) struct BaseWriter<'a> {
 impl<'a> BaseWriter<'a> {
     /// Creates the directory, replacing anything that a killed process left there. The directory is
     /// removed if the writer is dropped.
-    pub(super) fn create(path: PathBuf, urgency: &'a ThrottleControl) -> io::Result<Self> {
+    pub(super) fn create(path: PathBuf, throttle_control: &'a ThrottleControl) -> io::Result<Self> {
         drop(RemoveOnDrop::new(path.clone()));
         let directory = RemoveOnDrop::new(path);
         let rows = RowWriter {
@@ -75,7 +75,7 @@ impl<'a> BaseWriter<'a> {
             row: Vec::with_capacity(ROW_BYTES),
             filled: 0,
             inserted: 0,
-            throttle: Throttle::new(urgency),
+            throttle: Throttle::new(throttle_control),
         };
         Ok(Self {
             items: ItemWriter::new(rows, StreamKind::Base)?,

@@ -30,7 +30,7 @@ pub(super) struct DirectoryAllocator<'a> {
 /// Writes a sorted stream of items to a sequence of bases.
 pub(super) struct BaseBuilder<'a> {
     directories: DirectoryAllocator<'a>,
-    urgency: &'a ThrottleControl,
+    throttle_control: &'a ThrottleControl,
     /// See [`base_bytes`].
     base_bytes: u64,
     writer: Option<(u32, BaseWriter<'a>)>,
@@ -50,7 +50,7 @@ impl<'a> BaseBuilder<'a> {
     /// Creates a builder for the items from `from` onwards, in a state of `data_bytes`.
     pub(super) fn new(
         directories: DirectoryAllocator<'a>,
-        urgency: &'a ThrottleControl,
+        throttle_control: &'a ThrottleControl,
         from: Position<'_>,
         data_bytes: u64,
     ) -> Self {
@@ -59,7 +59,7 @@ impl<'a> BaseBuilder<'a> {
         let (last, staged) = (from.clone(), StagedBases::default());
         Self {
             directories,
-            urgency,
+            throttle_control,
             base_bytes,
             writer: None,
             from,
@@ -128,7 +128,7 @@ impl ItemSink for BaseBuilder<'_> {
                 let number = self.directories.next.fetch_add(1, Ordering::Relaxed);
                 let path = base::path(self.directories.dir, number);
                 self.writer
-                    .insert((number, BaseWriter::create(path, self.urgency)?))
+                    .insert((number, BaseWriter::create(path, self.throttle_control)?))
             }
         };
         writer.put(item)
@@ -146,12 +146,17 @@ impl StagedBases {
     /// Writes all of `state` to new bases.
     pub(super) fn from_state(
         directories: DirectoryAllocator<'_>,
-        urgency: &ThrottleControl,
+        throttle_control: &ThrottleControl,
         state: &State,
     ) -> io::Result<Self> {
-        let mut builder = BaseBuilder::new(directories, urgency, items::START, state.data_bytes);
-        for part in items::entries(state, items::START) {
-            part.write_to(&mut builder)?;
+        let mut builder = BaseBuilder::new(
+            directories,
+            throttle_control,
+            items::START,
+            state.data_bytes,
+        );
+        for entry in items::entries(state, items::START) {
+            entry.write_to(&mut builder)?;
         }
         builder.finish()
     }

@@ -128,7 +128,7 @@ impl Checkpoints {
             };
             if !lock(&self.live)
                 .as_ref()
-                .is_some_and(|counting| self.needs_compaction(counting))
+                .is_some_and(|live| self.needs_compaction(live))
             {
                 return Ok(());
             }
@@ -183,11 +183,12 @@ impl Checkpoints {
         if self.free_bytes()? < 2 * base_bytes(data_bytes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let mut builder = BaseBuilder::new(self.directories(), &self.urgency, from, data_bytes);
+        let mut builder =
+            BaseBuilder::new(self.directories(), &self.throttle_control, from, data_bytes);
         let mut written = Vec::with_capacity(BATCH_ITEMS);
         loop {
-            for part in items::entries(&source.remaining, from).take(BATCH_ITEMS) {
-                let (kind, name) = part.position();
+            for entry in items::entries(&source.remaining, from).take(BATCH_ITEMS) {
+                let (kind, name) = entry.position();
                 if until
                     .as_ref()
                     .is_some_and(|until| (kind, name) >= (until.0, &*until.1))
@@ -198,10 +199,10 @@ impl Checkpoints {
                     until = Some((kind, name.to_owned()));
                     break;
                 }
-                if self.urgency.is_disabled() {
+                if self.throttle_control.is_disabled() {
                     return Ok(false);
                 }
-                part.write_to(&mut builder)?;
+                entry.write_to(&mut builder)?;
                 written.push((kind, name.into()));
             }
             if written.is_empty() {

@@ -46,18 +46,18 @@ impl FrozenState {
             dirty:
                 DirtySet {
                     keys,
-                    age_lists: names,
-                    cached_responses: answers,
+                    age_lists,
+                    cached_responses,
                     ..
                 },
         } = self;
         keys.sort_unstable();
         keys.dedup();
         // The sort is stable, so deduplication keeps the earliest record for each name.
-        names.sort_by(|(a, _), (b, _)| a.cmp(b));
-        names.dedup_by(|(later, _), (first, _)| later == first);
-        answers.sort_unstable();
-        answers.dedup();
+        age_lists.sort_by(|(a, _), (b, _)| a.cmp(b));
+        age_lists.dedup_by(|(later, _), (first, _)| later == first);
+        cached_responses.sort_unstable();
+        cached_responses.dedup();
 
         for key in keys {
             match view.keys.get(key) {
@@ -65,7 +65,7 @@ impl FrozenState {
                 None => sink.put(&ItemV1::KeyRemoved { key })?,
             }
         }
-        for (name, checkpointed) in names {
+        for (name, checkpointed) in age_lists {
             match view.ages.get(name) {
                 Some(list) => {
                     let is_same =
@@ -80,7 +80,7 @@ impl FrozenState {
                 None => sink.put(&ItemV1::AgesRemoved { name })?,
             }
         }
-        for entry in answers {
+        for entry in cached_responses {
             match view.cached_responses.get(entry.key()) {
                 Some(entry) => StateEntry::CachedResponse(entry).write_to(sink)?,
                 None => sink.put(&ItemV1::CachedResponseRemoved { key: entry.key() })?,

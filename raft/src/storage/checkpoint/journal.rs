@@ -50,7 +50,7 @@ pub(super) fn temp_path(dir: &Path) -> PathBuf {
 pub(super) fn write(
     dir: &Path,
     frozen: &mut FrozenState,
-    urgency: &ThrottleControl,
+    throttle_control: &ThrottleControl,
 ) -> io::Result<u64> {
     let file = File::create(temp_path(dir))?;
     let chunks = ChunkWriter {
@@ -58,7 +58,7 @@ pub(super) fn write(
         chunk: Vec::with_capacity(CHUNK_BYTES),
         bytes: 0,
         synced: 0,
-        throttle: Throttle::new(urgency),
+        throttle: Throttle::new(throttle_control),
     };
     let mut writer = ItemWriter::new(chunks, StreamKind::Journal)?;
     writer.put(&ItemV1::meta(&frozen.view))?;

@@ -123,7 +123,7 @@ pub(crate) struct Checkpoints {
     compaction_input: Mutex<Option<(View, u64)>>,
     /// Compaction error, which the next checkpoint reports.
     compaction_error: Mutex<Option<io::Error>>,
-    urgency: ThrottleControl,
+    throttle_control: ThrottleControl,
     receiving: AtomicBool,
     /// Whether the last write failed because the disk was full.
     is_disk_full: AtomicBool,
@@ -240,7 +240,7 @@ impl Checkpoints {
             })),
             compaction_input: Mutex::default(),
             compaction_error: Mutex::default(),
-            urgency: ThrottleControl::default(),
+            throttle_control: ThrottleControl::default(),
             receiving: AtomicBool::new(false),
             is_disk_full: AtomicBool::new(false),
             is_disk_low: AtomicBool::new(false),
@@ -270,7 +270,7 @@ impl Checkpoints {
         if lock(&self.compaction_input).is_some() {
             let checkpoints = Arc::clone(self);
             // Compaction runs detached.
-            drop(background::run("rewrite", move || {
+            drop(background::run("compaction", move || {
                 checkpoints.compact_blocking();
                 Ok(())
             }));
@@ -293,7 +293,7 @@ impl Checkpoints {
         if let Some(error) = lock(&self.compaction_error).take() {
             return Err(error);
         }
-        self.urgency.resume();
+        self.throttle_control.resume();
         let started = Instant::now();
         loop {
             drop(self.lock_live()?);
@@ -334,7 +334,7 @@ impl Checkpoints {
 
     /// Adds a journal with the changes since the previous one.
     fn write_journal(&self, frozen: &mut FrozenState) -> io::Result<()> {
-        let bytes = journal::write(&self.dir, frozen, &self.urgency)?;
+        let bytes = journal::write(&self.dir, frozen, &self.throttle_control)?;
         let mut live = self.lock_live()?;
         let Some(live) = live.as_mut() else {
             return Err(closed());
@@ -363,12 +363,12 @@ impl Checkpoints {
 
     /// Disables throttling for the checkpoint in progress, because the next one is waiting for it.
     pub(crate) fn unthrottle(&self) {
-        self.urgency.suspend();
+        self.throttle_control.suspend();
     }
 
     /// Disables throttling for all further checkpoints, because the node is shutting down.
     pub(crate) fn unthrottle_permanently(&self) {
-        self.urgency.disable();
+        self.throttle_control.disable();
     }
 
     /// Records whether free disk space is low. While it is, journals are compacted sooner.
@@ -390,11 +390,11 @@ impl Checkpoints {
     pub(crate) fn receive(&self, input: impl Read) -> io::Result<ReceivedSnapshot> {
         let _receiving = FlagGuard::set(&self.receiving);
         // Installing the previous snapshot may have left throttling disabled.
-        self.urgency.resume();
+        self.throttle_control.resume();
         let (state, builder) = transfer::read(input, |meta| {
             BaseBuilder::new(
                 self.directories(),
-                &self.urgency,
+                &self.throttle_control,
                 items::START,
                 meta.data_bytes,
             )
@@ -420,7 +420,7 @@ impl Checkpoints {
     /// Returns any sled or file system error.
     pub(crate) fn replace(&self, view: View) -> io::Result<()> {
         self.commit(
-            StagedBases::from_state(self.directories(), &self.urgency, &view)?,
+            StagedBases::from_state(self.directories(), &self.throttle_control, &view)?,
             &view,
         )
     }
@@ -458,7 +458,7 @@ impl Checkpoints {
         live.meta = meta;
         staged.keep();
         // Any write still in progress is obsolete, so let it finish quickly.
-        self.urgency.suspend();
+        self.throttle_control.suspend();
         self.last.store(Arc::new(CheckpointPosition::from(view)));
         self.record_written();
         let mut threads = lock(&self.cleanup_threads);
@@ -514,10 +514,10 @@ impl Checkpoints {
             );
         }
         let started = Instant::now();
-        while !self.urgency.is_disabled() {
+        while !self.throttle_control.is_disabled() {
             // Keep waiting even if the next checkpoint is due, since that frees no space.
-            self.urgency.resume();
-            self.urgency.wait(SPACE_POLL_INTERVAL);
+            self.throttle_control.resume();
+            self.throttle_control.wait(SPACE_POLL_INTERVAL);
             let has_space = self
                 .free_bytes()
                 .is_ok_and(|free| free >= bytes.saturating_add(SPACE_RESERVE_BYTES));
@@ -587,9 +587,9 @@ pub(crate) fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
         next: &AtomicU32::new(1),
     };
     // Nothing else is running in this process yet, so do not throttle.
-    let urgency = ThrottleControl::default();
-    urgency.disable();
-    let staged = StagedBases::from_state(directories, &urgency, state)?;
+    let throttle_control = ThrottleControl::default();
+    throttle_control.disable();
+    let staged = StagedBases::from_state(directories, &throttle_control, state)?;
     ManifestV2 {
         journal: 0,
         meta: state.into(),

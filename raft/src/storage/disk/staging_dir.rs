@@ -123,7 +123,7 @@ pub(crate) fn finish_interrupted(dir: &Path) -> Result<(), DataDirError> {
     }
     let _lock = DataDir::lock(dir)?;
     complete_pending(dir).map_err(io_error)?;
-    match NODE_FILES.iter().any(|part| dir.join(part).exists()) {
+    match NODE_FILES.iter().any(|file| dir.join(file).exists()) {
         true => remove(&unfinished).map_err(io_error),
         false => Err(DataDirError::IncompleteRestore {
             path: dir.display().to_string(),
@@ -158,9 +158,9 @@ fn complete_pending(dir: &Path) -> io::Result<()> {
     let placing = dir.join(format!("{PLACING_PREFIX}{time}"));
     if new != placing {
         let aside = dir.join(format!("{ASIDE_PREFIX}{time}"));
-        for part in NODE_FILES.iter().filter(|part| dir.join(part).exists()) {
+        for file in NODE_FILES.iter().filter(|file| dir.join(file).exists()) {
             fs::create_dir_all(&aside)?;
-            fs::rename(dir.join(part), aside.join(part))?;
+            fs::rename(dir.join(file), aside.join(file))?;
         }
         if aside.exists() {
             sync(&aside)?;
@@ -169,12 +169,12 @@ fn complete_pending(dir: &Path) -> io::Result<()> {
         fs::rename(&new, &placing)?;
         sync(dir)?;
     }
-    for part in NODE_FILES
+    for file in NODE_FILES
         .iter()
         .rev()
-        .filter(|part| placing.join(part).exists())
+        .filter(|file| placing.join(file).exists())
     {
-        fs::rename(placing.join(part), dir.join(part))?;
+        fs::rename(placing.join(file), dir.join(file))?;
         // Sync after each rename, so that the identity appears only once all other files are in
         // place.
         sync(dir)?;
@@ -201,15 +201,15 @@ mod tests {
     use super::*;
 
     fn fill(dir: &Path, content: &str) {
-        for part in NODE_FILES {
-            fs::write(dir.join(part), content).unwrap();
+        for file in NODE_FILES {
+            fs::write(dir.join(file), content).unwrap();
         }
     }
 
     fn content(dir: &Path) -> Vec<String> {
         NODE_FILES
             .iter()
-            .map(|part| fs::read_to_string(dir.join(part)).unwrap_or_default())
+            .map(|file| fs::read_to_string(dir.join(file)).unwrap_or_default())
             .collect()
     }
 
@@ -270,15 +270,15 @@ mod tests {
             fs::create_dir_all(&aside).unwrap();
             fill(dir, "old");
             fill(&new, "new");
-            for part in NODE_FILES.iter().take(done) {
-                fs::rename(dir.join(part), aside.join(part)).unwrap();
+            for file in NODE_FILES.iter().take(done) {
+                fs::rename(dir.join(file), aside.join(file)).unwrap();
             }
-            for part in NODE_FILES
+            for file in NODE_FILES
                 .iter()
                 .rev()
                 .take(done.saturating_sub(NODE_FILES.len()))
             {
-                fs::rename(new.join(part), dir.join(part)).unwrap();
+                fs::rename(new.join(file), dir.join(file)).unwrap();
             }
             finish_interrupted(dir).unwrap();
             assert_eq!((content(dir), content(&aside)), all_new());

@@ -248,7 +248,7 @@ impl LogStore {
     }
 
     /// Returns whether nothing has ever been written to the log.
-    pub fn is_blank(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         let wal = self.shared.lock();
         wal.hard_state.vote.is_none() && wal.last().is_none()
     }

@@ -84,7 +84,7 @@ pub(super) struct Wal {
     committed_unwritten: bool,
     /// The group that accepts new records. The backlog is bounded by the proposals that a node
     /// admits and by the unacknowledged entries that a leader sends. A leader with a stalled disk
-    /// rejects new proposals (`store::stall`).
+    /// rejects new proposals (`store::background::disk_stall`).
     open: Group,
     /// Closed groups, which are written before `open`.
     closed: VecDeque<Group>,

@@ -38,7 +38,7 @@ pub(crate) fn read(input: &mut impl Read, offset: u64, body: &mut Vec<u8>) -> io
     if u64::from(len) > RECORD_BYTES_MAX {
         return Err(corruption_error(
             offset,
-            "record length exceeds the maximum",
+            format!("record length of {len} bytes exceeds the maximum of {RECORD_BYTES_MAX} bytes"),
         ));
     }
     body.resize(len as usize, 0);

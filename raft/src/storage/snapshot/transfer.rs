@@ -16,7 +16,7 @@ use crate::storage::snapshot::restore::StateBuilder;
 /// Approximate overhead of a key or an age list, excluding its two revisions.
 const ITEM_BYTES: u64 = 14;
 
-/// Estimates the number of bytes that [`write`] produces.
+/// Estimates the number of bytes that [`write()`] produces.
 pub(crate) fn estimated_bytes(state: &State) -> u64 {
     let items = (state.keys.len() + state.ages.len()) as u64;
     // The sizes of bincode's variable-length integers.
@@ -43,24 +43,24 @@ pub(crate) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
     writer.finish()?.flush()
 }
 
-/// Reads a snapshot produced by [`write`]. Calls `items` with the metadata to create a sink, then
-/// passes each item to that sink as it arrives.
+/// Reads a snapshot produced by [`write()`]. Calls `new_sink` with the metadata to create a sink,
+/// then passes each item to that sink as it arrives.
 ///
 /// # Errors
 /// Returns `InvalidData`, with the offset, if the stream is corrupt or truncated. Propagates errors
 /// from the sink.
 pub(crate) fn read<I: ItemSink>(
     input: impl Read,
-    items: impl FnOnce(&MetaV2) -> I,
+    new_sink: impl FnOnce(&MetaV2) -> I,
 ) -> io::Result<(State, I)> {
     let mut reader = ItemReader::new(input, StreamKind::Snapshot).map_err(with_snapshot_context)?;
     let meta = reader.meta().map_err(with_snapshot_context)?;
-    let (mut builder, mut items) = (StateBuilder::default(), items(&meta));
+    let (mut builder, mut sink) = (StateBuilder::default(), new_sink(&meta));
     while let Some(item) = reader.next().map_err(with_snapshot_context)? {
-        items.put(&item)?;
+        sink.put(&item)?;
         builder.add(item).map_err(with_snapshot_context)?;
     }
-    Ok((builder.finish(&meta).map_err(with_snapshot_context)?, items))
+    Ok((builder.finish(&meta).map_err(with_snapshot_context)?, sink))
 }
 
 fn with_snapshot_context(error: io::Error) -> io::Error {

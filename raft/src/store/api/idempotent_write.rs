@@ -39,7 +39,7 @@ impl Store {
             );
             return Err(WriteError::OutcomeUnknown { reason });
         }
-        let encode = || Command::encode_once(context, op, key, window);
+        let encode = || Command::encode_idempotent(context, op, key, window);
         self.submit(encode, Delivery::Idempotent, request_timeout.min(remaining))
             .await
     }

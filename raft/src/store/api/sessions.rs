@@ -19,7 +19,7 @@ impl Store {
                 if let Some(is_alive) = self.renewals.renew(id).await {
                     return Some(is_alive);
                 }
-                if self.coordinator.removal_reason().is_some() {
+                if self.membership.removal_reason().is_some() {
                     return None;
                 }
                 self.router.wait_before_retry().await;
@@ -29,7 +29,7 @@ impl Store {
             .await
             .ok()
             .flatten();
-        is_alive.ok_or_else(|| match self.coordinator.removal_reason() {
+        is_alive.ok_or_else(|| match self.membership.removal_reason() {
             Some(reason) => ReadError::Removed(reason),
             None => ReadError::NoLeader {
                 waited: started.elapsed(),

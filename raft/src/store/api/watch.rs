@@ -15,7 +15,7 @@ impl Store {
     /// [`WatchError::Read`] if the node cannot confirm that it is current, or does not reach
     /// `after` within the request timeout.
     pub async fn watch(&self, prefix: &str, after: Option<EventId>) -> Result<Watcher, WatchError> {
-        if let Some(reason) = self.coordinator.removal_reason() {
+        if let Some(reason) = self.membership.removal_reason() {
             return Err(ReadError::Removed(reason).into());
         }
         let view = self.view_within(self.options.election_timeout_max).await?;

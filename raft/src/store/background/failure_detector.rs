@@ -81,7 +81,8 @@ struct DeadLeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct CandidateRank {
     /// Whether the voter is willing to campaign.
-    stands: bool,
+    #[serde(rename = "stands")]
+    may_campaign: bool,
     /// Term and index of the voter's last log entry.
     last: Option<(u64, u64)>,
     id: Reverse<u64>,
@@ -90,7 +91,7 @@ struct CandidateRank {
 /// Monitors the leader and responds to other voters' requests about it.
 pub(crate) struct FailureDetector {
     raft: Raft,
-    routes: Arc<LeaderRouter>,
+    router: Arc<LeaderRouter>,
     elections: Arc<ElectionGate>,
     /// The leader whose failure this node has detected.
     detected: watch::Sender<Option<DeadLeader>>,
@@ -99,12 +100,12 @@ pub(crate) struct FailureDetector {
 impl FailureDetector {
     pub(crate) fn new(
         raft: Raft,
-        routes: Arc<LeaderRouter>,
+        router: Arc<LeaderRouter>,
         elections: Arc<ElectionGate>,
     ) -> Arc<Self> {
         Arc::new(Self {
             raft,
-            routes,
+            router,
             elections,
             detected: watch::Sender::new(None),
         })
@@ -112,7 +113,7 @@ impl FailureDetector {
 
     /// Monitors the current leader for as long as the store is open.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut leadership = self.routes.leadership.clone();
+        let mut leadership = self.router.leadership.clone();
         loop {
             let current = leadership.borrow_and_update().clone();
             let result = match current.leader {
@@ -147,7 +148,7 @@ impl FailureDetector {
     /// Waits until the leader's process has exited, and returns that process's identity if known.
     async fn wait_until_dead(&self, id: u64, member: &Member) -> Option<ProcessV1> {
         // The leader's process may already be known from its connections to this node.
-        let (mut next_connection, mut known) = (None, self.routes.peers.registry.process(id));
+        let (mut next_connection, mut known) = (None, self.router.peers.registry.process(id));
         loop {
             let connection = match next_connection.take() {
                 Some(connection) => connection,
@@ -159,7 +160,7 @@ impl FailureDetector {
                         let is_silent = self.is_silent().await;
                         if !is_silent
                             || !is_not_listening(&error)
-                            || self.routes.peers.registry.is_connected(id)
+                            || self.router.peers.registry.is_connected(id)
                         {
                             continue;
                         }
@@ -201,8 +202,8 @@ impl FailureDetector {
     }
 
     async fn connect(&self, id: u64, member: &Member) -> Result<Connection, ConnectError> {
-        let handshake = self.routes.peers.handshake(Channel::Control, id);
-        self.routes
+        let handshake = self.router.peers.handshake(Channel::Control, id);
+        self.router
             .peers
             .registry
             .connect(&member.peer, &handshake)
@@ -268,7 +269,7 @@ impl FailureDetector {
             .filter(|(id, _)| voters.contains(id) && **id != metrics.id && **id != leader.id);
         let mut pending: FuturesUnordered<_> = others
             .map(|(id, other)| {
-                self.routes
+                self.router
                     .query(*id, other, TOPIC, &request, AGREE_TIMEOUT)
             })
             .collect();
@@ -284,7 +285,7 @@ impl FailureDetector {
             }
         }
         let is_agreed = ranks.len() > voters.len() / 2;
-        if is_agreed && ranks.iter().max() == Some(&own_rank) && own_rank.stands {
+        if is_agreed && ranks.iter().max() == Some(&own_rank) && own_rank.may_campaign {
             self.campaign(leader, member).await;
         }
     }
@@ -317,7 +318,7 @@ impl FailureDetector {
             .ok()?;
         let last = last.map(|id| (id.committed_leader_id().term, id.index));
         Some(CandidateRank {
-            stands: self.elections.may_campaign(),
+            may_campaign: self.elections.may_campaign(),
             last,
             id: Reverse(*self.raft.node_id()),
         })
@@ -406,8 +407,8 @@ mod tests {
 
     #[test]
     fn newest_log_wins_and_lowest_id_breaks_ties() {
-        let rank = |stands, last, id| CandidateRank {
-            stands,
+        let rank = |may_campaign, last, id| CandidateRank {
+            may_campaign,
             last,
             id: Reverse(id),
         };

@@ -34,11 +34,11 @@ pub(crate) fn check(data_dir: &Path) -> Result<(), OpenError> {
 /// Waits until another member reports a log regression on this node, then writes the marker to
 /// `data_dir` and fails the node.
 pub(crate) async fn watch(
-    processes: Arc<PeerRegistry>,
+    registry: Arc<PeerRegistry>,
     data_dir: PathBuf,
     failure_sender: watch::Sender<Option<String>>,
 ) {
-    let member_id = processes.wait_for_regression_report().await;
+    let member_id = registry.wait_for_regression_report().await;
     let path = data_dir.join(LOG_REGRESSION);
     let written = blocking(move || marker::write(&path, MAGIC, [member_id])).await;
     if let Err(error) = written.map_err(io::Error::other).flatten() {

@@ -142,7 +142,7 @@ async fn wait_for_metrics(
 /// On its own, openraft would retain a fixed number of entries before each checkpoint. Under load,
 /// more than that is written while a follower receives and installs a snapshot, so the follower
 /// would need another snapshot immediately and never catch up. openraft still refuses to purge
-/// entries that no checkpoint covers (invariant 4).
+/// entries that no checkpoint covers.
 ///
 /// No more than `log_catch_up_bytes` is retained, and nothing while disk space is low. A full disk
 /// would block the log, and also the checkpoint that allows purging it.
@@ -248,7 +248,7 @@ pub(super) async fn trigger_checkpoints(
             &options
         };
         // While a snapshot is being received, nothing is applied and the checkpoint is about to be
-        // replaced. A lost sender is detected within seconds (see peer/socket.rs).
+        // replaced. A lost sender is detected within seconds by the read timeout.
         if checkpoints.is_receiving() {
             continue;
         }

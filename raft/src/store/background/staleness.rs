@@ -22,7 +22,7 @@ pub(crate) async fn monitor(
     watches: Arc<Watches>,
     reads: Arc<ReadBarrier>,
     router: Arc<LeaderRouter>,
-    coordinator: Arc<MembershipManager>,
+    membership: Arc<MembershipManager>,
     election_timeout: Duration,
 ) {
     loop {
@@ -35,7 +35,7 @@ pub(crate) async fn monitor(
                 router.wait_before_retry().await;
             }
         });
-        if coordinator.removal_reason().is_some() || proof.await.is_err() {
+        if membership.removal_reason().is_some() || proof.await.is_err() {
             tracing::warn!(
                 "this node cannot confirm that it is up to date; closing its watches and lock waits"
             );

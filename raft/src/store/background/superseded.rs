@@ -32,7 +32,7 @@ pub(crate) fn check(data_dir: &Path) -> Result<(), OpenError> {
 pub(crate) async fn watch(
     identity: Identity,
     policy: BootstrapPolicy,
-    processes: Arc<PeerRegistry>,
+    registry: Arc<PeerRegistry>,
     state_handle: StateHandle,
     data_dir: PathBuf,
     failure_sender: watch::Sender<Option<String>>,
@@ -49,7 +49,7 @@ pub(crate) async fn watch(
     // If this address was merely mistyped when adding a member to another cluster, the node ID
     // differs.
     let is_for_this_node = |id: u64| id == identity.node_id || identity.is_restored();
-    let mut calls = processes.foreign_caller.subscribe();
+    let mut calls = registry.foreign_caller.subscribe();
     let call = calls.wait_for(|call| call.as_ref().is_some_and(|(_, id)| is_for_this_node(*id)));
     let Ok(Some((caller, _))) = call.await.map(|call| call.clone()) else {
         return;

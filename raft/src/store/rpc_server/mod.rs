@@ -285,7 +285,7 @@ impl RpcServer {
 
     /// Checks that `from` may act as leader under `vote`. See [`RpcServer::check_newcomer`].
     pub(crate) async fn check_leader(&self, from: u64, vote: VoteV1) -> io::Result<()> {
-        registry::check_leader(from, vote, self.read_index.held_vote())?;
+        registry::check_leader(from, vote, self.read_index.current_vote())?;
         self.check_newcomer(from, vote).await?;
         self.registry.clear_rejections();
         Ok(())
@@ -296,7 +296,7 @@ impl RpcServer {
     /// Otherwise it may be a removed node that only claims to have a newer membership.
     async fn check_newcomer(&self, from: u64, vote: VoteV1) -> io::Result<()> {
         // A stale vote has no effect, and Raft responds with the newer one.
-        let is_harmless = self.is_member(from) || vote < self.read_index.held_vote();
+        let is_harmless = self.is_member(from) || vote < self.read_index.current_vote();
         if is_harmless
             || !self.has_other_leader(from).await
             || self.read_index.has_quorum_for(vote).await
@@ -337,18 +337,18 @@ impl RpcServer {
     }
 
     async fn check_candidate(&self, from: u64, vote: VoteV1) -> io::Result<()> {
-        registry::check_candidate(from, vote, self.read_index.held_vote())?;
+        registry::check_candidate(from, vote, self.read_index.current_vote())?;
         // Raft enforces leader stickiness itself, except when the candidate claims a leadership
         // transfer.
         self.check_newcomer(from, vote).await
     }
 
-    /// Serves writes forwarded by another node. Many may be in flight, and each is answered when it
-    /// is applied. No task waits for a response: openraft's callback encodes it and passes it to
-    /// the write half.
+    /// Serves writes forwarded by another node. Many may be in flight, and each response is sent
+    /// when its write is applied. No task waits for a response: openraft's callback encodes it and
+    /// passes it to the write half.
     ///
-    /// On shutdown, all accepted writes are answered first, followed by a final `Stopped` response.
-    /// The peer retries any later writes on the next leader.
+    /// On shutdown, the responses to all accepted writes are sent first, followed by a final
+    /// `Stopped` response. The peer retries any later writes on the next leader.
     async fn serve_writes(self: Arc<Self>, caller: Caller) -> io::Result<()> {
         let Caller {
             mut reader,
@@ -480,7 +480,7 @@ impl RpcServer {
         Ok(
             match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
                 RequestV1::CurrentVote => {
-                    Some(ResponseV1::CurrentVote(self.read_index.held_vote()))
+                    Some(ResponseV1::CurrentVote(self.read_index.current_vote()))
                 }
                 RequestV1::ReadIndex { sender_vote } => self
                     .read_index
@@ -529,9 +529,9 @@ impl RpcServer {
                     last_log_id,
                 } => {
                     self.check_leader(from, vote).await?;
-                    if let Some(difference) = self.state.quarantine().get() {
+                    if let Some(divergence) = self.state.quarantine().get() {
                         return Err(io::Error::other(format!(
-                            "this node cannot become the leader: {difference}"
+                            "this node cannot become the leader: {divergence}"
                         )));
                     }
                     raft.handle_transfer_leader(transfer_request(vote, to, last_log_id))
@@ -541,7 +541,7 @@ impl RpcServer {
                     ResponseV1::TransferLeader
                 }
                 RequestV1::ReadIndex { .. } => ResponseV1::ReadIndex(self.read_index.get().await),
-                RequestV1::CurrentVote => ResponseV1::CurrentVote(self.read_index.held_vote()),
+                RequestV1::CurrentVote => ResponseV1::CurrentVote(self.read_index.current_vote()),
                 RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
                 RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
                 RequestV1::Change(request) => ResponseV1::Change(
@@ -643,7 +643,7 @@ impl RpcServer {
             queue.recv().await.map(|request| (request, queue))
         });
         let mut results = Box::pin(self.raft.stream_append(queue));
-        // Bounded by the in-flight budget. Each permit is held until its request is answered.
+        // Bounded by the in-flight budget. Each permit is held until its response is ready.
         let (permit_sender, mut permit_receiver) = mpsc::unbounded_channel();
         let read = async move {
             let budget = InFlightBudget::new();

@@ -30,13 +30,13 @@ const CHUNKS_QUEUED: usize = 4;
 impl RpcServer {
     pub(crate) async fn receive_snapshot(self: Arc<Self>, caller: Caller) -> io::Result<()> {
         let Caller {
-            handshake: hello,
+            handshake,
             mut reader,
             mut writer,
             ..
         } = caller;
         let response = {
-            let mut installing = pin!(self.install(hello.from, &mut reader));
+            let mut installing = pin!(self.install(handshake.from, &mut reader));
             let mut keepalive = frame::keepalive_interval();
             loop {
                 tokio::select! {
@@ -77,7 +77,7 @@ impl RpcServer {
             return Err(invalid("a snapshot transfer must start with SnapshotBegin"));
         };
         self.check_leader(from, vote).await?;
-        let current_vote = self.read_index.held_vote();
+        let current_vote = self.read_index.current_vote();
         if vote < current_vote {
             // Raft would return the same response after receiving the whole snapshot.
             return Ok(SnapshotResponse::new(current_vote.into()));

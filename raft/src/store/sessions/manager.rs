@@ -39,7 +39,7 @@ pub(crate) struct SessionManager {
     proposer: Arc<Proposer>,
     read_index: Arc<ReadIndex>,
     stall: StallDetector,
-    table: SessionTracker,
+    tracker: SessionTracker,
     metrics: SessionMetrics,
 }
 
@@ -58,7 +58,7 @@ impl SessionManager {
             proposer,
             read_index,
             stall,
-            table: SessionTracker::default(),
+            tracker: SessionTracker::default(),
             metrics,
         }
     }
@@ -76,7 +76,7 @@ impl SessionManager {
             self.state
                 .with_state(|state| ids.iter().map(|id| ttl(state, id)).collect())
         };
-        let missing = self.table.renew(ids, ttls)?;
+        let missing = self.tracker.renew(ids, ttls)?;
         // Confirm leadership, because a leader deposed before the renewals started must not
         // acknowledge them. Being deposed later is harmless: the next leader restarts every
         // session's full TTL.
@@ -93,7 +93,7 @@ impl SessionManager {
 
     /// Updates the session count gauge. Called before the metrics are read.
     pub(crate) fn refresh_metrics(&self) {
-        let count = if self.table.is_active() {
+        let count = if self.tracker.is_active() {
             self.state.with_state(|state| state.session_count())
         } else {
             0
@@ -112,7 +112,7 @@ impl SessionManager {
         {
             let term = leadership.borrow().term;
             self.run_expiry_for_term(leadership.clone(), term).await;
-            self.table.deactivate();
+            self.tracker.deactivate();
             // Wait before retrying: this node may still be the leader without a majority having
             // confirmed it yet.
             tokio::time::sleep(TICK).await;
@@ -125,7 +125,7 @@ impl SessionManager {
             return;
         };
         self.state.view_at(index).await;
-        self.table.activate();
+        self.tracker.activate();
         let ticked = Notify::new();
         // Separate loops, so that slow commits do not slow down the sessions' clock.
         tokio::select! {
@@ -150,10 +150,10 @@ impl SessionManager {
                 (_, false) => was_healthy = false,
                 (false, true) => {
                     was_healthy = true;
-                    self.table.renew_all();
+                    self.tracker.renew_all();
                 }
                 (true, true) => {
-                    self.table.advance(elapsed);
+                    self.tracker.advance(elapsed);
                     ticked.notify_one();
                 }
             }
@@ -171,7 +171,7 @@ impl SessionManager {
                     .collect()
             });
             for &(id, ttl_ms) in &opened {
-                self.table.insert(id, Duration::from_millis(ttl_ms));
+                self.tracker.insert(id, Duration::from_millis(ttl_ms));
                 *newest_id = id;
             }
             if opened.len() < SCAN_SESSIONS {
@@ -184,10 +184,10 @@ impl SessionManager {
     /// Removes the sessions that clients have closed, once they make up half of the table.
     async fn prune(&self) {
         let open = self.state.with_state(|state| state.session_count());
-        if self.table.len() as u64 <= 2 * open {
+        if self.tracker.len() as u64 <= 2 * open {
             return;
         }
-        for ids in self.table.ids().chunks(SCAN_SESSIONS) {
+        for ids in self.tracker.ids().chunks(SCAN_SESSIONS) {
             self.remove_closed(ids);
             tokio::task::yield_now().await;
         }
@@ -198,7 +198,7 @@ impl SessionManager {
         let (open, closed): (Vec<u64>, Vec<u64>) = self
             .state
             .with_state(|state| ids.iter().partition(|id| state.session(**id).is_some()));
-        closed.into_iter().for_each(|id| self.table.remove(id));
+        closed.into_iter().for_each(|id| self.tracker.remove(id));
         open
     }
 
@@ -220,7 +220,7 @@ impl SessionManager {
     /// Proposes the removal of expired sessions in batches of limited size.
     async fn expire(&self, ticked: &Notify) {
         loop {
-            let due = self.table.take_expired(EXPIRY_BATCH_SESSIONS_MAX);
+            let due = self.tracker.take_expired(EXPIRY_BATCH_SESSIONS_MAX);
             if due.is_empty() {
                 ticked.notified().await;
                 continue;
@@ -260,7 +260,7 @@ impl SessionManager {
         };
         match self.proposer.propose(command).await {
             Ok(written) => {
-                self.table.remove(session);
+                self.tracker.remove(session);
                 if written.reply == (Reply::Deleted { existed: true }) {
                     self.metrics.expired_sessions.inc();
                 }

@@ -60,10 +60,10 @@ impl RenewalBatcher {
                 fill_batch(&mut queue, &mut batch, last_sent + RENEWAL_BATCH_DELAY).await;
                 last_sent = Instant::now();
                 let ids: Vec<u64> = batch.iter().map(|(id, _)| *id).collect();
-                let ended = router.try_renew(&sessions, ids).await;
+                let missing = router.try_renew(&sessions, ids).await;
                 for (id, waiter) in batch.drain(..) {
                     // The caller may have timed out.
-                    let _ = waiter.send(ended.as_ref().map(|ended| !ended.contains(&id)));
+                    let _ = waiter.send(missing.as_ref().map(|missing| !missing.contains(&id)));
                 }
             }
         });
@@ -109,11 +109,11 @@ impl LeaderRouter {
         };
         let link = self.peers.link(Channel::Control, id, &member.peer);
         let request = RequestV1::RenewSessions {
-            sender_vote: self.read_index.held_vote(),
+            sender_vote: self.read_index.current_vote(),
             ids,
         };
         match link.call(&request, READ_INDEX_TIMEOUT).await {
-            Ok(ResponseV1::RenewSessions(ended)) => ended,
+            Ok(ResponseV1::RenewSessions(missing)) => missing,
             response => {
                 tracing::debug!(leader = %member, ?response, "failed to renew sessions");
                 None

@@ -198,12 +198,12 @@ mod tests {
         sessions
     }
 
-    /// Ticks for `during`. Returns the elapsed milliseconds and the ID of each session that
+    /// Ticks for `duration`. Returns the elapsed milliseconds and the ID of each session that
     /// expires.
-    fn run_ticks(sessions: &SessionTracker, during: Duration) -> Vec<(u128, u64)> {
+    fn run_ticks(sessions: &SessionTracker, duration: Duration) -> Vec<(u128, u64)> {
         let mut known = sessions.take_expired(10);
         let mut expired = Vec::new();
-        for tick in 1..=during.as_millis() / TICK.as_millis() {
+        for tick in 1..=duration.as_millis() / TICK.as_millis() {
             sessions.advance(TICK);
             let now = sessions.take_expired(10);
             expired.extend(

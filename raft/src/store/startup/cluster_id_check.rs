@@ -44,7 +44,7 @@ impl ProbeResults {
 fn record_configured_addresses(
     options: &StoreOptions,
     identity: &Identity,
-    processes: &PeerRegistry,
+    registry: &PeerRegistry,
 ) {
     for (id, member) in &identity.initial_members {
         if let Some(configured) = options
@@ -52,7 +52,7 @@ fn record_configured_addresses(
             .iter()
             .find(|other| other.name == member.name)
         {
-            processes.record_configured_address(*id, &configured.peer);
+            registry.record_configured_address(*id, &configured.peer);
         }
     }
 }
@@ -64,9 +64,9 @@ pub(crate) async fn check(
     options: &StoreOptions,
     identity: &Identity,
     data_dir: &Arc<DataDir>,
-    processes: &PeerRegistry,
+    registry: &PeerRegistry,
 ) -> Result<(), OpenError> {
-    record_configured_addresses(options, identity, processes);
+    record_configured_addresses(options, identity, registry);
     let known = |name: &str| {
         identity
             .initial_members
@@ -100,7 +100,7 @@ pub(crate) async fn check(
                 &identity.name,
                 id,
             );
-            (id, member, processes.connect(address, &handshake).await)
+            (id, member, registry.connect(address, &handshake).await)
         });
     let mut results = ProbeResults {
         members: identity.initial_members.len(),
@@ -108,7 +108,7 @@ pub(crate) async fn check(
     };
     for (id, member, response) in futures_util::future::join_all(others).await {
         if let Err(ConnectError::Rejected {
-            rejection: refusal @ HandshakeRejection::DuplicateProcess { .. },
+            rejection: duplicate @ HandshakeRejection::DuplicateProcess { .. },
             ..
         }) = response
         {
@@ -116,7 +116,7 @@ pub(crate) async fn check(
             return Err(OpenError::DuplicateNode {
                 path,
                 by: member,
-                rejection: refusal,
+                rejection: duplicate,
             });
         }
         match is_same_cluster(&response) {
@@ -132,7 +132,7 @@ pub(crate) async fn check(
     // The original members may all have been replaced since. The checkpoint has the current ones.
     if !results.may_start() {
         let membership = storage::load_membership(Arc::clone(data_dir)).await?;
-        results.found_own_cluster = any_member_in_cluster(identity, &membership, processes).await;
+        results.found_own_cluster = any_member_in_cluster(identity, &membership, registry).await;
     }
     if !results.may_start() {
         let path = options.data_dir.display().to_string();
@@ -155,7 +155,7 @@ pub(crate) async fn check(
 async fn any_member_in_cluster(
     identity: &Identity,
     membership: &StoredMembership,
-    processes: &PeerRegistry,
+    registry: &PeerRegistry,
 ) -> bool {
     let others = membership
         .nodes()
@@ -168,7 +168,7 @@ async fn any_member_in_cluster(
             &identity.name,
             *id,
         );
-        is_same_cluster(&processes.connect(&member.peer, &handshake).await) == Some(true)
+        is_same_cluster(&registry.connect(&member.peer, &handshake).await) == Some(true)
     });
     futures_util::future::join_all(probes).await.contains(&true)
 }
@@ -181,7 +181,7 @@ mod tests {
     fn foreign_node_at_member_address_does_not_block_majority() {
         // Columns: members, whether one responded, foreign nodes at member addresses, foreign nodes
         // at other addresses, expected result.
-        for (members, is_known, foreign_members, elsewhere, may_start) in [
+        for (members, found_own_cluster, foreign_members, elsewhere, may_start) in [
             (3, false, 0, 0, true),
             (3, false, 1, 0, true),
             (3, true, 1, 0, true),
@@ -197,7 +197,7 @@ mod tests {
             let foreign = vec!["n9".to_owned(); foreign_members + elsewhere];
             let results = ProbeResults {
                 members,
-                found_own_cluster: is_known,
+                found_own_cluster,
                 foreign,
                 foreign_members,
             };

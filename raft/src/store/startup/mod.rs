@@ -150,18 +150,17 @@ impl Store {
             peer: options.peer_advertise.clone(),
             http: options.http_advertise.clone(),
         };
-        let processes = PeerRegistry::new(advertised, options.peer_security.clone());
+        let peer_registry = PeerRegistry::new(advertised, options.peer_security.clone());
         if let Some(identity) = &identity {
             log_regression::check(data_dir.path())?;
             superseded::check(data_dir.path())?;
             let own = identity.handshake_identity();
             // Serve handshakes meanwhile, because the other nodes may be starting too and running
             // the same check.
+            let check = cluster_id_check::check(&options, identity, &data_dir, &peer_registry);
             tokio::select! {
-                checked = cluster_id_check::check(&options, identity, &data_dir, &processes) => {
-                    checked?
-                },
-                never = serve_handshakes(&listener, &own, &processes) => match never {},
+                checked = check => checked?,
+                never = serve_handshakes(&listener, &own, &peer_registry) => match never {},
             }
         }
         // Do this before opening any storage, which may need the space reserved by the ballast
@@ -181,7 +180,7 @@ impl Store {
                 }
                 storage::create(Arc::clone(&data_dir)).await?;
                 let dir = Arc::clone(&data_dir);
-                join_or_bootstrap(&options, dir, invited, &processes, &listener).await?
+                join_or_bootstrap(&options, dir, invited, &peer_registry, &listener).await?
             }
         };
         match std::fs::remove_file(data_dir.path().join(BOOTSTRAP)) {
@@ -224,7 +223,7 @@ impl Store {
             identity.cluster_id,
             identity.node_id,
             name,
-            Arc::clone(&processes),
+            Arc::clone(&peer_registry),
             peer_metrics.clone(),
         );
         let last_term = log.current_vote().get().term;
@@ -319,11 +318,11 @@ impl Store {
             leaderless_max: 3 * options.election_timeout_max,
         })));
         tasks.push(tokio::spawn(Arc::clone(&disk).watch()));
-        let bootstrap_task = Arc::new(BootstrapAdmission::new(
+        let admission = Arc::new(BootstrapAdmission::new(
             Arc::clone(&data_dir),
             identity.clone(),
         ));
-        let coordinator = MembershipManager::new(
+        let membership = MembershipManager::new(
             raft.clone(),
             Arc::clone(&peers),
             Arc::clone(&proposer),
@@ -331,13 +330,13 @@ impl Store {
             options.members.clone(),
             (options.election_timeout_min, options.election_timeout_max),
         );
-        tasks.push(tokio::spawn(Arc::clone(&coordinator).run_maintenance()));
+        tasks.push(tokio::spawn(Arc::clone(&membership).run_maintenance()));
         let queries = Arc::new(AdminDispatcher::default());
         let stopping = watch::Sender::new(false);
         let service = Arc::new(RpcServer {
-            membership: Arc::clone(&coordinator),
+            membership: Arc::clone(&membership),
             identity: identity.clone(),
-            admission: Arc::clone(&bootstrap_task),
+            admission: Arc::clone(&admission),
             raft: raft.clone(),
             state: state.clone(),
             proposer: Arc::clone(&proposer),
@@ -345,7 +344,7 @@ impl Store {
             sessions: Arc::clone(&sessions),
             clock: Arc::clone(&clock),
             status: Arc::clone(&reporter),
-            registry: processes,
+            registry: peer_registry,
             checkpoints: Arc::clone(&checkpoints),
             snapshot_slot: SnapshotSlot::new(),
             admin: Arc::clone(&queries),
@@ -354,7 +353,7 @@ impl Store {
         });
         tasks.push(tokio::spawn(rpc_server::serve(listener, service)));
         tasks.push(tokio::spawn(
-            bootstrap_task.finish_bootstrap(raft.clone(), state.clone()),
+            admission.finish_bootstrap(raft.clone(), state.clone()),
         ));
         tasks.push(tokio::spawn(background::trigger_checkpoints(
             raft.clone(),
@@ -426,7 +425,7 @@ impl Store {
             Arc::clone(&watches),
             Arc::clone(&reads),
             Arc::clone(&router),
-            Arc::clone(&coordinator),
+            Arc::clone(&membership),
             options.election_timeout_max,
         )));
         tasks.push(tokio::spawn(clock_sync::run(
@@ -457,7 +456,7 @@ impl Store {
             watches,
             checkpoints,
             router,
-            coordinator,
+            membership,
             reads,
             renewals,
             sessions,
@@ -483,7 +482,7 @@ async fn join_or_bootstrap(
     options: &StoreOptions,
     dir: Arc<DataDir>,
     invited: Option<Identity>,
-    processes: &Arc<PeerRegistry>,
+    peer_registry: &Arc<PeerRegistry>,
     listener: &TcpListener,
 ) -> Result<Identity, OpenError> {
     let (reservation, invited_to) = match invited {
@@ -493,7 +492,7 @@ async fn join_or_bootstrap(
     let mut addresses = options.join.clone();
     if addresses.is_empty() && reservation.is_none() {
         match bootstrap::form_or_join(
-            empty_node(options, Arc::clone(&dir), invited_to, processes)?,
+            empty_node(options, Arc::clone(&dir), invited_to, peer_registry)?,
             listener,
         )
         .await
@@ -516,7 +515,7 @@ async fn join_or_bootstrap(
         request: join,
         addresses,
         reservation,
-        processes: Arc::clone(processes),
+        registry: Arc::clone(peer_registry),
     }
     .run(listener)
     .await?)
@@ -526,7 +525,7 @@ fn empty_node(
     options: &StoreOptions,
     dir: Arc<DataDir>,
     invited_to: Option<u128>,
-    processes: &Arc<PeerRegistry>,
+    peer_registry: &Arc<PeerRegistry>,
 ) -> Result<EmptyNode, BootstrapError> {
     Ok(EmptyNode {
         dir,
@@ -534,7 +533,7 @@ fn empty_node(
         members: assign_ids(&options.name, &options.initial_cluster)?,
         invited_to,
         fence: Mutex::default(),
-        processes: Arc::clone(processes),
+        registry: Arc::clone(peer_registry),
         policy: options.bootstrap,
     })
 }

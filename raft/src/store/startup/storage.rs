@@ -32,7 +32,7 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
     let is_empty = blocking(move || {
         LogStore::create(&log_dir).map_err(|error| with_path(LOG, &log_dir, error))?;
         let log = open_log(&log_dir, &Registry::new())?;
-        if !log.is_blank() {
+        if !log.is_empty() {
             return Ok(false);
         }
         drop(log);
@@ -65,7 +65,7 @@ pub(crate) async fn open(
         let (log_dir, state_dir) = (data_dir.path().join(LOG), data_dir.path().join(STATE));
         let log = open_log(&log_dir, &registry)?;
         let (checkpoints, view) = open_state(&state_dir, &metrics)?;
-        // Entries are purged only once a durable checkpoint covers them (invariant 4).
+        // Entries are purged only once a durable checkpoint covers them.
         let (purged, applied) = (log.purged(), view.last_applied);
         if purged > applied {
             let index = |id: Option<crate::types::raft::LogId>| id.map_or(0, |id| id.index);

@@ -7,9 +7,9 @@ use crate::transport::rpc::message::StateHashV1;
 
 /// Returns this node's state hash, or its progress, for the hash-check entry at `index`.
 pub(crate) fn state_hash(state: &StateHandle, index: u64) -> StateHashV1 {
-    if let Some(difference) = state.quarantine().get() {
+    if let Some(divergence) = state.quarantine().get() {
         return StateHashV1::Quarantined {
-            index: difference.index,
+            index: divergence.index,
         };
     }
     // Read the applied index first: a hash check is registered before its index is published as
@@ -42,12 +42,12 @@ pub(crate) fn quarantine_if_diverged(
             } else {
                 own.recomputed
             };
-            let difference = Divergence {
+            let divergence = Divergence {
                 index,
                 local_hash: own,
                 majority_hash: agreed.recomputed,
             };
-            state.quarantine().enter(difference);
+            state.quarantine().enter(divergence);
             Ok(())
         }
         known => Err(format!(

@@ -1,5 +1,5 @@
-//! The behaviour of a node that learns that its state is wrong. See the `quarantine` module of
-//! [`crate::state`].
+//! The behaviour of a node that learns that its state is wrong. See
+//! [`crate::storage::quarantine`].
 //!
 //! The node does not campaign as long as another node can become leader. If no election succeeds,
 //! this node may be the only remaining one with the last log entries, which were committed with its

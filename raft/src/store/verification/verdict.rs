@@ -41,7 +41,7 @@ pub struct VerifiedMember {
 pub enum Finding {
     /// The member's state matches all other compared members, or the majority.
     Equal,
-    /// The member's state differs from the majority's, and it was told to quarantine itself.
+    /// The member's state differs from the majority's, and it was instructed to quarantine itself.
     Differs,
     /// The members' states differ, and no majority agrees on one.
     Disputed,
@@ -159,11 +159,11 @@ mod tests {
             .collect();
         let membership = StoredMembership::new(None, Membership::new(vec![voters], nodes).unwrap());
         let responses = members.map(|(id, held)| {
-            let digest = |contents, kept| {
+            let digest = |recomputed, incremental| {
                 Ok(StateHashV1::Hashed(
                     StateDigest {
-                        recomputed: contents,
-                        incremental: kept,
+                        recomputed,
+                        incremental,
                     }
                     .into(),
                 ))

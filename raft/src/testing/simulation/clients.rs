@@ -221,13 +221,16 @@ async fn increment(
 ) -> Option<ClientOp> {
     let counter = format!("count/{name}");
     let mut progress = world
-        .tallies
+        .counters
         .borrow()
         .get(&counter)
         .copied()
         .unwrap_or_default();
     let since = *progress.pending_since.get_or_insert(started);
-    world.tallies.borrow_mut().insert(counter.clone(), progress);
+    world
+        .counters
+        .borrow_mut()
+        .insert(counter.clone(), progress);
     let add = TxnOp::Add {
         key: counter.clone(),
         by: 1,
@@ -254,7 +257,10 @@ async fn increment(
         done: progress.done + 1,
         pending_since: None,
     };
-    world.tallies.borrow_mut().insert(counter.clone(), progress);
+    world
+        .counters
+        .borrow_mut()
+        .insert(counter.clone(), progress);
     Some(ClientOp::Incremented {
         counter,
         done: progress.done,

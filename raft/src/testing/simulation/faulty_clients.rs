@@ -19,14 +19,14 @@ const LOCK: &str = "job";
 
 /// Runs one client of each kind until the faults end.
 pub(super) async fn run(node: &str, store: &Store, world: &World) {
-    let report = |what| {
+    let report = |op| {
         world.record_operation(
             node,
             &HistoryEntry {
                 started: now(),
                 ended: now(),
                 known_revision: 0,
-                op: what,
+                op,
             },
         )
     };

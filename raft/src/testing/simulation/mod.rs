@@ -111,7 +111,7 @@ fn run(seed: u64) -> Result<Vec<String>, String> {
     }
     if no_violation() {
         for view in world.final_views.borrow().values() {
-            world.check(|invariant| invariant.end(view));
+            world.check(|invariant| invariant.check_final_state(view));
         }
     }
     let trace = world.trace.take();

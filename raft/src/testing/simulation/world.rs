@@ -26,7 +26,7 @@ pub(super) struct World {
     /// Highest revision acknowledged to any client.
     pub(super) acknowledged: Cell<u64>,
     /// Counters of the clients, by name. They survive restarts of the client's node.
-    pub(super) tallies: RefCell<BTreeMap<String, CounterProgress>>,
+    pub(super) counters: RefCell<BTreeMap<String, CounterProgress>>,
     /// Sessions of the clients, by name.
     pub(super) leases: RefCell<BTreeMap<String, Lease>>,
     /// Keys that have a TTL.
@@ -49,7 +49,7 @@ impl World {
             stores: RefCell::default(),
             invariants: RefCell::new(invariants::all()),
             acknowledged: Cell::new(0),
-            tallies: RefCell::default(),
+            counters: RefCell::default(),
             leases: RefCell::default(),
             expiring_keys: RefCell::default(),
             token: RefCell::default(),
@@ -81,11 +81,11 @@ impl World {
     }
 
     /// Records a completed client operation and checks the invariants against it.
-    pub(super) fn record_operation(&self, client: &str, done: &HistoryEntry) {
-        self.record_event(done.ended, format_args!("{client} {:?}", done.op));
-        self.check(|invariant| invariant.done(done));
+    pub(super) fn record_operation(&self, client: &str, entry: &HistoryEntry) {
+        self.record_event(entry.ended, format_args!("{client} {:?}", entry.op));
+        self.check(|invariant| invariant.check_operation(entry));
         self.acknowledged
-            .set(self.acknowledged.get().max(done.op.revision()));
+            .set(self.acknowledged.get().max(entry.op.revision()));
     }
 
     /// Checks the invariants against the internal state of every running node.

@@ -94,7 +94,7 @@ pub(crate) fn is_same_cluster(result: &Result<Connection, ConnectError>) -> Opti
     }
 }
 
-/// Connects to `address` and sends the handshake `handshake`. On every channel except the bootstrap
+/// Connects to `address` and sends `handshake`. On every channel except the bootstrap
 /// channel, call [`request_admission`] next.
 pub(crate) async fn connect(
     address: &str,

@@ -292,7 +292,7 @@ pub(crate) struct ProcessV1 {
     /// Random ID generated at each startup.
     pub(crate) incarnation: u64,
     /// The highest feature level that the process supports. See [`crate::membership`].
-    pub(crate) command_level: u16,
+    pub(crate) level_max: u16,
 }
 
 impl ProcessV1 {
@@ -300,7 +300,7 @@ impl ProcessV1 {
     pub(crate) fn start() -> Self {
         Self {
             incarnation: rand::random(),
-            command_level: LEVEL_LATEST,
+            level_max: LEVEL_LATEST,
         }
     }
 }

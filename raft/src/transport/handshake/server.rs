@@ -56,16 +56,16 @@ pub(crate) struct Caller {
 pub(crate) async fn accept_handshake(
     stream: TcpStream,
     local: &LocalIdentity<'_>,
-    processes: &PeerRegistry,
+    registry: &PeerRegistry,
 ) -> io::Result<Option<Caller>> {
     let address = stream.peer_addr()?;
     with_handshake_timeout(async {
-        let opening = tls::accept(stream, processes.security()).await;
+        let accepted = tls::accept(stream, registry.security()).await;
         // Log only invalid TLS data. A node that reaches a peer at two addresses uses the first
         // connection and just closes the other.
-        if let Err(error) = &opening
+        if let Err(error) = &accepted
             && error.kind() == io::ErrorKind::InvalidData
-            && processes.log_throttle.should_log("TLS".to_owned())
+            && registry.log_throttle.should_log("TLS".to_owned())
         {
             tracing::warn!(%address, %error, "rejected a connection on the peer port");
         }
@@ -76,9 +76,9 @@ pub(crate) async fn accept_handshake(
                 proof,
             },
             is_plaintext,
-        ) = match opening? {
-            AcceptOutcome::Allowed(secured) => (secured, false),
-            AcceptOutcome::TlsRequired(secured) => (secured, true),
+        ) = match accepted? {
+            AcceptOutcome::Allowed(stream) => (stream, false),
+            AcceptOutcome::TlsRequired(stream) => (stream, true),
         };
         let mut reader = FrameReader::new(input);
         let frame = reader.next().await;
@@ -88,13 +88,13 @@ pub(crate) async fn accept_handshake(
             .and_then(|error| error.get_ref()?.downcast_ref())
         {
             Some(foreign @ ForeignProtocol::HttpRequest) => {
-                if processes.log_throttle.should_log("HTTP".to_owned()) {
+                if registry.log_throttle.should_log("HTTP".to_owned()) {
                     tracing::warn!(%address, "rejected a connection: {foreign}");
                 }
                 return writer.write_all(WRONG_PORT_RESPONSE).await.map(|()| None);
             }
             Some(foreign @ ForeignProtocol::Tls)
-                if processes.log_throttle.should_log("TLS".to_owned()) =>
+                if registry.log_throttle.should_log("TLS".to_owned()) =>
             {
                 tracing::warn!(%address, "rejected a connection on the peer port: {foreign}");
             }
@@ -103,7 +103,7 @@ pub(crate) async fn accept_handshake(
         let Some(frame) = frame? else { return Ok(None) };
         if is_plaintext {
             // Do not decode anything from a plaintext caller.
-            if processes.log_throttle.should_log("exposed".to_owned()) {
+            if registry.log_throttle.should_log("plaintext".to_owned()) {
                 tracing::warn!(
                     %address,
                     "rejected a peer that does not use TLS. Configure the cluster's \
@@ -131,20 +131,20 @@ pub(crate) async fn accept_handshake(
                 HandshakeRejection::EmptyNode { .. } | HandshakeRejection::ClusterMismatch
             ) && handshake.to != 0
             {
-                processes.foreign_caller.send_replace(Some((
+                registry.foreign_caller.send_replace(Some((
                     format!("{} ({})", handshake.from_name, address.ip()),
                     handshake.to,
                 )));
             }
             writer.write_all(&response_bytes).await?;
-            log_rejection(&processes.log_throttle, &address, &handshake, &rejection);
+            log_rejection(&registry.log_throttle, &address, &handshake, &rejection);
             return Ok(None);
         }
         if handshake.channel != Channel::Bootstrap {
             response_bytes.extend_from_slice(&frame::encode(
                 "introduction",
                 0,
-                &processes.introduction(),
+                &registry.introduction(),
             )?);
         }
         writer.write_all(&response_bytes).await?;

@@ -316,8 +316,8 @@ impl Link {
                 Ok(Ok(live)) => live,
                 _ if is_stale => continue,
                 Ok(Err(error)) => return Err(error.into()),
-                Err(result) => {
-                    return Err(CallError::NotSent(format!("{}: {result}", self.address)));
+                Err(error) => {
+                    return Err(CallError::NotSent(format!("{}: {error}", self.address)));
                 }
             };
             if is_stale && !live.is_open() {

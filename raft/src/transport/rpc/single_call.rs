@@ -10,7 +10,7 @@ use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 
-/// Connects to `address` with the handshake `handshake` and sends `request`. Returns the response
+/// Connects to `address` with `handshake` and sends `request`. Returns the response
 /// and the peer's protocol version.
 ///
 /// # Errors

@@ -1,12 +1,13 @@
 //! `bench compute`: throughput of the compute endpoints and their impact on the store.
 //!
-//! | scenario | measurement | target |
-//! |---|---|---|
-//! | `cpu` | `/cpu` without a pool versus the no-op route `/livez` | 70 % of its throughput |
-//! | `burst` | 10,000 `/cpu` requests to a full pool versus 10,000 to `/livez` | 95 % |
-//! | `program` | `/local_program` without a pool versus `os.system` on one Python thread | 3 times its throughput |
-//! | `slow` | 200 concurrent `/local_program` requests without the lock file | all complete within 3.5 s |
-//! | `yield` | writes while all three nodes are saturated with compute for a minute | no election, p99 at most 3 times the baseline |
+//! Scenarios and their targets:
+//! - `cpu`: `/cpu` without a pool reaches 70 % of the throughput of the no-op route `/livez`.
+//! - `burst`: 10,000 `/cpu` requests to a full pool reach 95 % of the throughput of `/livez`.
+//! - `program`: `/local_program` without a pool reaches 3 times the throughput of `os.system` on
+//!   one Python thread.
+//! - `slow`: 200 concurrent `/local_program` requests without the lock file complete within 3.5 s.
+//! - `yield`: saturating all three nodes with compute for a minute causes no election, and the p99
+//!   of writes is at most 3 times the baseline.
 //!
 //! Every load is a closed loop of N connections with one request in flight each. The two sides of a
 //! comparison alternate in each round and the median is reported, so that background activity on
@@ -374,8 +375,8 @@ impl Requester for BurstClient {
         (self.sent.fetch_add(1, Ordering::Relaxed) < self.total).then_some(due)
     }
 
-    async fn ask(&mut self, operation: usize, key: u32) -> Result<(), String> {
-        self.client.ask(operation, key).await
+    async fn send_request(&mut self, operation: usize, key: u32) -> Result<(), String> {
+        self.client.send_request(operation, key).await
     }
 }
 

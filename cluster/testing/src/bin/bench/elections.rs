@@ -32,7 +32,7 @@ const ELECTIONS_SECONDS: u64 = 600;
 pub struct Arguments {
     /// Faults to inject, each into its own cluster [default: all].
     #[arg(long, value_delimiter = ',')]
-    by: Vec<Fault>,
+    fault: Vec<Fault>,
     /// Run time per kind of fault, in seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
@@ -42,7 +42,7 @@ pub struct Arguments {
     /// Maximum random duration of a fault, in milliseconds. Followers time out after 900 to
     /// 1,200 ms.
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(1..))]
-    lasting_ms_max: u64,
+    fault_ms_max: u64,
     /// Number of writers per node.
     #[arg(long, default_value_t = 4)]
     writers: usize,
@@ -61,7 +61,7 @@ enum Fault {
     /// Delay every fsync on the leader. Needs root and /dev/fuse.
     SlowDisk,
     /// Partition the leader from its peers.
-    Cuts,
+    Partitions,
     /// Drop the leader's outgoing peer traffic only.
     OneWay,
 }
@@ -72,7 +72,7 @@ impl fmt::Display for Fault {
             Self::Resets => "connections reset",
             Self::Pauses => "process paused",
             Self::SlowDisk => "slow fsync",
-            Self::Cuts => "partitioned",
+            Self::Partitions => "partitioned",
             Self::OneWay => "one-way partition",
         })
     }
@@ -87,10 +87,10 @@ struct RunStats {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let kinds = if arguments.by.is_empty() {
+    let kinds = if arguments.fault.is_empty() {
         Fault::value_variants()
     } else {
-        &arguments.by
+        &arguments.fault
     };
     let mut table = output::table(
         2,
@@ -107,13 +107,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 .await
                 .with_context(|| format!("{fault}, {name}"))?;
             let RunStats {
-                faults: disturbances,
+                faults,
                 elections,
                 acknowledged,
                 unknown,
             } = stats;
-            let counts = [disturbances, elections, acknowledged as u64, unknown as u64]
-                .map(|n| n.to_string());
+            let counts =
+                [faults, elections, acknowledged as u64, unknown as u64].map(|n| n.to_string());
             table.add_row(
                 [fault.to_string(), name.to_owned()]
                     .into_iter()
@@ -163,7 +163,7 @@ async fn run_with_fault(
     let mut faults = 0;
     while started.elapsed() < run_time {
         tokio::time::sleep(random_duration(arguments.pause_ms_max, &mut rng)).await;
-        let duration = random_duration(arguments.lasting_ms_max, &mut rng);
+        let duration = random_duration(arguments.fault_ms_max, &mut rng);
         let leader = cluster.leader().await?;
         inject_fault(&cluster, fault, leader, duration).await?;
         faults += 1;
@@ -210,7 +210,7 @@ async fn inject_fault(
             .as_ref()
             .context("the node has no simulated disk")?
             .set_sync_delay(duration),
-        Fault::Cuts => network.partition(names()),
+        Fault::Partitions => network.partition(names()),
         Fault::OneWay => network.block_outbound(names()),
     }
     tokio::time::sleep(duration).await;
@@ -222,7 +222,7 @@ async fn inject_fault(
             .as_ref()
             .context("the node has no simulated disk")?
             .set_sync_delay(Duration::ZERO),
-        Fault::Cuts => network.partition([]),
+        Fault::Partitions => network.partition([]),
         Fault::OneWay => network.block_outbound([]),
     }
     Ok(())

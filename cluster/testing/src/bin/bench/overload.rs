@@ -8,10 +8,10 @@
 //! Under overload, `--connections` clients together offer `--factor` times the throughput of the
 //! preceding peak window. Each client follows a schedule and sends its next write when it is due,
 //! or immediately if the previous response was late. By default, a client also keeps to its
-//! schedule after a rejection. With `--heed-retry-after` it waits as long as `Retry-After`
+//! schedule after a rejection. With `--honour-retry-after` it waits as long as `Retry-After`
 //! specifies, as `hearth` and its library do.
 //!
-//! A third kind of window, `crowd`, has as many connections as overload but only as many requests
+//! A third kind of window, `capped`, has as many connections as overload but only as many requests
 //! in flight as the peak. It isolates the cost of the connections themselves.
 //!
 //! For each window, prints the rate of successful writes, the outcomes of the others, and the CPU
@@ -27,9 +27,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use hearth_testing::load::{Load, Window};
 use hearth_testing::{Cluster, process};
-use hearth_workload::load::Requester;
-use hearth_workload::load::http1;
 use hearth_workload::load::http1::Connection;
+use hearth_workload::load::{Requester, http1};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::output::median;
@@ -69,10 +68,10 @@ pub struct Arguments {
     rounds: u32,
     /// Make clients honour the Retry-After header.
     #[arg(long)]
-    heed_retry_after: bool,
+    honour_retry_after: bool,
     /// Also measure all connections with only as many requests in flight as at peak.
     #[arg(long)]
-    crowd: bool,
+    capped: bool,
     #[command(flatten)]
     servers: ServerArguments,
 }
@@ -95,7 +94,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         }
     }
     let peak_connections = best.1;
-    let (mut peaks, mut overloads, mut crowds) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut peaks, mut overloads, mut capped_windows) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
         let stats = measure_window(&cluster, &LoadShape::closed(peak_connections), window).await?;
         stats.print("peak", peak_connections);
@@ -106,28 +105,28 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             interval: Some(Duration::from_secs_f64(
                 arguments.connections as f64 / offered_rate,
             )),
-            honours_retry_after: arguments.heed_retry_after,
+            honours_retry_after: arguments.honour_retry_after,
             in_flight_max: arguments.connections,
         };
         let stats = measure_window(&cluster, &shape, window).await?;
         stats.print("overload", arguments.connections);
         overloads.push(stats);
-        if arguments.crowd {
+        if arguments.capped {
             let shape = LoadShape {
                 in_flight_max: peak_connections,
                 ..LoadShape::closed(arguments.connections)
             };
             let stats = measure_window(&cluster, &shape, window).await?;
-            stats.print("crowd", arguments.connections);
-            crowds.push(stats);
+            stats.print("capped", arguments.connections);
+            capped_windows.push(stats);
         }
     }
     let election_count = term().await? - before;
     let peak = Summary::from_windows(&peaks);
     println!();
     peak.print("peak", &peak);
-    if !crowds.is_empty() {
-        Summary::from_windows(&crowds).print("crowd", &peak);
+    if !capped_windows.is_empty() {
+        Summary::from_windows(&capped_windows).print("capped", &peak);
     }
     let overload = Summary::from_windows(&overloads);
     overload.print("overload", &peak);
@@ -215,8 +214,8 @@ struct WindowStats {
 }
 
 impl WindowStats {
-    const HEADINGS: &str = "load          clients  offer/s   sent/s   good/s  429/s  503/s  504/s  other/s  p50 ms  \
-        p99 ms  load CPU %  nodes CPU %  load us/good  nodes us/good";
+    const HEADINGS: &str = "load          clients  offer/s   sent/s   good/s  429/s  503/s  \
+        504/s  other/s  p50 ms  p99 ms  load CPU %  nodes CPU %  load us/good  nodes us/good";
 
     fn per_second(&self, count: u64) -> f64 {
         count as f64 / self.window.elapsed.as_secs_f64()
@@ -318,7 +317,7 @@ impl Requester for ScheduledWriter {
         Some(Instant::now())
     }
 
-    async fn ask(&mut self, _: usize, _: u32) -> Result<(), String> {
+    async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
         let _permit = self.permit.take();
         self.requests.rotate_left(1);
         let response = self.connection.send(&self.requests[0]).await;

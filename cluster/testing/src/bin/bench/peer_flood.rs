@@ -1,8 +1,8 @@
 //! `bench peer-flood`: write throughput while unauthenticated connections flood the peer ports.
 //!
 //! Three nodes share a peer secret. Windows with and without the flood alternate. Each flooding
-//! connection sends nothing, half a TLS hello, or garbage. In the last window a follower is killed
-//! and must rejoin.
+//! connection sends nothing, a truncated TLS ClientHello, or garbage. In the last window a follower
+//! is killed and must rejoin.
 //!
 //! Fails if median throughput drops below 90 %, if there is an election, or if the follower does
 //! not rejoin.
@@ -33,11 +33,11 @@ const WARMUP: Duration = Duration::from_secs(2);
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Number of unauthenticated connections.
-    #[arg(long, default_value_t = 10_000, alias = "strangers")]
+    #[arg(long, default_value_t = 10_000)]
     connections: usize,
     /// Seconds to wait before reconnecting after a node closes a connection.
     #[arg(long, default_value_t = 10)]
-    patience: u64,
+    reconnect_seconds: u64,
     /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
@@ -63,7 +63,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let peers: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.peer).collect();
     let (window, reconnect_delay) = (
         Duration::from_secs(arguments.seconds),
-        Duration::from_secs(arguments.patience),
+        Duration::from_secs(arguments.reconnect_seconds),
     );
 
     let mut load = Load::start(

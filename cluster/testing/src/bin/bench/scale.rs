@@ -38,7 +38,11 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(90);
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Number of keys.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1000..=99_999_999))]
+    #[arg(
+        long,
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u32).range(1000..=99_999_999)
+    )]
     keys: u32,
     /// Value size in bytes.
     #[arg(long, default_value_t = 256)]
@@ -156,7 +160,7 @@ async fn measure_reads(
             loops.push(Load::start(readers.collect(), arguments.keys));
         }
         checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
-        // Give the watcher time to observe the last checkpoint.
+        // Give the monitor time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
         let ended: Vec<_> = checkpoints
             .completed()
@@ -276,9 +280,9 @@ impl Requester for SamplingReader {
         Some(Instant::now())
     }
 
-    async fn ask(&mut self, operation: usize, key: u32) -> Result<(), String> {
+    async fn send_request(&mut self, operation: usize, key: u32) -> Result<(), String> {
         let start = Instant::now();
-        let result = self.client.ask(operation, key).await;
+        let result = self.client.send_request(operation, key).await;
         self.samples
             .push((Instant::now(), result.clone().map(|()| start.elapsed())));
         result

@@ -168,9 +168,9 @@ impl Requester for KeepaliveClient {
         Some(due)
     }
 
-    async fn ask(&mut self, _: usize, key: u32) -> Result<(), String> {
+    async fn send_request(&mut self, _: usize, key: u32) -> Result<(), String> {
         let session = self.sent % self.client.requests.len();
         self.sent += 1;
-        self.client.ask(session, key).await
+        self.client.send_request(session, key).await
     }
 }

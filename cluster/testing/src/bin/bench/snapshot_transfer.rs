@@ -34,7 +34,11 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Number of keys.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1000..=99_999_999))]
+    #[arg(
+        long,
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u32).range(1000..=99_999_999)
+    )]
     keys: u32,
     /// Value size in bytes.
     #[arg(long, default_value_t = 1064)]
@@ -147,7 +151,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let spans = checkpoints.completed();
     let count = spans
         .iter()
-        .filter(|spans| spans.end > start && spans.end < end)
+        .filter(|span| span.end > start && span.end < end)
         .count();
     println!("checkpoints on the two healthy nodes during the measurement: {count}");
     let ratio = |reference: &Window| during.quantile_ms(0.99) / reference.quantile_ms(0.99);

@@ -28,7 +28,11 @@ const BLOCK_BYTES: u64 = 512;
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Number of keys.
-    #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u32).range(1000..=99_999_999))]
+    #[arg(
+        long,
+        default_value_t = 50_000,
+        value_parser = clap::value_parser!(u32).range(1000..=99_999_999)
+    )]
     keys: u32,
     /// Value size in bytes.
     #[arg(long, default_value_t = 256)]

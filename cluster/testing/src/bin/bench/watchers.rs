@@ -2,7 +2,7 @@
 //!
 //! Uses three nodes, with all streams on the leader because it is the busiest. First opens idle
 //! streams, each on its own prefix, and measures the memory per stream, the closed-loop write
-//! throughput with and without them, and the idle CPU usage. Then opens `--listeners` more streams
+//! throughput with and without them, and the idle CPU usage. Then opens `--active` more streams
 //! on one prefix, writes keys under it sequentially, and measures the time from sending a write
 //! until the last stream has received its event. `--plain` only opens connections that have made
 //! one small request, to measure the cost of a connection without a stream.
@@ -22,7 +22,7 @@ use crate::setup::{self, ServerArguments};
 
 /// Target for the memory of an idle stream, in bytes.
 const STREAM_BYTES_MAX: f64 = 20.0 * 1024.0;
-/// Target for the time until all listeners have received an event.
+/// Target for the time until all active streams have received an event.
 const DELIVERY_TIME_MAX: Duration = Duration::from_millis(50);
 /// Delay before each measurement.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -38,7 +38,7 @@ pub struct Arguments {
     idle: usize,
     /// Number of active streams, all watching the same prefix.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
-    listeners: u32,
+    active: u32,
     /// Number of sequential writes delivered to the active streams.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
@@ -103,22 +103,22 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         setup::cpu_percent(process, IDLE_WINDOW).await?
     );
 
-    let mut listeners = Watchers::open(node, arguments.listeners).await?;
+    let mut watchers = Watchers::open(node, arguments.active).await?;
     let mut latencies = Vec::new();
     for round in 0..arguments.rounds {
         latencies.push(
-            listeners
+            watchers
                 .measure_fanout(node, round, arguments.value_bytes)
                 .await?,
         );
     }
     latencies.sort_unstable();
     let worst = latencies.last().copied().unwrap_or_default();
-    let ms = |latencies: Duration| latencies.as_secs_f64() * 1e3;
+    let ms = |latency: Duration| latency.as_secs_f64() * 1e3;
     println!(
         "delivery of one write to {} streams, with {} more idle: median {:.1} ms, max {:.1} ms \
          over {} writes",
-        arguments.listeners,
+        arguments.active,
         arguments.idle,
         ms(latencies[latencies.len() / 2]),
         ms(worst),

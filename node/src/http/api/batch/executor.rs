@@ -157,7 +157,7 @@ impl<'a> BatchExecutor<'a> {
         let mut results: Vec<(usize, BatchOpResult)> =
             combined.into_iter().chain(separate).flatten().collect();
         results.sort_unstable_by_key(|(index, _)| *index);
-        results.into_iter().map(|(_, results)| results).collect()
+        results.into_iter().map(|(_, result)| result).collect()
     }
 
     /// Writes distinct keys in a single log entry.
@@ -281,8 +281,8 @@ impl<'a> BatchExecutor<'a> {
             }),
             Reply::TxnFailed { reason, .. } => Err(txn::rejection_problem("", reason)),
             Reply::KeyReused => {
-                let detail = "idempotency_key: already used for a different operation. Use a unique key \
-                    for each operation";
+                let detail = "idempotency_key: already used for a different operation. Use a \
+                    unique key for each operation";
                 Err(Problem::new(Code::IdempotencyKeyReused, detail))
             }
             _ => Err(Problem::unexpected_response()),

@@ -253,11 +253,11 @@ pub(crate) async fn apply(
         .await?;
     options.context.bulk = caller.is_bulk();
     let _permit = store.enter_batch(caller.name(), tasks.len()).await?;
-    let work = BatchExecutor::new(&caller, options, reservation, read_bytes);
+    let executor = BatchExecutor::new(&caller, options, reservation, read_bytes);
     let results = BatchResponse {
-        results: work.run(&tasks).await,
+        results: executor.run(&tasks).await,
     };
-    let response = work
+    let response = executor
         .into_reservation()
         .into_response(&results, Format::from_header(&headers, &ACCEPT))?;
     Ok((data_headers(store, store.revision()), response).into_response())
@@ -314,7 +314,7 @@ fn parse(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Ve
     tasks.collect()
 }
 
-/// Derives the idempotency key of the operation at index `index` from the request's key.
+/// Derives the idempotency key of the operation at `index` from the request's key.
 fn derive_idempotency_key(key: &IdempotencyKey, index: usize) -> String {
     /// Maximum key length that leaves space for the index suffix. Longer keys are hashed.
     const CHARS_MAX: usize = 120;
@@ -343,7 +343,7 @@ impl BatchOperation {
                 revision,
                 idempotency_key,
             } => {
-                let expect = precondition(field, exists, revision)?;
+                let condition = precondition(field, exists, revision)?;
                 let put = as_txn(txn::TxnOperation::Put {
                     key,
                     value,
@@ -363,7 +363,7 @@ impl BatchOperation {
                     return Err(Problem::unexpected_response());
                 };
                 let (target, key) = (Target::Key(key.clone()), key.into());
-                let only_if: Vec<Precondition> = expect.into_iter().collect();
+                let only_if: Vec<Precondition> = condition.into_iter().collect();
                 let op = match session {
                     Some(session) => Op::PutInSession {
                         key,
@@ -397,9 +397,9 @@ impl BatchOperation {
                 let target = Target::Key(key.clone());
                 let op = match precondition(field, exists, revision)? {
                     None => Op::Delete { key: key.into() },
-                    Some(expect) => Op::DeleteIf {
+                    Some(condition) => Op::DeleteIf {
                         key: key.into(),
-                        only_if: vec![expect],
+                        only_if: vec![condition],
                     },
                 };
                 (target, Some((op, idempotency_key)))
@@ -510,9 +510,8 @@ mod tests {
             .filter_map(|task| Some(&task.write.as_ref()?.0))
             .collect();
         assert!(matches!(ops[0], Op::Put { .. }));
-        assert!(
-            matches!(ops[1], Op::PutWith { only_if, .. } if *only_if == [Precondition::Revisions(vec![7])])
-        );
+        let expected = [Precondition::Revisions(vec![7])];
+        assert!(matches!(ops[1], Op::PutWith { only_if, .. } if *only_if == expected));
         assert!(
             matches!(ops[2], Op::DeleteIf { only_if, .. } if *only_if == [Precondition::Exists])
         );
@@ -591,7 +590,7 @@ mod tests {
             ),
             (
                 r#"{"operations":[{"op":"get","key":"a","text":"b"}]}"#,
-                "unknown field `text` of `get`",
+                "unknown field `text` for operation `get`",
             ),
             (
                 r#"{"operations":[{"op":"add","key":"a","by":null}]}"#,

@@ -18,7 +18,7 @@ use crate::http::request::parameters::{Parameters, invalid};
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "only documents the parameters; a custom parser rejects unknown and duplicate ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct ChangeQuery {
     /// Report what the change would do, or why it would be rejected, without applying it.
@@ -34,7 +34,7 @@ pub(super) async fn execute_change(
     uri: &Uri,
     change: MemberChange,
 ) -> Result<Response, Problem> {
-    let (step, accepted) = parse_change_query(uri)?;
+    let (mode, accepted) = parse_change_query(uri)?;
     let description = change.to_string();
     caller.revalidate_with_leader().await?;
     let outcome = caller
@@ -43,15 +43,15 @@ pub(super) async fn execute_change(
         .change_membership(&ChangeRequest {
             change,
             accepted,
-            step,
+            step: mode,
         })
         .await?;
-    Ok(change_response(description, step, outcome))
+    Ok(change_response(description, mode, outcome))
 }
 
 fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> {
     let query = Parameters::parse(uri, &["dry_run", "accept"])?;
-    let step = if query.flag("dry_run")? {
+    let mode = if query.flag("dry_run")? {
         ChangeMode::Plan
     } else {
         ChangeMode::Apply
@@ -60,7 +60,7 @@ fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> 
         None => None,
         Some(name) => Some(parse_risk(name)?),
     };
-    Ok((step, accepted))
+    Ok((mode, accepted))
 }
 
 fn parse_risk(name: &str) -> Result<Risk, Problem> {
@@ -73,8 +73,8 @@ fn parse_risk(name: &str) -> Result<Risk, Problem> {
         })
 }
 
-fn change_response(change: String, step: ChangeMode, outcome: ChangeOutcome) -> Response {
-    let dry_run = step == ChangeMode::Plan;
+fn change_response(change: String, mode: ChangeMode, outcome: ChangeOutcome) -> Response {
+    let dry_run = mode == ChangeMode::Plan;
     let object = format!("{change}{}", if dry_run { " (dry run)" } else { "" });
     let body = MembershipChangeResponse {
         change,

@@ -28,7 +28,7 @@ errors!(AddressErrors: InvalidParameter, InvalidName, InvalidBody, MemberNotFoun
 errors!(PromoteErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible,
     NotCaughtUp, MemberUnreachable, ChangeUnderway, LevelTooLow, NoLeader, NoQuorum,
     OutcomeUnknown);
-errors!(LeaveErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible,
+errors!(RemovalErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible,
     ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
 
 /// Add a member
@@ -146,7 +146,7 @@ pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Response, Proble
             status = 200, description = "The member is now a learner",
             body = MembershipChangeResponse
         ),
-        LeaveErrors
+        RemovalErrors
     ),
 )]
 pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Response, Problem> {
@@ -167,7 +167,7 @@ pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Response, Problem
     ),
     responses(
         (status = 200, description = "The member was removed", body = MembershipChangeResponse),
-        LeaveErrors
+        RemovalErrors
     ),
 )]
 pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem> {

@@ -95,13 +95,13 @@ mod tests {
 
     #[test]
     fn reports_system_information_and_files() {
-        let facts = system_report();
+        let report = system_report();
         let expected = if cfg!(target_os = "linux") {
             "== /proc/meminfo\nMemTotal:"
         } else {
             "ProductVersion"
         };
-        assert!(facts.contains(expected), "{facts}");
+        assert!(report.contains(expected), "{report}");
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("log")).unwrap();
         fs::write(directory.path().join("log/1"), "12345").unwrap();

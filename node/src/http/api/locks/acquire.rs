@@ -101,10 +101,10 @@ impl Waiter {
         let enqueued = async { Ok((self.caller.store().await?, self.enqueue(options).await?)) };
         let (store, ticket) = match enqueued.await {
             Ok((store, (ticket, false))) => (store, ticket),
-            decided => return drop(respond.send(decided.map(|(_, (ticket, _))| ticket))),
+            result => return drop(respond.send(result.map(|(_, (ticket, _))| ticket))),
         };
         let unauthorized = tokio::select! {
-            decided = self.wait_for_decision(store, ticket) => return drop(respond.send(decided)),
+            result = self.wait_for_decision(store, ticket) => return drop(respond.send(result)),
             problem = self.wait_for_revocation() => Some(problem),
             () = sleep_until(self.deadline) => None,
             () = respond.closed(), if !may_be_retried => None,
@@ -139,7 +139,8 @@ impl Waiter {
         let deadline = Instant::now() + CANCEL_TIMEOUT;
         while let Err(error) = cancelled {
             if Instant::now() >= deadline {
-                return tracing::warn!(%error, "failed to cancel a lock wait; it ends with its session");
+                tracing::warn!(%error, "failed to cancel a lock wait; it ends with its session");
+                return;
             }
             sleep(CANCEL_RETRY_PAUSE).await;
             cancelled = self.cancel(store, ticket).await;
@@ -175,8 +176,8 @@ impl Waiter {
             // The lock may have been released since the cached reply.
             Reply::Lock { token, .. } if replayed => {
                 let view = self.caller.linearizable_view().await?;
-                let detail = "Idempotency-Key: this request's wait was cancelled, or its lock released. \
-                    Use a new key to request the lock again";
+                let detail = "Idempotency-Key: this request's wait was cancelled, or its lock \
+                    released. Use a new key to request the lock again";
                 let granted = view
                     .holds_lock(lock, token)
                     .ok_or_else(|| Problem::new(Code::LockLost, detail))?;

@@ -16,7 +16,7 @@ use hearth_api::schema::TimeToLive;
 use hearth_raft::{LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_prefix};
 use utoipa::IntoParams;
 
-use crate::http::api::locks::{LeaveErrors, ReleaseQuery, TakeErrors, request_lock};
+use crate::http::api::locks::{AcquireErrors, ReleaseErrors, ReleaseQuery, request_lock};
 use crate::http::app::App;
 use crate::http::app::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
 use crate::http::format::Format;
@@ -39,7 +39,7 @@ errors!(GetErrors: InvalidParameter, InvalidName, NotElected, Overloaded, NoLead
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct CampaignQuery {
     /// The session that campaigns. Its leadership ends when the session ends.
@@ -59,7 +59,7 @@ pub(crate) struct CampaignQuery {
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct WatchQuery {
     /// Whether to stream changes as server-sent events. A `leader` event with the same fields is
@@ -89,7 +89,7 @@ pub(crate) struct WatchQuery {
     ),
     responses(
         (status = 200, description = "The session is the leader", body = AcquiredLock),
-        TakeErrors
+        AcquireErrors
     ),
 )]
 pub(crate) async fn put(
@@ -125,7 +125,7 @@ pub(crate) async fn put(
     ),
     responses(
         (status = 204, description = "The session is no longer the leader or a candidate"),
-        LeaveErrors
+        ReleaseErrors
     ),
 )]
 pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
@@ -232,7 +232,7 @@ impl LeaderStream {
             match tokio::time::timeout_at(heartbeat, watcher.changed()).await {
                 Err(_) => break ": heartbeat\n\n".to_owned(),
                 Ok(WatchOutcome::Events) => {}
-                // Only the current leader matters, so missed events do not.
+                // Missed events are harmless, because only the current leader matters.
                 Ok(WatchOutcome::Overflow) => {
                     match store.watch(&lock_prefix(&self.name), None).await {
                         Ok(new) => watcher = new,

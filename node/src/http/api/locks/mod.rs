@@ -41,11 +41,11 @@ const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
 const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
 
-errors!(TakeErrors: InvalidParameter, InvalidName, InvalidBody, SessionNotFound, SessionFull,
+errors!(AcquireErrors: InvalidParameter, InvalidName, InvalidBody, SessionNotFound, SessionFull,
     LockTaken, LockLost, OtherPermits, BodyTooLarge, IdempotencyKeyReused, IdempotencyFull,
     Overloaded, NoLeader, WaitInterrupted, OutcomeUnknown, StorageFull);
 errors!(GetErrors: InvalidParameter, InvalidName, Overloaded, NoLeader);
-errors!(LeaveErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, IdempotencyKeyReused,
+errors!(ReleaseErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, IdempotencyKeyReused,
     IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// Query parameters for acquiring a lock.
@@ -53,7 +53,7 @@ errors!(LeaveErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, Ide
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct AcquireQuery {
     /// The session that will hold the lock. The lock is released when the session ends.
@@ -77,7 +77,7 @@ pub(crate) struct AcquireQuery {
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct ReleaseQuery {
     /// The session that holds or waits for the lock.
@@ -90,7 +90,7 @@ pub(crate) struct ReleaseQuery {
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct ListQuery {
     /// Name prefix, up to 256 bytes. By default, all locks are listed.
@@ -167,7 +167,7 @@ fn lock_size_bytes(lock: &Lock<'_>) -> usize {
     ),
     responses(
         (status = 200, description = "The session holds the lock", body = AcquiredLock),
-        TakeErrors
+        AcquireErrors
     ),
 )]
 pub(crate) async fn put(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
@@ -280,7 +280,7 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     ),
     responses(
         (status = 204, description = "The session no longer holds or waits for the lock"),
-        LeaveErrors
+        ReleaseErrors
     ),
 )]
 pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {

@@ -150,7 +150,7 @@ impl LogReader {
         let results = join_all(reads).await;
         let lines = results
             .iter()
-            .flat_map(|results| results.lines.split_inclusive('\n'))
+            .flat_map(|result| result.lines.split_inclusive('\n'))
             .map(str::to_owned);
         let is_due = |line: &String| {
             self.mode == StreamMode::UntilNow || timestamp(line) < polled_at.as_str()
@@ -161,7 +161,7 @@ impl LogReader {
         due.sort_by(|left, right| timestamp(left).cmp(timestamp(right)));
         due.drain(..due.len().saturating_sub(all_max));
         // Notices are exempt from the limit, and are newer than all other lines.
-        due.extend(results.into_iter().flat_map(|results| results.notices));
+        due.extend(results.into_iter().flat_map(|result| result.notices));
         due.concat()
     }
 
@@ -253,7 +253,7 @@ impl<'a> Notice<'a> {
         Self {
             timestamp: now(),
             level,
-            target: "crate::logs",
+            target: "hearth_node::logs",
             node,
             message,
             unreachable: None,

@@ -37,7 +37,7 @@ errors!(LogsErrors: InvalidParameter, Overloaded);
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "only documents the parameters; the parser rejects unknown and repeated ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct LogsQuery {
     /// `cluster` for the lines of all members, or `node` for those of the responding node only.
@@ -75,8 +75,16 @@ pub(crate) struct LogsQuery {
     get, path = "/v1/logs", tag = "cluster", operation_id = "logs",
     params(LogsQuery),
     responses(
-        (status = 200, description = "The log lines", body = String, content_type = "application/x-ndjson",
-            headers(("x-accel-buffering" = String, description = "`no`, so that proxies do not buffer the stream"))),
+        (
+            status = 200,
+            description = "The log lines",
+            body = String,
+            content_type = "application/x-ndjson",
+            headers((
+                "x-accel-buffering" = String,
+                description = "`no`, so that proxies do not buffer the stream"
+            ))
+        ),
         LogsErrors,
     ),
 )]
@@ -92,7 +100,7 @@ pub(crate) async fn logs(State(app): State<Arc<App>>, uri: Uri) -> Result<Respon
     ];
     let query = Parameters::parse(&uri, &known)?;
     let only = match (query.get("scope"), app.selected_member(&query)?) {
-        (None | Some("cluster"), chosen) => chosen,
+        (None | Some("cluster"), selected) => selected,
         (Some("node"), None) => Some(app.name.clone()),
         (Some("node"), Some(_)) => {
             return Err(invalid(

@@ -23,7 +23,6 @@ pub(super) enum Level {
 }
 
 impl Level {
-    /// Parses a level name.
     pub(super) fn parse(name: &str) -> Option<Self> {
         Some(match name {
             "error" => Self::Error,

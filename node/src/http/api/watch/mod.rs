@@ -36,7 +36,7 @@ errors!(WatchErrors: InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Ove
 #[into_params(parameter_in = Query)]
 #[allow(
     dead_code,
-    reason = "documents the parameters; the parser rejects unknown and duplicate ones"
+    reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct WatchQuery {
     /// Key prefix to watch, up to 1,024 bytes. If omitted, all keys are watched.
@@ -69,9 +69,9 @@ pub(crate) struct LastEventId {
 /// Streams one server-sent event (`text/event-stream`) for each change to a key that starts with
 /// `prefix`. Events arrive in log order, without gaps or duplicates.
 ///
-/// - `put`:
-///   `{"key","revision","created_revision","created","content_type","size","expires_in_ms","value"}`. The value is base64-encoded. `expires_in_ms` is omitted if the key has no TTL, and `session`
-///   is added if the key is attached to a session.
+/// - `put`: an object with `key`, `revision`, `created_revision`, `created`, `content_type`,
+///   `size`, `expires_in_ms` and `value`. The value is base64-encoded. `expires_in_ms` is omitted
+///   if the key has no TTL, and `session` is added if the key is attached to a session.
 /// - `delete` and `expire`: `{"key","revision"}`.
 /// - `overflow`: `{"code","detail","resume_after"}`. The client was too slow, and events were
 ///   evicted before it read them. The stream ends.

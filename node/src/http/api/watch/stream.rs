@@ -216,7 +216,6 @@ impl EventStream {
         }
     }
 
-    /// Polls for the next chunk.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<String>> {
         let mut out = String::new();
         loop {

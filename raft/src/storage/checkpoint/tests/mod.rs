@@ -79,7 +79,7 @@ fn write(path: &Path, content: &[u8]) {
     fs::write(path, content).unwrap();
 }
 
-/// Returns a state that spans several bases and has every kind of item, all still unsaved.
+/// Returns a state that spans several bases and has every kind of item, all still dirty.
 fn large_state() -> State {
     let mut state = sample_state();
     let puts = (0..400).map(|n| put(&format!("{n:03}"), &[7; 300]));
@@ -374,10 +374,10 @@ fn compaction_stops_at_already_compacted_range() {
 /// Ranges grow and shrink, and only some of them are compacted before the next change.
 #[test]
 fn partial_compaction_loses_no_data() {
-    const CLUSTERS: usize = 20;
+    const RUNS: usize = 20;
     const CHANGES: usize = 25;
     let mut rng = StdRng::seed_from_u64(seed());
-    for _ in 0..CLUSTERS {
+    for _ in 0..RUNS {
         let dir = TempDir::new().unwrap();
         let (mut checkpoints, _) = open(dir.path()).unwrap();
         let mut state = large_state();
@@ -587,7 +587,7 @@ fn golden_bytes() {
     sample_manifest.write(other.path()).unwrap();
     assert_eq!(ManifestV2::read(other.path()).unwrap(), sample_manifest);
     let mut base = ItemWriter::new(Vec::new(), StreamKind::Base).unwrap();
-    items::entries(&state, items::START).for_each(|part| part.write_to(&mut base).unwrap());
+    items::entries(&state, items::START).for_each(|entry| entry.write_to(&mut base).unwrap());
     let written = [
         ("base".to_owned(), base.finish().unwrap()),
         ("journal".to_owned(), read("journal-00000002")),

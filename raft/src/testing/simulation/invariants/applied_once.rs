@@ -13,10 +13,10 @@ pub(super) struct AppliedOnce {
 }
 
 impl Invariant for AppliedOnce {
-    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
         let ClientOp::Incremented {
             counter, done, sum, ..
-        } = &done.op
+        } = &entry.op
         else {
             return Ok(());
         };
@@ -29,7 +29,7 @@ impl Invariant for AppliedOnce {
         }
     }
 
-    fn end(&mut self, view: &View) -> Result<(), String> {
+    fn check_final_state(&mut self, view: &View) -> Result<(), String> {
         for (counter, done) in &self.counters {
             let sum = view
                 .keys

@@ -12,8 +12,8 @@ pub(super) struct AtomicTransactions {
 }
 
 impl Invariant for AtomicTransactions {
-    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
-        match done.op {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+        match entry.op {
             ClientOp::LinkedAddSent => self.possible += 1,
             ClientOp::LinkedAdd {
                 result: Err(WriteFailure::NotApplied),
@@ -34,7 +34,7 @@ impl Invariant for AtomicTransactions {
         Ok(())
     }
 
-    fn end(&mut self, view: &View) -> Result<(), String> {
+    fn check_final_state(&mut self, view: &View) -> Result<(), String> {
         let sums = LINKED_COUNTERS.map(|key| {
             let sum = view
                 .keys

@@ -41,8 +41,8 @@ impl Durability {
 }
 
 impl Invariant for Durability {
-    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
-        match &done.op {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+        match &entry.op {
             ClientOp::Put {
                 key,
                 value,
@@ -81,7 +81,7 @@ impl Invariant for Durability {
         }
     }
 
-    fn end(&mut self, view: &View) -> Result<(), String> {
+    fn check_final_state(&mut self, view: &View) -> Result<(), String> {
         self.acknowledged.keys().try_for_each(|key| {
             let found = view.keys.get(key.as_str());
             let value = found.map(|record| String::from_utf8_lossy(record.value()));

@@ -14,17 +14,17 @@ pub(super) struct KeyTtl {
 }
 
 impl Invariant for KeyTtl {
-    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
-        match &done.op {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+        match &entry.op {
             ClientOp::PutWithTtl {
                 key,
-                ttl: time,
+                ttl,
                 result: Ok(_),
-            } => _ = self.expiries.insert(key.clone(), done.started + *time),
+            } => _ = self.expiries.insert(key.clone(), entry.started + *ttl),
             ClientOp::Read {
                 key, found: None, ..
-            } if self.expiries.get(key).is_some_and(|end| done.ended < *end) => {
-                let early = self.expiries[key] - done.ended;
+            } if self.expiries.get(key).is_some_and(|end| entry.ended < *end) => {
+                let early = self.expiries[key] - entry.ended;
                 return Err(format!("key TTL: {key} expired at least {early:?} early"));
             }
             _ => {}
@@ -32,7 +32,7 @@ impl Invariant for KeyTtl {
         Ok(())
     }
 
-    fn end(&mut self, view: &View) -> Result<(), String> {
+    fn check_final_state(&mut self, view: &View) -> Result<(), String> {
         match self
             .expiries
             .keys()

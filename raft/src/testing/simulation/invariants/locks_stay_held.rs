@@ -8,8 +8,8 @@ use crate::testing::simulation::invariants::Invariant;
 pub(super) struct LocksStayHeld;
 
 impl Invariant for LocksStayHeld {
-    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
-        match done.op {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+        match entry.op {
             ClientOp::AbandonedWait {
                 token,
                 was_granted: true,

@@ -40,12 +40,12 @@ pub(super) trait Invariant {
     }
 
     /// Checks a completed client operation.
-    fn done(&mut self, _done: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, _entry: &HistoryEntry) -> Result<(), String> {
         Ok(())
     }
 
     /// Checks a node's final state.
-    fn end(&mut self, _view: &View) -> Result<(), String> {
+    fn check_final_state(&mut self, _view: &View) -> Result<(), String> {
         Ok(())
     }
 }

@@ -7,13 +7,13 @@ use crate::testing::simulation::invariants::Invariant;
 pub(super) struct ReadFreshness;
 
 impl Invariant for ReadFreshness {
-    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
-        match &done.op {
-            ClientOp::Read { key, revision, .. } if *revision < done.known_revision => {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+        match &entry.op {
+            ClientOp::Read { key, revision, .. } if *revision < entry.known_revision => {
                 Err(format!(
                     "read freshness: {key} was read at revision {revision} after revision {} was \
                      acknowledged",
-                    done.known_revision
+                    entry.known_revision
                 ))
             }
             _ => Ok(()),

@@ -13,8 +13,8 @@ pub(super) struct RevocationIsFinal {
 }
 
 impl Invariant for RevocationIsFinal {
-    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
-        let (id, used, revoked) = match &done.op {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+        let (id, used, revoked) = match &entry.op {
             ClientOp::UsedToken { id, revision } => (id, *revision, u64::MAX),
             ClientOp::Revoked { id, revision } => (id, 0, *revision),
             _ => return Ok(()),

@@ -7,15 +7,15 @@ use crate::testing::simulation::invariants::Invariant;
 pub(super) struct SessionTtl;
 
 impl Invariant for SessionTtl {
-    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
-        match &done.op {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+        match &entry.op {
             ClientOp::Renewed {
                 session,
                 until,
                 is_alive: false,
-            } if done.ended < *until => Err(format!(
+            } if entry.ended < *until => Err(format!(
                 "session TTL: {session} expired at least {:?} early",
-                *until - done.ended
+                *until - entry.ended
             )),
             _ => Ok(()),
         }

@@ -17,17 +17,17 @@ pub(super) struct WatchesAreCurrent {
 }
 
 impl Invariant for WatchesAreCurrent {
-    fn done(&mut self, done: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
         self.acknowledged
-            .entry(done.op.revision())
-            .or_insert(done.ended);
-        if let ClientOp::Watching { position } = done.op
+            .entry(entry.op.revision())
+            .or_insert(entry.ended);
+        if let ClientOp::Watching { position } = entry.op
             && let Some((missing, since)) = self.acknowledged.range(position + 1..).next()
-            && done.ended - *since > STALE_MAX
+            && entry.ended - *since > STALE_MAX
         {
             return Err(format!(
                 "watches are current: revision {missing} is missing after {:?}",
-                done.ended - *since
+                entry.ended - *since
             ));
         }
         Ok(())

@@ -368,7 +368,7 @@ impl PeerRegistry {
     /// Returns the highest feature level that member `id` supports, or `None` if it has not
     /// introduced itself.
     pub(crate) fn level_max(&self, id: u64) -> Option<u16> {
-        self.process(id).map(|process| process.command_level)
+        self.process(id).map(|process| process.level_max)
     }
 
     /// Returns whether member `id` might not support feature level `level`.

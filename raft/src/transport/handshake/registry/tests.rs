@@ -9,7 +9,7 @@ use crate::types::raft::{LogId, Membership};
 fn process(incarnation: u64) -> ProcessV1 {
     ProcessV1 {
         incarnation,
-        command_level: LEVEL_OLDEST,
+        level_max: LEVEL_OLDEST,
     }
 }
 
@@ -140,14 +140,14 @@ fn tracks_feature_level_per_member() {
         2,
         ProcessV1 {
             incarnation: 1,
-            command_level: LEVEL_OLDEST + 2,
+            level_max: LEVEL_OLDEST + 2,
         },
     );
     registry.set_process(
         3,
         ProcessV1 {
             incarnation: 1,
-            command_level: LEVEL_OLDEST + 1,
+            level_max: LEVEL_OLDEST + 1,
         },
     );
     for (level, id, expected) in [

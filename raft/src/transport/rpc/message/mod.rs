@@ -35,7 +35,7 @@ pub(crate) enum RequestV1<'a> {
         to: u64,
         last_log_id: Option<LogIdV1>,
     },
-    /// Requests a read index. The sender read its vote, `held`, after the reads began.
+    /// Requests a read index. The sender read `sender_vote` after the reads began.
     ReadIndex {
         sender_vote: VoteV1,
     },
@@ -79,7 +79,7 @@ pub(crate) enum RequestV1<'a> {
         index: u64,
         agreed: DigestV1,
     },
-    /// Renews sessions on the leader. The sender read its vote, `held`, after the renewals began.
+    /// Renews sessions on the leader. The sender read `sender_vote` after the renewals began.
     RenewSessions {
         sender_vote: VoteV1,
         ids: Vec<u64>,
@@ -272,12 +272,12 @@ impl From<ProposeError> for WriteRejectionV1 {
                 free_bytes,
                 free_min,
             },
-            ProposeError::IdempotencyFull {
-                entries: answers,
-                expires_in_ms: ends_in_ms,
+            ProposeError::IdempotencyTableFull {
+                cached_responses,
+                expires_in_ms,
             } => Self::IdempotencyTableFull {
-                cached_responses: answers,
-                expires_in_ms: ends_in_ms,
+                cached_responses,
+                expires_in_ms,
             },
             ProposeError::Invalid { field, reason } => Self::Invalid { field, reason },
         }
@@ -301,11 +301,11 @@ impl From<WriteRejectionV1> for ProposeError {
                 free_min,
             },
             WriteRejectionV1::IdempotencyTableFull {
-                cached_responses: answers,
-                expires_in_ms: ends_in_ms,
-            } => Self::IdempotencyFull {
-                entries: answers,
-                expires_in_ms: ends_in_ms,
+                cached_responses,
+                expires_in_ms,
+            } => Self::IdempotencyTableFull {
+                cached_responses,
+                expires_in_ms,
             },
             WriteRejectionV1::Invalid { field, reason } => Self::Invalid { field, reason },
         }
@@ -330,20 +330,20 @@ pub(crate) struct StatusV1 {
 /// The wire form of [`StateDigest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DigestV1 {
-    contents: u64,
+    recomputed: u64,
     incremental: u64,
 }
 
 impl From<StateDigest> for DigestV1 {
     fn from(
         StateDigest {
-            recomputed: contents,
-            incremental: kept,
+            recomputed,
+            incremental,
         }: StateDigest,
     ) -> Self {
         Self {
-            contents,
-            incremental: kept,
+            recomputed,
+            incremental,
         }
     }
 }
@@ -351,13 +351,13 @@ impl From<StateDigest> for DigestV1 {
 impl From<DigestV1> for StateDigest {
     fn from(
         DigestV1 {
-            contents,
-            incremental: kept,
+            recomputed,
+            incremental,
         }: DigestV1,
     ) -> Self {
         Self {
-            recomputed: contents,
-            incremental: kept,
+            recomputed,
+            incremental,
         }
     }
 }

@@ -32,7 +32,7 @@ const VOTE: VoteV1 = VoteV1 {
     committed: true,
 };
 const DIGEST: DigestV1 = DigestV1 {
-    contents: 1,
+    recomputed: 1,
     incremental: 2,
 };
 const ID: Option<LogIdV1> = Some(LogIdV1 {
@@ -433,7 +433,7 @@ fn handshake_responses() -> Vec<HandshakeResponseV1> {
 
 const PROCESS: ProcessV1 = ProcessV1 {
     incarnation: 258,
-    command_level: 5,
+    level_max: 5,
 };
 
 fn introduction() -> IntroductionV1 {

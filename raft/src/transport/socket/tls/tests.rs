@@ -50,7 +50,7 @@ async fn exchange(
     let server = tokio::spawn(async move {
         let (stream, _) = listener.accept().await.unwrap();
         let AcceptOutcome::Allowed(mut secured) = accept(stream, callee.as_deref()).await? else {
-            return Err(io::Error::other("exposed"));
+            return Err(io::Error::other("TLS is required"));
         };
         let mut message = [0; 4];
         secured.input.read_exact(&mut message).await?;
@@ -59,10 +59,10 @@ async fn exchange(
     });
     let client = async {
         let mut secured = connect(&address, caller.as_deref(), SEND_TIMEOUT).await?;
-        secured.output.write_all(b"word").await?;
+        secured.output.write_all(b"ping").await?;
         let mut message = [0; 4];
         secured.input.read_exact(&mut message).await?;
-        assert_eq!(&message, b"word");
+        assert_eq!(&message, b"ping");
         io::Result::Ok(secured.proof)
     };
     let client_result = client

@@ -117,16 +117,16 @@ impl PopulatedCluster {
     /// usage.
     pub async fn maintenance_costs(&mut self) -> Result<Costs> {
         let keys = f64::from(self.size.keys);
-        let mut listener = Watchers::open(self.node(), 1).await?;
+        let mut watcher = Watchers::open(self.node(), 1).await?;
         let mut events = Vec::new();
         for event in 0..EVENTS {
             events.push(
-                listener
+                watcher
                     .measure_fanout(self.node(), event, self.size.value_bytes)
                     .await?,
             );
         }
-        drop(listener);
+        drop(watcher);
         events.sort_unstable();
         let event = events[events.len() / 2];
 
@@ -161,12 +161,12 @@ impl PopulatedCluster {
         let batches = self.key_numbers.min(CHANGED_BATCHES);
         requests::send_each(self.batches().await?, 0..batches).await?;
         checkpoints.wait_written(SETTLE_TIMEOUT).await?;
-        // Give the watcher time to observe the last checkpoint.
+        // Give the monitor time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let seen = checkpoints.completed();
-        let total: Duration = seen[before.min(seen.len())..]
+        let completed = checkpoints.completed();
+        let total: Duration = completed[before.min(completed.len())..]
             .iter()
-            .map(|seen| seen.end - seen.start)
+            .map(|checkpoint| checkpoint.end - checkpoint.start)
             .sum();
         Ok(micros(total) / (batches as usize * BATCH_PUTS * self.size.nodes) as f64)
     }

@@ -38,10 +38,19 @@ const RATIO_MAX: f64 = 1.5;
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Dimensions to scale.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Dimension::value_variants().to_vec())]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_values_t = Dimension::value_variants().to_vec()
+    )]
     only: Vec<Dimension>,
     /// Maximum number of keys on a single node. Three-node clusters use a tenth of this.
-    #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(10_000..=100_000_000))]
+    #[arg(
+        long,
+        default_value_t = 10_000_000,
+        value_parser = clap::value_parser!(u32).range(10_000..=100_000_000)
+    )]
     keys_max: u32,
     /// Measurement time per request type, in seconds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]

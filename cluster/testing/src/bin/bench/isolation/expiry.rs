@@ -20,7 +20,8 @@ const TTL_MIN: Duration = Duration::from_secs(1);
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Header of the table whose rows [`measure`] prints.
-pub const HEADER: &str = "| kind | count | probe session late, ms | probe key late, ms | all expired after, ms |\n\
+pub const HEADER: &str = "| kind | count | probe session late, ms | probe key late, ms | \
+    all expired after, ms |\n\
     |---|--:|--:|--:|--:|";
 
 /// The kind of item that expires in bulk.

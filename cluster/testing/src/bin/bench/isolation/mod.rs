@@ -27,9 +27,8 @@ use hearth_testing::http::{Client, metric_sum};
 use hearth_testing::load::Window;
 use hearth_testing::{Cluster, credentials, seed};
 use hearth_workload::load::http1::Connection;
-use hearth_workload::load::request;
 use hearth_workload::load::request::KEY_PLACEHOLDER;
-use hearth_workload::load::{KeyDistribution, LoadRunner, Pace, Plan, Requester};
+use hearth_workload::load::{KeyDistribution, LoadRunner, Pace, Plan, Requester, request};
 use tokio::task::JoinSet;
 
 use self::api::{Api, Request, TIMEOUT};
@@ -290,7 +289,7 @@ impl Requester for Victim {
         (due < self.end).then_some(due)
     }
 
-    async fn ask(&mut self, _: usize, key: u32) -> Result<(), String> {
+    async fn send_request(&mut self, _: usize, key: u32) -> Result<(), String> {
         self.put.send(&mut self.connection, key).await
     }
 }
@@ -338,8 +337,8 @@ struct Row {
 }
 
 impl Row {
-    const HEADER: &str = "| scenario | p50 ms | p99 ms | max ms | p99 ratio | errors | other req/s | other fastest \
-        ms | buffers MiB | RSS growth MiB | other outcomes |\n\
+    const HEADER: &str = "| scenario | p50 ms | p99 ms | max ms | p99 ratio | errors | \
+        other req/s | other fastest ms | buffers MiB | RSS growth MiB | other outcomes |\n\
         |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
 
     fn meets_target(&self, baseline_ms: f64) -> bool {

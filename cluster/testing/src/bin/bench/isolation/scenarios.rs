@@ -100,7 +100,7 @@ pub fn all() -> Vec<Scenario> {
         ("get-1mib", large, get("v1/kv/data/0"), 200, MIB),
         ("list-4mib", page, get(list), 200, 3 * MIB),
         (
-            "prefix-delete-refused",
+            "prefix-delete-rejected",
             many,
             Repeat(delete_prefix()),
             413,
@@ -116,7 +116,7 @@ pub fn all() -> Vec<Scenario> {
         ),
         ("txn-read-4mib", large, txn(&gets(4)), 200, 4 * MIB),
         (
-            "txn-read-refused",
+            "txn-read-rejected",
             large,
             txn(&gets(TXN_OPERATIONS)),
             413,
@@ -162,7 +162,7 @@ pub fn all() -> Vec<Scenario> {
         ("watch-replay", many, Replay, 200, MIB),
         ("unread-list", page, Unread(Request::get(list)), 200, 0),
         ("unread-txn", large, Unread(Request::txn(&gets(4))), 200, 0),
-        ("session-end", Empty, CloseSession, 204, 0),
+        ("session-close", Empty, CloseSession, 204, 0),
         (
             "session-list",
             Queue(LOCK_WAITERS),
@@ -177,7 +177,13 @@ pub fn all() -> Vec<Scenario> {
             409,
             0,
         ),
-        ("lock-acquire-refused", Queue(LOCK_WAITERS), Acquire, 429, 0),
+        (
+            "lock-acquire-rejected",
+            Queue(LOCK_WAITERS),
+            Acquire,
+            429,
+            0,
+        ),
         (
             "lock-get",
             Queue(LOCK_WAITERS),

@@ -40,7 +40,11 @@ impl Report {
     /// Fails if the file cannot be written.
     pub fn write_json(&self, file: &Path) -> Result<()> {
         let rounds: Vec<Value> = self.rounds.iter().map(Round::to_json).collect();
-        let all = json!({ "machine": self.machine.to_json(), "programs": self.programs, "rounds": rounds });
+        let all = json!({
+            "machine": self.machine.to_json(),
+            "programs": self.programs,
+            "rounds": rounds,
+        });
         std::fs::write(file, format!("{all:#}\n"))
             .with_context(|| format!("write {}", file.display()))
     }

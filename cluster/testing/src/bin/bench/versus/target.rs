@@ -171,9 +171,9 @@ pub enum TargetClient {
 }
 
 impl Requester for TargetClient {
-    async fn ask(&mut self, operation: usize, key: u32) -> Result<(), String> {
+    async fn send_request(&mut self, operation: usize, key: u32) -> Result<(), String> {
         match self {
-            Self::Hearth(connection) => connection.ask(operation, key).await,
+            Self::Hearth(connection) => connection.send_request(operation, key).await,
             Self::Etcd(connection) => connection.send(key).await,
             Self::EtcdLease(lease) => lease.renew().await,
         }

@@ -29,7 +29,7 @@ const WRITERS: usize = 6;
 /// Applies `injections` to a new etcd cluster, always under load, and stops at the first failure.
 pub async fn run_trial(
     cluster: usize,
-    names: DirectorySemantics,
+    semantics: DirectorySemantics,
     flags: &[String],
     injections: &[Injection],
     report: &mut Report,
@@ -37,7 +37,7 @@ pub async fn run_trial(
     let directory = tempfile::Builder::new().prefix("hearth-etcd-").tempdir()?;
     let mut disks = Vec::new();
     for name in EtcdCluster::NAMES {
-        disks.push(Disk::mount(&directory.path().join(name), names)?);
+        disks.push(Disk::mount(&directory.path().join(name), semantics)?);
     }
     // Snapshot about as often as Hearth writes checkpoints in this test.
     let flags = [&["--snapshot-count=200".to_owned()], flags].concat();
@@ -56,7 +56,7 @@ pub async fn run_trial(
             .await
             .inspect_err(|error| println!("{error:#}"))
             .ok();
-        report.add(cluster, names, *injection, start, survived);
+        report.add(cluster, semantics, *injection, start, survived);
         if survived.is_none() {
             break;
         }
@@ -137,7 +137,7 @@ struct EtcdWriter {
 }
 
 impl Requester for EtcdWriter {
-    async fn ask(&mut self, _: usize, _: u32) -> Result<(), String> {
+    async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
         let key = BASE64_STANDARD.encode(format!("{}-{}", self.prefix, self.writes.len()));
         let value = BASE64_STANDARD.encode([b'v'; 200]);
         let result = etcd::call(

@@ -12,7 +12,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use hearth_testing::fault_injection::{
-    FREQUENT_CHECKPOINT_FLAGS, Fault, INJECTIONS_MAX, Injection, Moment, Target, Trial,
+    FREQUENT_CHECKPOINT_FLAGS, Fault, INJECTIONS_MAX, Injection, Phase, Target, Trial,
 };
 use hearth_testing::power_loss::rules::{DirectorySemantics, Loss};
 use hearth_testing::{Options, seed};
@@ -30,13 +30,13 @@ pub struct Arguments {
     skip_clusters: usize,
     /// Phases in which to inject faults [default: all].
     #[arg(long, value_enum, value_delimiter = ',')]
-    moment: Vec<Moment>,
+    phase: Vec<Phase>,
     /// Faults to inject [default: every kind].
     #[arg(long, value_enum, value_delimiter = ',')]
     fault: Vec<FaultName>,
     /// Durability rules for directory entries [default: alternate between both].
     #[arg(long, value_enum)]
-    names: Option<DirectorySemantics>,
+    dirent_rules: Option<DirectorySemantics>,
     /// Nodes that each fault affects [default: alternate between both].
     #[arg(long, value_enum)]
     nodes: Option<Target>,
@@ -61,7 +61,7 @@ enum FaultName {
     /// Lose random unsynced 512-byte sectors.
     Sectors,
     /// Lose random unsynced directory entries.
-    Names,
+    Dirents,
     /// Send SIGKILL without losing power.
     Kill,
 }
@@ -72,7 +72,7 @@ impl From<FaultName> for Fault {
             FaultName::All => Fault::Power(Loss::All),
             FaultName::Pages => Fault::Power(Loss::Pages),
             FaultName::Sectors => Fault::Power(Loss::Sectors),
-            FaultName::Names => Fault::Power(Loss::Names),
+            FaultName::Dirents => Fault::Power(Loss::Dirents),
             FaultName::Kill => Fault::Kill,
         }
     }
@@ -86,15 +86,15 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
             .fault
             .retain(|fault| !(arguments.etcd && matches!(fault, FaultName::Kill)));
     }
-    if arguments.moment.is_empty() {
-        arguments.moment = Moment::value_variants().to_vec();
+    if arguments.phase.is_empty() {
+        arguments.phase = Phase::value_variants().to_vec();
     }
     if arguments.flags.is_empty() && !arguments.etcd {
         arguments.flags = FREQUENT_CHECKPOINT_FLAGS.map(String::from).to_vec();
     }
     ensure!(
-        arguments.moment.len() <= INJECTIONS_MAX,
-        "--moment accepts at most {INJECTIONS_MAX} phases"
+        arguments.phase.len() <= INJECTIONS_MAX,
+        "--phase accepts at most {INJECTIONS_MAX} phases"
     );
     let plan = Plan::new(&arguments);
     let mut report = Report::default();
@@ -107,7 +107,7 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
         if arguments.etcd {
             etcd::run_trial(
                 cluster,
-                plan.names(cluster),
+                plan.semantics(cluster),
                 &arguments.flags,
                 &injections,
                 &mut report,
@@ -116,7 +116,7 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
         } else {
             run_trial(
                 cluster,
-                plan.names(cluster),
+                plan.semantics(cluster),
                 &arguments.flags,
                 &injections,
                 &mut report,
@@ -142,10 +142,10 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
 
 /// The assignment of faults to clusters.
 struct Plan {
-    moments: Vec<Moment>,
+    phases: Vec<Phase>,
     /// Every combination of fault and target.
     faults: Vec<(Fault, Target)>,
-    names: Vec<DirectorySemantics>,
+    semantics: Vec<DirectorySemantics>,
 }
 
 impl Plan {
@@ -155,48 +155,45 @@ impl Plan {
             .map_or(vec![Target::All, Target::One], |target| vec![target]);
         let faults = arguments.fault.iter().copied().map(Fault::from);
         Self {
-            moments: arguments.moment.clone(),
+            phases: arguments.phase.clone(),
             faults: faults
                 .flat_map(|fault| targets.iter().map(move |target| (fault, *target)))
                 .collect(),
-            names: arguments.names.map_or(
+            semantics: arguments.dirent_rules.map_or(
                 vec![DirectorySemantics::Ext4, DirectorySemantics::Strict],
-                |names| vec![names],
+                |semantics| vec![semantics],
             ),
         }
     }
 
     fn injections(&self, cluster: usize) -> impl Iterator<Item = Injection> {
-        self.moments
-            .iter()
-            .enumerate()
-            .map(move |(number, moment)| {
-                let (fault, target) = self.faults[(cluster + number) % self.faults.len()];
-                Injection {
-                    moment: *moment,
-                    fault,
-                    target,
-                }
-            })
+        self.phases.iter().enumerate().map(move |(number, phase)| {
+            let (fault, target) = self.faults[(cluster + number) % self.faults.len()];
+            Injection {
+                phase: *phase,
+                fault,
+                target,
+            }
+        })
     }
 
-    fn names(&self, cluster: usize) -> DirectorySemantics {
+    fn semantics(&self, cluster: usize) -> DirectorySemantics {
         // Offset the cycle so that each fault is combined with each set of rules.
-        self.names[(cluster + cluster / self.faults.len()) % self.names.len()]
+        self.semantics[(cluster + cluster / self.faults.len()) % self.semantics.len()]
     }
 }
 
 /// Applies `injections` to a new cluster and stops at the first failure.
 async fn run_trial(
     cluster: usize,
-    names: DirectorySemantics,
+    semantics: DirectorySemantics,
     flags: &[String],
     injections: &[Injection],
     report: &mut Report,
 ) -> Result<()> {
     let options = Options {
         flags: flags.to_vec(),
-        power_loss: Some(names),
+        power_loss: Some(semantics),
         ..Options::default()
     };
     let mut trial = Trial::new(options, seed::random(1000 + cluster as u64))?;
@@ -213,7 +210,7 @@ async fn run_trial(
             );
         }
         let failed = survived.is_err();
-        report.add(cluster, names, *injection, started, survived.ok());
+        report.add(cluster, semantics, *injection, started, survived.ok());
         if failed {
             break;
         }

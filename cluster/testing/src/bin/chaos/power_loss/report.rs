@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use comfy_table::Table;
-use hearth_testing::fault_injection::{Injection, Moment};
+use hearth_testing::fault_injection::{Injection, Phase};
 use hearth_testing::power_loss::rules::DirectorySemantics;
 
 /// The accumulated results of all rounds.
@@ -15,7 +15,7 @@ pub struct Report {
     /// Number of failed rounds.
     pub failures: usize,
     /// Numbers of rounds and failures by phase, and by fault and target.
-    cells: BTreeMap<Moment, BTreeMap<String, (usize, usize)>>,
+    cells: BTreeMap<Phase, BTreeMap<String, (usize, usize)>>,
 }
 
 impl Report {
@@ -24,7 +24,7 @@ impl Report {
     pub fn add(
         &mut self,
         cluster: usize,
-        names: DirectorySemantics,
+        semantics: DirectorySemantics,
         injection: Injection,
         started: Instant,
         survived: Option<usize>,
@@ -34,7 +34,7 @@ impl Report {
         let column = format!("{}, {:?}", injection.fault, injection.target).to_lowercase();
         let cell = self
             .cells
-            .entry(injection.moment)
+            .entry(injection.phase)
             .or_default()
             .entry(column)
             .or_default();
@@ -44,7 +44,7 @@ impl Report {
         });
         let seconds = started.elapsed().as_secs_f64();
         println!(
-            "{} cluster {cluster} ({names}): {injection}: {result} ({seconds:.1} s)",
+            "{} cluster {cluster} ({semantics}): {injection}: {result} ({seconds:.1} s)",
             self.rounds
         );
     }
@@ -58,8 +58,8 @@ impl Report {
         let mut header = vec!["survived".to_owned()];
         header.extend(columns.iter().map(|column| (*column).clone()));
         table.set_header(header);
-        for (moment, cells) in &self.cells {
-            let mut row = vec![format!("{moment:?}").to_lowercase()];
+        for (phase, cells) in &self.cells {
+            let mut row = vec![format!("{phase:?}").to_lowercase()];
             row.extend(columns.iter().map(|column| match cells.get(*column) {
                 Some((rounds, failures)) => format!("{} of {rounds}", rounds - failures),
                 None => String::new(),
