@@ -29,7 +29,7 @@ use crate::http::server::body::{DrainLimits, RequestBody};
 use crate::http::server::connection::{Connection, EncodingGuard};
 use crate::http::server::guarded_body::GuardedBody;
 use crate::http::server::request_id::{HEARTH_REQUEST_ID, request_id};
-use crate::http::server::router::Route;
+use crate::http::server::route::Route;
 use crate::http::server::{cors, request_span};
 
 const HEARTH_NODE: HeaderName = HeaderName::from_static("hearth-node");

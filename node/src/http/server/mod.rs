@@ -21,10 +21,10 @@ mod proxies;
 mod request_id;
 mod request_span;
 mod revocable;
+mod route;
 mod router;
 mod timeout_stream;
 
-use std::net::IpAddr;
 use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 
@@ -35,7 +35,6 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
-use crate::addresses::TrustConfig;
 use crate::audit::AuditRecord;
 use crate::http::app::App;
 use crate::http::app::access::ClientIdentity;
@@ -47,8 +46,7 @@ use crate::http::server::cors::Cors;
 use crate::http::server::hosts::AllowedHosts;
 use crate::http::server::proxies::TrustedProxies;
 use crate::http::server::request_id::new_request_id;
-use crate::http::server::router::Route;
-use crate::http::{endpoints, openapi};
+use crate::http::server::route::Route;
 use crate::limits::RequestLimits;
 use crate::security::https::{ClientCertIdentity, Https};
 use crate::security::tokens::redact;
@@ -81,43 +79,6 @@ pub(crate) enum ApiSurface {
 }
 
 impl HttpServer {
-    /// Creates the server for a listener on `address`.
-    ///
-    /// # Errors
-    /// Fails if a handler has an unsupported method, or if an origin is not a valid header value.
-    pub(crate) fn new(
-        app: Arc<App>,
-        limits: RequestLimits,
-        trust: TrustConfig,
-        https: Option<Arc<Https>>,
-        address: IpAddr,
-        surface: ApiSurface,
-    ) -> anyhow::Result<Arc<Self>> {
-        let endpoints = endpoints::all()?;
-        app.set_openapi_document(openapi::json(&endpoints, app.access.is_some())?);
-        let unknown_route = Arc::new(app.http_metrics.route("unknown"));
-        let router = router::build(&app, endpoints, Arc::clone(&unknown_route))?;
-        let cors = Cors::new(&trust.cors_origins)?;
-        let is_checked = trust.hosts_everywhere || address.to_canonical().is_loopback();
-        let hosts = AllowedHosts::new(is_checked.then_some(trust.hosts));
-        let proxies = TrustedProxies::new(trust.proxies);
-        let node = HeaderValue::from_str(&app.name)?;
-        let peer_warning = Once::new();
-        Ok(Arc::new(Self {
-            app,
-            limits,
-            router,
-            unknown_route,
-            cors,
-            hosts,
-            proxies,
-            https,
-            surface,
-            node,
-            peer_warning,
-        }))
-    }
-
     /// Warns, once, that another node is using this port as a peer port. That node keeps retrying,
     /// and is rejected like any other non-HTTP client.
     fn warn_peer_on_http_port(&self) {

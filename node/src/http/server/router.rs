@@ -1,97 +1,75 @@
-//! Builds the axum router. Paths and methods come from the handlers' OpenAPI annotations, so the
-//! router and the document cannot disagree.
+//! Builds the server and its axum router. Paths and methods come from the handlers' OpenAPI
+//! annotations, so the router and the document cannot disagree.
 //!
 //! Every handler, including the fallbacks, has exactly one layer: [`handle_request`]. It must run
 //! inside the router, because it renders problem bodies, and axum then sets `Content-Length` and
 //! removes the body of a HEAD response.
 
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::sync::{Arc, Once};
 
 use axum::Router;
-use axum::body::HttpBody;
-use axum::extract::Request;
-use axum::http::header::{ALLOW, CONTENT_TYPE};
+use axum::http::header::ALLOW;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any};
-use utoipa::openapi::RefOr;
 
+use crate::addresses::TrustConfig;
 use crate::http::app::App;
 use crate::http::app::metrics::RouteMetrics;
 use crate::http::endpoints::WILDCARD_PATHS;
-use crate::http::format::{CBOR, Format};
-use crate::http::permissions::Permission;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{check_json_type, reject_body};
-use crate::http::request::preconditions::SupportedPreconditions;
 use crate::http::routes::{Endpoint, allowed_methods};
+use crate::http::server::cors::Cors;
 use crate::http::server::exchange::handle_request;
+use crate::http::server::hosts::AllowedHosts;
+use crate::http::server::proxies::TrustedProxies;
+use crate::http::server::route::{Requirements, Route};
+use crate::http::server::{ApiSurface, HttpServer};
+use crate::http::{endpoints, openapi};
+use crate::limits::RequestLimits;
+use crate::security::https::Https;
 
 /// The routes that the latency rules in `monitoring/prometheus/rules.yml` select.
 const LATENCY_ALERT_PREFIXES: [&str; 3] = ["/age", "/v1/kv", "/v1/txn"];
 
-/// The path and method that a request matched.
-pub(super) struct Route {
-    pub(super) metrics: Arc<RouteMetrics>,
-    /// Value of the `Allow` header, or `None` if the path is unknown.
-    pub(super) allow: Option<HeaderValue>,
-    /// `None` for unknown paths, unsupported methods and OPTIONS.
-    pub(super) requirements: Option<Requirements>,
-}
-
-/// The permission that an endpoint requires, and the input that its annotation declares.
-pub(super) struct Requirements {
-    pub(super) permission: Permission,
-    preconditions: SupportedPreconditions,
-    takes_body: bool,
-    takes_json: bool,
-    takes_cbor: bool,
-}
-
-impl Requirements {
-    fn new(endpoint: &Endpoint) -> Self {
-        let operation = &endpoint.operation;
-        let takes = |media_type| match &operation.request_body {
-            Some(RefOr::T(body)) => body.content.contains_key(media_type),
-            _ => false,
-        };
-        Self {
-            permission: endpoint.permission,
-            preconditions: SupportedPreconditions::from_declared(|name| {
-                let mut parameters = operation.parameters.iter().flatten();
-                parameters.any(|found| matches!(found, RefOr::T(found) if found.name == name))
-            }),
-            takes_body: operation.request_body.is_some(),
-            takes_json: takes("application/json"),
-            takes_cbor: takes(CBOR),
-        }
-    }
-
-    /// Checks the body and the preconditions of an authorized request, then runs `handler`.
-    pub(super) async fn check_and_run(&self, mut request: Request, handler: Next) -> Response {
-        if !self.takes_body
-            && !request.body().is_end_stream()
-            && let Err(problem) = Box::pin(reject_body(std::mem::take(request.body_mut()))).await
-        {
-            return problem.into_response();
-        }
-        let checked = self
-            .preconditions
-            .check(request.method(), request.headers());
-        let checked = checked.and_then(|()| {
-            let is_cbor = self.takes_cbor
-                && Format::from_header(request.headers(), &CONTENT_TYPE) == Format::Cbor;
-            if self.takes_json && !is_cbor {
-                check_json_type(request.headers())
-            } else {
-                Ok(())
-            }
-        });
-        match checked {
-            Ok(()) => handler.run(request).await,
-            Err(problem) => problem.into_response(),
-        }
+impl HttpServer {
+    /// Creates the server for a listener on `address`.
+    ///
+    /// # Errors
+    /// Fails if a handler has an unsupported method, or if an origin is not a valid header value.
+    pub(crate) fn new(
+        app: Arc<App>,
+        limits: RequestLimits,
+        trust: TrustConfig,
+        https: Option<Arc<Https>>,
+        address: IpAddr,
+        surface: ApiSurface,
+    ) -> anyhow::Result<Arc<Self>> {
+        let endpoints = endpoints::all()?;
+        app.set_openapi_document(openapi::json(&endpoints, app.access.is_some())?);
+        let unknown_route = Arc::new(app.http_metrics.route("unknown"));
+        let router = build(&app, endpoints, Arc::clone(&unknown_route))?;
+        let cors = Cors::new(&trust.cors_origins)?;
+        let is_checked = trust.hosts_everywhere || address.to_canonical().is_loopback();
+        let hosts = AllowedHosts::new(is_checked.then_some(trust.hosts));
+        let proxies = TrustedProxies::new(trust.proxies);
+        let node = HeaderValue::from_str(&app.name)?;
+        let peer_warning = Once::new();
+        Ok(Arc::new(Self {
+            app,
+            limits,
+            router,
+            unknown_route,
+            cors,
+            hosts,
+            proxies,
+            https,
+            surface,
+            node,
+            peer_warning,
+        }))
     }
 }
 
@@ -99,7 +77,7 @@ impl Requirements {
 ///
 /// # Panics
 /// Panics if two endpoints have the same method and path.
-pub(super) fn build(
+fn build(
     app: &Arc<App>,
     mut endpoints: Vec<Endpoint>,
     unknown: Arc<RouteMetrics>,

@@ -1,0 +1,82 @@
+//! The route that a request matched, and the checks that its endpoint declares.
+
+use std::sync::Arc;
+
+use axum::body::HttpBody;
+use axum::extract::Request;
+use axum::http::HeaderValue;
+use axum::http::header::CONTENT_TYPE;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use utoipa::openapi::RefOr;
+
+use crate::http::app::metrics::RouteMetrics;
+use crate::http::format::{CBOR, Format};
+use crate::http::permissions::Permission;
+use crate::http::request::body::{check_json_type, reject_body};
+use crate::http::request::preconditions::SupportedPreconditions;
+use crate::http::routes::Endpoint;
+
+/// The path and method that a request matched.
+pub(super) struct Route {
+    pub(super) metrics: Arc<RouteMetrics>,
+    /// Value of the `Allow` header, or `None` if the path is unknown.
+    pub(super) allow: Option<HeaderValue>,
+    /// `None` for unknown paths, unsupported methods and OPTIONS.
+    pub(super) requirements: Option<Requirements>,
+}
+
+/// The permission that an endpoint requires, and the input that its annotation declares.
+pub(super) struct Requirements {
+    pub(super) permission: Permission,
+    preconditions: SupportedPreconditions,
+    takes_body: bool,
+    takes_json: bool,
+    takes_cbor: bool,
+}
+
+impl Requirements {
+    pub(super) fn new(endpoint: &Endpoint) -> Self {
+        let operation = &endpoint.operation;
+        let takes = |media_type| match &operation.request_body {
+            Some(RefOr::T(body)) => body.content.contains_key(media_type),
+            _ => false,
+        };
+        Self {
+            permission: endpoint.permission,
+            preconditions: SupportedPreconditions::from_declared(|name| {
+                let mut parameters = operation.parameters.iter().flatten();
+                parameters.any(|found| matches!(found, RefOr::T(found) if found.name == name))
+            }),
+            takes_body: operation.request_body.is_some(),
+            takes_json: takes("application/json"),
+            takes_cbor: takes(CBOR),
+        }
+    }
+
+    /// Checks the body and the preconditions of an authorized request, then runs `handler`.
+    pub(super) async fn check_and_run(&self, mut request: Request, handler: Next) -> Response {
+        if !self.takes_body
+            && !request.body().is_end_stream()
+            && let Err(problem) = Box::pin(reject_body(std::mem::take(request.body_mut()))).await
+        {
+            return problem.into_response();
+        }
+        let checked = self
+            .preconditions
+            .check(request.method(), request.headers());
+        let checked = checked.and_then(|()| {
+            let is_cbor = self.takes_cbor
+                && Format::from_header(request.headers(), &CONTENT_TYPE) == Format::Cbor;
+            if self.takes_json && !is_cbor {
+                check_json_type(request.headers())
+            } else {
+                Ok(())
+            }
+        });
+        match checked {
+            Ok(()) => handler.run(request).await,
+            Err(problem) => problem.into_response(),
+        }
+    }
+}
