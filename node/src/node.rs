@@ -31,7 +31,7 @@ use crate::http::app::admission::AdmissionGate;
 use crate::http::app::diagnostics::Diagnostics;
 use crate::http::app::streams::Streams;
 use crate::http::app::{App, Telemetry, Timeouts};
-use crate::http::endpoints;
+use crate::http::routes;
 use crate::http::server::{ApiSurface, HttpServer, listener};
 use crate::limits::ADMIN_CONNECTIONS_MAX;
 use crate::security::{Security, SecurityMetrics};
@@ -264,7 +264,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     store.set_query_handler(move |topic, request| {
         let app = weak_app.upgrade();
         async move {
-            endpoints::handle_member_request(
+            routes::handle_member_request(
                 &app.ok_or("the node is shutting down")?,
                 &topic,
                 &request,

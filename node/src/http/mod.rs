@@ -3,11 +3,11 @@
 //! A request passes through these modules in order. [`server`] accepts the connection, routes the
 //! request, assigns its ID, enforces limits and records metrics. The handler is in [`api`], which
 //! has one file per resource. It parses its input with [`request`] and makes a single call to the
-//! store or the compute endpoints. [`problem`] converts errors to problem details. [`endpoints`]
+//! store or the compute endpoints. [`problem`] converts errors to problem details. [`routes`]
 //! lists all endpoints with their required permissions, and is the source of the OpenAPI document.
 //!
-//! Dependencies also run in one direction: [`server`] → [`endpoints`] → [`api`] → [`openapi`] →
-//! [`routes`] → [`permissions`] → [`request`] → [`app`] (the handlers' shared state) → [`problem`].
+//! Dependencies also run in one direction: [`server`] → [`routes`] → [`api`] → [`openapi`] →
+//! [`endpoint`] → [`permissions`] → [`request`] → [`app`] (the handlers' shared state) → [`problem`].
 //!
 //! **Invariants.** Every response carries `Hearth-Node` and `Hearth-Request-Id`. Every error is
 //! `application/problem+json` and states whether the request was applied, even if the request was
@@ -16,7 +16,7 @@
 
 mod api;
 pub(crate) mod app;
-pub(crate) mod endpoints;
+mod endpoint;
 mod format;
 mod openapi;
 mod permissions;
@@ -24,5 +24,5 @@ mod problem;
 mod rejections;
 mod request;
 mod response;
-mod routes;
+pub(crate) mod routes;
 pub(crate) mod server;

@@ -20,7 +20,7 @@
 //! ```
 //!
 //! Then add the handler and its required permission to the list in
-//! [`endpoints`](crate::http::endpoints). The path, method and `body` schemas are taken from the
+//! [`routes`](crate::http::routes). The path, method and `body` schemas are taken from the
 //! annotation. If the last path parameter may contain slashes, also add the path to
 //! `WILDCARD_PATHS` there. This module adds the parts common to all routes: the `Hearth-` headers,
 //! `X-Request-Id`, the errors that any request can return, HEAD for each GET, and OPTIONS.
@@ -34,8 +34,8 @@ use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, Schema, Type}
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponsesBuilder};
 
+use crate::http::endpoint::{Endpoint, MUTATING_GET_PATH};
 use crate::http::problem::{self, Code, PROBLEM_JSON};
-use crate::http::routes::{Endpoint, MUTATING_GET_PATH};
 
 /// Name of the security scheme in the document.
 const TOKEN: &str = "token";
@@ -378,11 +378,11 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::http::endpoints;
-    use crate::http::routes::allowed_methods;
+    use crate::http::endpoint::allowed_methods;
+    use crate::http::routes;
 
     fn document() -> Value {
-        serde_json::from_slice(&json(&endpoints::all().unwrap(), true).unwrap()).unwrap()
+        serde_json::from_slice(&json(&routes::all().unwrap(), true).unwrap()).unwrap()
     }
 
     #[test]
@@ -419,7 +419,7 @@ mod tests {
     fn allow_header_matches_documented_methods() {
         let document = document();
         let paths = document["paths"].as_object().unwrap();
-        let served = endpoints::all().unwrap();
+        let served = routes::all().unwrap();
         assert_eq!(
             paths.len(),
             served

@@ -1,5 +1,5 @@
 //! Permissions that routes require. Each route declares its permission in
-//! [`endpoints`](crate::http::endpoints).
+//! [`routes`](crate::http::routes).
 
 use axum::http::{HeaderMap, Uri};
 

@@ -45,7 +45,7 @@ impl App {
     }
 
     /// Sends an RPC to another member. `topic` must be one that
-    /// [`handle_member_request`](crate::http::endpoints::handle_member_request) handles.
+    /// [`handle_member_request`](crate::http::routes::handle_member_request) handles.
     ///
     /// # Errors
     /// Returns a message that describes the failure.

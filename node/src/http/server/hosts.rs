@@ -17,8 +17,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::http::{HeaderMap, HeaderName, Method, header};
 
+use crate::http::endpoint::MUTATING_GET_PATH;
 use crate::http::problem::{Code, Problem};
-use crate::http::routes::MUTATING_GET_PATH;
 use crate::http::server::cors::Cors;
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");

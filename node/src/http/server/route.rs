@@ -11,11 +11,11 @@ use axum::response::{IntoResponse, Response};
 use utoipa::openapi::RefOr;
 
 use crate::http::app::metrics::RouteMetrics;
+use crate::http::endpoint::Endpoint;
 use crate::http::format::{CBOR, Format};
 use crate::http::permissions::Permission;
 use crate::http::request::body::{check_json_type, reject_body};
 use crate::http::request::preconditions::SupportedPreconditions;
-use crate::http::routes::Endpoint;
 
 /// The path and method that a request matched.
 pub(super) struct Route {

@@ -18,16 +18,16 @@ use axum::routing::{MethodRouter, any};
 use crate::addresses::TrustConfig;
 use crate::http::app::App;
 use crate::http::app::metrics::RouteMetrics;
-use crate::http::endpoints::WILDCARD_PATHS;
+use crate::http::endpoint::{Endpoint, allowed_methods};
 use crate::http::problem::{Code, Problem};
-use crate::http::routes::{Endpoint, allowed_methods};
+use crate::http::routes::WILDCARD_PATHS;
 use crate::http::server::cors::Cors;
 use crate::http::server::exchange::handle_request;
 use crate::http::server::hosts::AllowedHosts;
 use crate::http::server::proxies::TrustedProxies;
 use crate::http::server::route::{Requirements, Route};
 use crate::http::server::{ApiSurface, HttpServer};
-use crate::http::{endpoints, openapi};
+use crate::http::{openapi, routes};
 use crate::limits::RequestLimits;
 use crate::security::https::Https;
 
@@ -47,7 +47,7 @@ impl HttpServer {
         address: IpAddr,
         surface: ApiSurface,
     ) -> anyhow::Result<Arc<Self>> {
-        let endpoints = endpoints::all()?;
+        let endpoints = routes::all()?;
         app.set_openapi_document(openapi::json(&endpoints, app.access.is_some())?);
         let unknown_route = Arc::new(app.http_metrics.route("unknown"));
         let router = build(&app, endpoints, Arc::clone(&unknown_route))?;

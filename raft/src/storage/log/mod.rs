@@ -60,7 +60,7 @@ mod segment_marker;
 mod shared;
 #[cfg(test)]
 mod simulated;
-mod wal;
+mod state;
 mod writer;
 
 use std::fmt::Debug;
@@ -83,7 +83,7 @@ use crate::storage::log::in_flight_sync::InFlightSync;
 use crate::storage::log::segment::{Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
 use crate::storage::log::shared::SharedLog;
-use crate::storage::log::wal::{Waiter, Wal};
+use crate::storage::log::state::{Waiter, Wal};
 use crate::storage::log::writer::Writer;
 use crate::telemetry::stages::StageTracker;
 use crate::types::id_codec::{LogIdV1, VoteV1};
@@ -170,7 +170,7 @@ impl LogStore {
         })?;
         if unfinished {
             let segment = Segment::create(dir, 1)?;
-            write_exact(&segment.file, &wal::initial_frame()?.bytes, 0)?;
+            write_exact(&segment.file, &state::initial_frame()?.bytes, 0)?;
         }
         segment::sync(dir)?;
         SegmentMarker {

@@ -7,7 +7,7 @@ use prometheus::Histogram;
 
 use crate::storage::log::current_vote::CurrentVote;
 use crate::storage::log::in_flight_sync::InFlightSync;
-use crate::storage::log::wal::Wal;
+use crate::storage::log::state::Wal;
 use crate::telemetry::stages::StageTracker;
 
 pub(crate) struct SharedLog {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::storage::log::LogStore;
 use crate::storage::log::frame::SECTOR_LEN;
 use crate::storage::log::shared::SharedLog;
-use crate::storage::log::wal::Group;
+use crate::storage::log::state::Group;
 use crate::storage::log::writer::{Writer, WriterExitGuard};
 use crate::testing::simulation::rng;
 

@@ -11,7 +11,7 @@ use crate::storage::disk::space::{Ballast, is_full};
 use crate::storage::log::segment::{Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
 use crate::storage::log::shared::SharedLog;
-use crate::storage::log::wal::Group;
+use crate::storage::log::state::Group;
 use crate::threads::yielding::yield_to_others;
 
 /// Retry interval while the disk is full.

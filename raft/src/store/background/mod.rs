@@ -2,8 +2,8 @@
 
 pub(crate) mod clock_sync;
 pub(crate) mod disk_stall;
-pub(crate) mod expiry;
 pub(crate) mod failure_detector;
+pub(crate) mod key_expiry;
 pub(crate) mod log_regression;
 pub(crate) mod staleness;
 pub(crate) mod superseded;

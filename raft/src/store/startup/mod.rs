@@ -34,7 +34,7 @@ use crate::storage::log::in_flight_sync::StallDetector;
 use crate::storage::quarantine;
 use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::{
-    clock_sync, disk_stall, expiry, log_regression, staleness, superseded,
+    clock_sync, disk_stall, key_expiry, log_regression, staleness, superseded,
 };
 use crate::store::errors::{OpenError, marker_read_error};
 use crate::store::leader_router::LeaderRouter;
@@ -412,7 +412,7 @@ impl Store {
         tasks.push(tokio::spawn(async move {
             background::catch_up(&task_raft, &task_state, &caught_up_sender).await
         }));
-        tasks.push(tokio::spawn(expiry::expire(
+        tasks.push(tokio::spawn(key_expiry::expire(
             proposer,
             state.clone(),
             Arc::clone(&clock),

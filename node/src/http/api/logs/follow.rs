@@ -253,7 +253,7 @@ impl<'a> Notice<'a> {
         Self {
             timestamp: now(),
             level,
-            target: "hearth_node::logs",
+            target: "crate::logs",
             node,
             message,
             unreachable: None,

@@ -1,0 +1,64 @@
+//! The description of an endpoint, from which the router and the OpenAPI document are built.
+
+use std::sync::Arc;
+
+use anyhow::Context;
+use axum::http::Method;
+use axum::routing::MethodRouter;
+use utoipa::openapi::path::Operation;
+use utoipa::openapi::{RefOr, Schema};
+use utoipa_axum::router::UtoipaMethodRouter;
+
+use crate::http::app::App;
+use crate::http::permissions::Permission;
+
+/// Path on which even a GET may have side effects, because the local program can do anything.
+pub(crate) const MUTATING_GET_PATH: &str = "/local_program";
+
+/// Handler, OpenAPI description and required permission of one method on one path.
+pub(crate) struct Endpoint {
+    pub(crate) path: String,
+    pub(crate) method: Method,
+    pub(crate) operation: Operation,
+    /// Schemas that the operation references, by name.
+    pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
+    pub(crate) permission: Permission,
+    pub(crate) handler: MethodRouter<Arc<App>>,
+}
+
+impl Endpoint {
+    /// Takes the result of `utoipa_axum::routes!` for a single handler.
+    pub(crate) fn new(
+        (schemas, mut paths, handler): UtoipaMethodRouter<Arc<App>>,
+        permission: Permission,
+    ) -> anyhow::Result<Self> {
+        let (path, item) = paths.paths.pop_first().context("a handler has no path")?;
+        let operations = [
+            (Method::GET, item.get),
+            (Method::PUT, item.put),
+            (Method::POST, item.post),
+            (Method::DELETE, item.delete),
+        ];
+        let (method, operation) = operations
+            .into_iter()
+            .find_map(|(method, operation)| Some((method, operation?)))
+            .with_context(|| format!("{path}: the method must be GET, PUT, POST or DELETE"))?;
+        Ok(Self {
+            path,
+            method,
+            operation,
+            schemas,
+            permission,
+            handler,
+        })
+    }
+}
+
+/// Returns the `Allow` header value for the endpoints of one path.
+pub(crate) fn allowed_methods<'a>(endpoints: impl IntoIterator<Item = &'a Endpoint>) -> String {
+    let methods = endpoints.into_iter().map(|endpoint| match endpoint.method {
+        Method::GET => "GET, HEAD",
+        _ => endpoint.method.as_str(),
+    });
+    methods.chain(["OPTIONS"]).collect::<Vec<_>>().join(", ")
+}
