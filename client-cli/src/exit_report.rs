@@ -8,13 +8,13 @@ use hearth_client::error::{Error, Outcome};
 use serde::Serialize;
 
 use crate::commands::Cli;
-use crate::support::failure::{EXIT_NO_LOCK, Failure};
+use crate::support::failure::{EXIT_LOCK_UNAVAILABLE, Failure};
 use crate::support::output::{Colour, Format, colourize, colours_enabled};
 
 /// Exit code when the key does not exist.
-const EXIT_NO_KEY: u8 = 3;
+const EXIT_KEY_NOT_FOUND: u8 = 3;
 /// Exit code when a write may or may not have been applied.
-const EXIT_UNKNOWN: u8 = 4;
+const EXIT_OUTCOME_UNKNOWN: u8 = 4;
 
 /// Turns the result of a command into an error message and an exit code.
 #[derive(Debug, Clone, Copy, Default)]
@@ -53,7 +53,7 @@ impl ExitReport {
     }
 
     /// Prints the failure, if any, to stderr and returns the exit code.
-    pub fn exit_code(self, result: Result<(), Failure>) -> ExitCode {
+    pub fn report(self, result: Result<(), Failure>) -> ExitCode {
         let Err(failure) = result else {
             return ExitCode::SUCCESS;
         };
@@ -61,26 +61,26 @@ impl ExitReport {
             return ExitCode::SUCCESS;
         }
         if !matches!(failure, Failure::Reported | Failure::Exit(_)) {
-            print_error(&self.text(&failure));
+            print_error(&self.format_failure(&failure));
         }
-        self.code(&failure).into()
+        self.exit_code_for(&failure).into()
     }
 
     /// Formats a failure for stderr.
-    pub(crate) fn text(self, failure: &Failure) -> String {
+    pub(crate) fn format_failure(self, failure: &Failure) -> String {
         match self.format {
-            Format::Json => self.json(failure),
+            Format::Json => self.format_json(failure),
             Format::Table => format_error(&failure.to_string(), failure.hint().as_deref()),
         }
     }
 
-    pub(crate) fn code(self, failure: &Failure) -> u8 {
+    pub(crate) fn exit_code_for(self, failure: &Failure) -> u8 {
         match failure {
             Failure::Usage(_) | Failure::Client(Error::Usage(_)) => 2,
-            Failure::KeyNotFound(_) => EXIT_NO_KEY,
-            Failure::LockTaken(_) | Failure::LockLost(_) => EXIT_NO_LOCK,
+            Failure::KeyNotFound(_) => EXIT_KEY_NOT_FOUND,
+            Failure::LockTaken(_) | Failure::LockLost(_) => EXIT_LOCK_UNAVAILABLE,
             Failure::Exit(status) => *status,
-            _ if self.outcome(failure) == Some(Outcome::Unknown) => EXIT_UNKNOWN,
+            _ if self.outcome(failure) == Some(Outcome::Unknown) => EXIT_OUTCOME_UNKNOWN,
             _ => 1,
         }
     }
@@ -96,7 +96,7 @@ impl ExitReport {
         }
     }
 
-    fn json(self, failure: &Failure) -> String {
+    fn format_json(self, failure: &Failure) -> String {
         let problem = match failure {
             Failure::Client(Error::Api(problem) | Error::Compacted { problem, .. }) => {
                 Some(problem)
@@ -151,15 +151,15 @@ fn json_line(value: &impl Serialize) -> String {
 
 fn print_error(text: &str) {
     let mut stderr = io::stderr().lock();
-    let text = match text.strip_prefix(NAME) {
-        Some(rest) if colours_enabled(&stderr) => colourize(Colour::Red, NAME) + rest,
+    let text = match text.strip_prefix(ERROR_PREFIX) {
+        Some(rest) if colours_enabled(&stderr) => colourize(Colour::Red, ERROR_PREFIX) + rest,
         _ => text.to_owned(),
     };
     // If stderr is closed, there is nowhere to report the error.
     let _ = stderr.write_all(text.as_bytes());
 }
 
-const NAME: &str = "hearth:";
+const ERROR_PREFIX: &str = "hearth:";
 
 /// Formats an error and its hint. Replaces control characters, so that text from a server or the
 /// user stays on one line and cannot inject terminal escape sequences.
@@ -169,8 +169,8 @@ fn format_error(error: &str, hint: Option<&str>) -> String {
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect();
     match hint {
-        Some(hint) => format!("{NAME} {error}\n  hint: {hint}\n"),
-        None => format!("{NAME} {error}\n"),
+        Some(hint) => format!("{ERROR_PREFIX} {error}\n  hint: {hint}\n"),
+        None => format!("{ERROR_PREFIX} {error}\n"),
     }
 }
 
@@ -324,8 +324,8 @@ mod tests {
                 format: Format::Json,
                 is_write,
             };
-            assert_eq!(report.code(&failure), code, "{failure:?}");
-            let json = report.json(&failure);
+            assert_eq!(report.exit_code_for(&failure), code, "{failure:?}");
+            let json = report.format_json(&failure);
             assert!(
                 expected.is_empty() || json == format!("{expected}\n"),
                 "{json}"

@@ -27,10 +27,10 @@ pub fn parse_process_args() -> Result<Cli, ExitCode> {
             ErrorKind::DisplayHelp
             | ErrorKind::DisplayVersion
             | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-                if let Err(failed) = error.print()
-                    && failed.kind() != io::ErrorKind::BrokenPipe
+                if let Err(print_error) = error.print()
+                    && print_error.kind() != io::ErrorKind::BrokenPipe
                 {
-                    return ExitReport::default().exit_code(Err(failed.into()));
+                    return ExitReport::default().report(Err(print_error.into()));
                 }
             }
             _ => {
@@ -135,21 +135,21 @@ fn describe_error(error: &Error, variable: Option<String>) -> (String, String) {
             .filter(|text| !text.is_empty())
     };
     let argument = context(ContextKind::InvalidArg).unwrap_or_default();
-    let named = variable.unwrap_or_else(|| format!("'{argument}'"));
+    let source_name = variable.unwrap_or_else(|| format!("'{argument}'"));
     let value = context(ContextKind::InvalidValue).unwrap_or_default();
     let label = match error.kind() {
         ErrorKind::ValueValidation => {
             let cause = std::error::Error::source(error)
                 .map(ToString::to_string)
                 .unwrap_or_default();
-            format!("invalid value '{value}' for {named}: {cause}")
+            format!("invalid value '{value}' for {source_name}: {cause}")
         }
-        ErrorKind::InvalidValue if value.is_empty() => format!("{named} requires a value"),
+        ErrorKind::InvalidValue if value.is_empty() => format!("{source_name} requires a value"),
         ErrorKind::InvalidValue => {
             let possible = context(ContextKind::ValidValue).unwrap_or_default();
-            format!("invalid value '{value}' for {named} [possible values: {possible}]")
+            format!("invalid value '{value}' for {source_name} [possible values: {possible}]")
         }
-        ErrorKind::UnknownArgument => format!("unexpected argument {named} found"),
+        ErrorKind::UnknownArgument => format!("unexpected argument {source_name} found"),
         ErrorKind::InvalidSubcommand => {
             format!(
                 "unrecognized subcommand '{}'",
@@ -161,9 +161,9 @@ fn describe_error(error: &Error, variable: Option<String>) -> (String, String) {
         }
         ErrorKind::ArgumentConflict => match context(ContextKind::PriorArg) {
             Some(prior) if prior != argument => {
-                format!("the argument {named} cannot be used with '{prior}'")
+                format!("the argument {source_name} cannot be used with '{prior}'")
             }
-            _ => format!("the argument {named} was given more than once"),
+            _ => format!("the argument {source_name} was given more than once"),
         },
         kind => {
             let reason = kind.as_str().unwrap_or("invalid usage");

@@ -76,11 +76,11 @@ fn read_request(stream: &mut TcpStream, end: &[u8]) {
 #[test]
 fn exit_codes_distinguish_failure_from_usage_error() {
     // Outside the ephemeral range, so no concurrent test can bind it.
-    let closed = "127.0.0.1:1";
-    let (code, stdout, stderr) = run(&["--endpoints", closed, "status"]);
+    let closed_endpoint = "127.0.0.1:1";
+    let (code, stdout, stderr) = run(&["--endpoints", closed_endpoint, "status"]);
     assert_eq!((code, stdout.as_str()), (Some(1), ""));
     let expected =
-        format!("hearth: no endpoint is reachable: {closed} (connection refused)\n  hint: ");
+        format!("hearth: no endpoint is reachable: {closed_endpoint} (connection refused)\n  hint: ");
     assert!(stderr.starts_with(&expected), "{stderr}");
 
     let (code, _, stderr) = run(&["kv", "put", "k", "v", "--tll", "3s"]);
@@ -290,10 +290,10 @@ fn flags_override_environment_which_overrides_context() {
             "{args:?} {variables:?}"
         );
     }
-    let (token, notes) = run_with(&["cpu", "--token", "argument"], &from_file);
+    let (token, stderr) = run_with(&["cpu", "--token", "argument"], &from_file);
     assert!(
-        token == "argument" && notes.contains("HEARTH_TOKEN") && !notes.contains("argument"),
-        "{notes}"
+        token == "argument" && stderr.contains("HEARTH_TOKEN") && !stderr.contains("argument"),
+        "{stderr}"
     );
 }
 

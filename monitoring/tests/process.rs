@@ -5,26 +5,26 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 
-use hearth_monitoring::logs::recent::RecentLimits;
+use hearth_monitoring::logs::recent::RecentLogLimits;
 use hearth_monitoring::logs::{LogConfig, LogFormat, init};
 use serde_json::Value;
 
-/// Environment variable with the log directory. If it is set, the test runs [`child`].
-const DIR: &str = "HEARTH_TEST_LOG_DIR";
+/// Environment variable with the log directory. If it is set, the test runs [`run_child`].
+const LOG_DIR_ENV: &str = "HEARTH_TEST_LOG_DIR";
 /// Environment variable that makes the child panic on a thread before it exits.
-const PANIC: &str = "HEARTH_TEST_PANIC";
+const PANIC_ENV: &str = "HEARTH_TEST_PANIC";
 /// Number of lines that the child logs.
 const LINES: usize = 500;
 
 /// The body of the child process: logs to standard output and to `dir`, then exits.
-fn child(dir: &std::path::Path) -> ! {
+fn run_child(dir: &std::path::Path) -> ! {
     let config = LogConfig {
         level: "info".to_owned(),
         format: LogFormat::Json,
         dir: Some(dir.into()),
         files_max: 3,
         lines_max: 10_000,
-        recent: RecentLimits {
+        recent_limits: RecentLogLimits {
             lines_max: 100,
             bytes_max: 1 << 20,
         },
@@ -38,7 +38,7 @@ fn child(dir: &std::path::Path) -> ! {
         span.in_scope(|| tracing::info!(number, "line"));
     }
     log::warn!(target: "sled::tree", "from the log crate");
-    if std::env::var_os(PANIC).is_some() {
+    if std::env::var_os(PANIC_ENV).is_some() {
         std::thread::Builder::new()
             .name("worker".to_owned())
             .spawn(|| panic!("out of luck"))
@@ -53,10 +53,10 @@ fn child(dir: &std::path::Path) -> ! {
 }
 
 /// Returns a command that re-executes the calling test, named `test`, and the directory for its log
-/// files. In the re-executed process this call runs [`child`] instead.
+/// files. In the re-executed process this call runs [`run_child`] instead.
 fn reexecute(test: &str) -> (Command, tempfile::TempDir) {
-    if let Some(dir) = std::env::var_os(DIR) {
-        child(dir.as_ref());
+    if let Some(dir) = std::env::var_os(LOG_DIR_ENV) {
+        run_child(dir.as_ref());
     }
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
@@ -64,12 +64,12 @@ fn reexecute(test: &str) -> (Command, tempfile::TempDir) {
     // line.
     command
         .args(["--exact", test, "--nocapture", "--quiet"])
-        .env(DIR, dir.path())
+        .env(LOG_DIR_ENV, dir.path())
         .stdout(Stdio::piped());
     (command, dir)
 }
 
-fn check(lines: &[Value]) {
+fn assert_expected_lines(lines: &[Value]) {
     assert_eq!(lines.len(), LINES + 1);
     for (number, line) in lines[..LINES].iter().enumerate() {
         assert_eq!(line["message"], "line");
@@ -107,12 +107,12 @@ fn every_line_reaches_standard_output_and_the_file() {
     let text = String::from_utf8(output.stdout).unwrap();
     // Skip the output of the child's test harness.
     let log_lines = text.lines().filter(|line| line.starts_with('{'));
-    check(
+    assert_expected_lines(
         &log_lines
             .map(|line| serde_json::from_str(line).unwrap())
             .collect::<Vec<_>>(),
     );
-    check(&file_lines(dir.path()));
+    assert_expected_lines(&file_lines(dir.path()));
 }
 
 #[test]
@@ -135,13 +135,13 @@ fn file_logging_continues_after_stdout_closes() {
         .unwrap();
     assert!(status.success(), "{status}: {errors}");
     assert!(!errors.contains("panicked"), "{errors}");
-    check(&file_lines(dir.path()));
+    assert_expected_lines(&file_lines(dir.path()));
 }
 
 #[test]
 fn panic_is_logged() {
     let (mut command, dir) = reexecute("panic_is_logged");
-    let output = command.env(PANIC, "1").output().unwrap();
+    let output = command.env(PANIC_ENV, "1").output().unwrap();
     assert!(output.status.success());
     assert!(
         String::from_utf8(output.stderr)
@@ -150,7 +150,7 @@ fn panic_is_logged() {
     );
     let mut lines = file_lines(dir.path());
     let panic = lines.pop().unwrap();
-    check(&lines);
+    assert_expected_lines(&lines);
     assert_eq!(panic["level"], "ERROR");
     assert_eq!(panic["message"], "panicked: out of luck");
     assert_eq!(panic["thread"], "worker");

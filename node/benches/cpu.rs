@@ -12,12 +12,12 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 const ROUNDS: u32 = 40;
-const SUMS: u32 = 200;
+const SUMS_PER_ROUND: u32 = 200;
 
 fn main() {
     let naive = {
         let mut rng = rand::rng();
-        time(20, || {
+        measure_fastest(20, || {
             (0..SAMPLES)
                 .map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX)))
                 .sum()
@@ -25,7 +25,7 @@ fn main() {
     };
     let fast = {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
-        time(20, || {
+        measure_fastest(20, || {
             (0..SAMPLES)
                 .map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX)))
                 .sum()
@@ -39,12 +39,12 @@ fn main() {
     print("loop, xoshiro256++", fast);
     for kernel in Kernel::available().into_iter().rev() {
         let mut sampler = Sampler::from_seed(1, kernel);
-        print(kernel.name(), time(SUMS, || sampler.sum()));
+        print(kernel.name(), measure_fastest(SUMS_PER_ROUND, || sampler.sum()));
     }
     println!("this node would use {}", Kernel::fastest().name());
 }
 
-fn time(count: u32, mut sum: impl FnMut() -> u32) -> Duration {
+fn measure_fastest(count: u32, mut sum: impl FnMut() -> u32) -> Duration {
     let mut best = Duration::MAX;
     for _ in 0..ROUNDS {
         let started = Instant::now();

@@ -17,7 +17,7 @@ pub(crate) struct TrustConfig {
     /// Allowed host names that contain a dot.
     pub(crate) hosts: Vec<String>,
     /// If set, other host names are rejected on every listen address, not only on loopback.
-    pub(crate) hosts_everywhere: bool,
+    pub(crate) always_check_host: bool,
     /// Proxies trusted to report the client's address.
     pub(crate) proxies: Vec<IpNet>,
 }

@@ -21,9 +21,7 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 /// - `tcache_max`, `tcache_nslots_small_max`: size of the largest blocks in each thread's cache,
 ///   and the number of cached blocks. The defaults, 32 KiB and 200, cost half a megabyte more with
 ///   a node's twenty threads. hyper allocates 8 KiB per request.
-/// - `dirty_decay_ms`, `muzzy_decay_ms`: delay before freed pages are returned to the kernel. The
-///   default is ten times as long. No delay would add a third to the cost of starting with a
-///   million keys.
+/// - `dirty_decay_ms`, `muzzy_decay_ms`: delay before freed pages are returned to the kernel. The default is ten times as long. A delay of zero would increase the cost of starting with a million keys by a third.
 #[allow(unsafe_code, reason = "jemalloc reads its settings from this symbol")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
 pub static SETTINGS: &[u8] = b"narenas_ratio:1,tcache_max:8192,tcache_nslots_small_max:100,\
@@ -55,7 +53,7 @@ fn purge() -> Result<(), i32> {
 }
 
 /// Registers gauges for jemalloc's allocated and resident memory.
-pub(crate) fn register(registry: &Registry) -> Result<(), prometheus::Error> {
+pub(crate) fn register_metrics(registry: &Registry) -> Result<(), prometheus::Error> {
     let gauges = [
         (
             "hearth_allocator_allocated_bytes",
@@ -74,16 +72,16 @@ pub(crate) fn register(registry: &Registry) -> Result<(), prometheus::Error> {
             clippy::cast_precision_loss,
             reason = "memory sizes are exactly representable as f64"
         )]
-        let read = move || statistic(control).unwrap_or_default() as f64;
+        let read = move || read_statistic(control).unwrap_or_default() as f64;
         registry.register(Box::new(PullingGauge::new(name, help, Box::new(read))?))?;
     }
     Ok(())
 }
 
 /// Returns the current value of a jemalloc statistic of type `size_t`.
-fn statistic(name: &CStr) -> Result<usize, i32> {
+fn read_statistic(name: &CStr) -> Result<usize, i32> {
     // Writing any value to `epoch` refreshes the statistics.
-    set(c"epoch", 1_u64)?;
+    set_control(c"epoch", 1_u64)?;
     let (mut value, mut bytes) = (0_usize, size_of::<usize>());
     #[allow(unsafe_code, reason = "mallctl is a C function")]
     // SAFETY: the name is a C string, and `value` is `bytes` long, which jemalloc checks against
@@ -103,7 +101,7 @@ fn statistic(name: &CStr) -> Result<usize, i32> {
 }
 
 /// Sets one of jemalloc's controls (jemalloc(3), "MALLCTL NAMESPACE"), which must hold a `T`.
-fn set<T>(name: &CStr, mut value: T) -> Result<(), i32> {
+fn set_control<T>(name: &CStr, mut value: T) -> Result<(), i32> {
     let new = from_mut(&mut value).cast();
     #[allow(unsafe_code, reason = "mallctl is a C function")]
     // SAFETY: the name is a C string, and `new` points to a `T`, whose size jemalloc checks.
@@ -122,12 +120,12 @@ mod tests {
     #[test]
     fn statistics_reflect_allocations() {
         const BYTES: usize = 64 << 20;
-        let before = statistic(c"stats.allocated").unwrap();
+        let before = read_statistic(c"stats.allocated").unwrap();
         let block = std::hint::black_box(vec![1_u8; BYTES]);
         // Other tests allocate and free concurrently, but less than half of this amount.
         let (allocated, resident) = (
-            statistic(c"stats.allocated").unwrap(),
-            statistic(c"stats.resident").unwrap(),
+            read_statistic(c"stats.allocated").unwrap(),
+            read_statistic(c"stats.resident").unwrap(),
         );
         assert!(
             allocated > before + BYTES / 2 && resident > BYTES / 2,

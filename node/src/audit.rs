@@ -1,8 +1,7 @@
 //! The audit log: one line for each administrative request, backup, prefix delete and denied
 //! request.
 //!
-//! Lines go to the ordinary log under the target [`TARGET`], whatever `log.level` is. They never
-//! contain headers, bodies or values, and a denied request is identified only by its route.
+//! Lines go to the ordinary log under the target [`TARGET`], regardless of `log.level`. They never contain headers, bodies or values, and a denied request is identified only by its route.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +12,7 @@ use hearth_raft::Principal;
 
 /// The log target of audit lines.
 pub(crate) const TARGET: &str = "audit";
-/// Maximum number of denied requests that are logged per [`DENIALS_PERIOD`]. Anyone can cause them.
+/// Maximum number of denied requests logged per [`DENIALS_PERIOD`], so that unauthenticated clients cannot flood the log.
 const DENIALS_MAX: u32 = 10;
 const DENIALS_PERIOD: Duration = Duration::from_secs(1);
 
@@ -69,7 +68,7 @@ impl AuditRecord<'_> {
     }
 
     /// Logs a denied request, subject to the rate limit.
-    pub(crate) fn deny(&self, status: StatusCode, limiter: &DenialLimiter) {
+    pub(crate) fn log_denial(&self, status: StatusCode, limiter: &DenialLimiter) {
         if let Some(suppressed) = limiter.admit(Instant::now()) {
             self.log(
                 None,

@@ -22,7 +22,7 @@ const FDS_PER_PROGRAM: usize = 1 + sys::EXIT_NOTIFIER_FDS;
 
 /// Returns how many of `connections_max` connections and `running_max` programs fit within the
 /// limit that [`apply_budget`] will set, or `None` if the limit is too low for a node.
-pub(crate) fn available(
+pub(crate) fn available_budget(
     admin_listen: Option<&str>,
     connections_max: usize,
     running_max: usize,
@@ -43,13 +43,13 @@ fn reserved_for_admin(admin_listen: Option<&str>) -> usize {
 ///
 /// # Errors
 /// Fails if the limit is too low for a node.
-pub(crate) fn check(options: &NodeOptions) -> anyhow::Result<()> {
+pub(crate) fn check_limit(options: &NodeOptions) -> anyhow::Result<()> {
     compute_budget(limit_to_usize(sys::descriptor_limit_max()), options).map(drop)
 }
 
 /// Raises this process's descriptor limit as far as possible. Lowers `http.connections_max` and
 /// `compute.local_program.running_max` to fit it, with a warning. The defaults already fit: see
-/// [`available`].
+/// [`available_budget`].
 ///
 /// # Errors
 /// Fails if the limit is too low for a node.

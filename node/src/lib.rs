@@ -7,7 +7,7 @@
 //! state is accessed through `hearth_raft::Store`.
 //!
 //! **Extending.** To add an endpoint, write its handler in `http/api/` and register it in
-//! `http/endpoints.rs`. To add a setting, add a field in `config/settings.rs`. Each component
+//! `http/routes.rs`. To add a setting, add a field in `config/settings.rs`. Each component
 //! registers its own metrics.
 //!
 //! **Invariants.** Compute never accesses the store. Nothing is written to disk until the

@@ -45,9 +45,8 @@ const DATA_DIR_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// may restart the node before that.
 const BIND_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// Length of the accept queue. A client that finds it full retries only after a second. The kernel
-/// caps it at `net.core.somaxconn` (4,096).
-const BACKLOG: u32 = 4096;
+/// Length of the accept queue. A client that finds it full does not retry for one second. The kernel caps it at `net.core.somaxconn` (4,096).
+const LISTEN_BACKLOG: u32 = 4096;
 /// Exit code when SIGINT aborts the shutdown. It matches what shells report for a process killed by
 /// that signal.
 const EXIT_INTERRUPTED: libc::c_int = 128 + libc::SIGINT;
@@ -58,7 +57,7 @@ const EXIT_INTERRUPTED: libc::c_int = 128 + libc::SIGINT;
 /// # Errors
 /// Returns the same errors as [`run`].
 pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
-    descriptors::check(options)?;
+    descriptors::check_limit(options)?;
     let admin = options
         .admin_listen
         .iter()
@@ -83,7 +82,7 @@ pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
     }
     backup_directory(options)?;
     Security::load(&options.security)?;
-    Ok(Store::check(&options.store)?)
+    Ok(Store::validate_options(&options.store)?)
 }
 
 /// Runs a node until it receives a shutdown signal or fails.
@@ -103,7 +102,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     let log_guard = logs::init(&options.log)?;
     descriptors::apply_budget(&mut options)?;
     let registry = registry::registry(env!("CARGO_PKG_VERSION"), &options.name)?;
-    log_guard.register(&registry)?;
+    log_guard.register_metrics(&registry)?;
     for warning in options.warnings() {
         tracing::warn!("{warning}");
     }
@@ -113,14 +112,14 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
             missing.display()
         );
     }
-    config::metrics::register(&options, &registry)?;
-    allocator::register(&registry)?;
+    config::metrics::register_limit_metrics(&options, &registry)?;
+    allocator::register_metrics(&registry)?;
     let backup_metrics = BackupMetrics::register(&registry)?;
     let security = Arc::new(Security::load(&options.security)?);
     let security_metrics = SecurityMetrics::register(&registry)?;
 
     if let Some(dir) = &options.log.dir {
-        keep_logs_private(dir)?;
+        restrict_log_dir(dir)?;
     }
     let backup_directory = backup_directory(&options)?;
     tokio::select! {
@@ -139,9 +138,9 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         options.store.data_dir.clone(),
     );
     let compute = Compute::new(&options.cpu, options.local_program, &registry)?;
-    let streams = Streams::register(options.streams, &registry)?;
+    let streams = Streams::register(options.stream_limits, &registry)?;
     let diagnostics = Diagnostics::new(
-        log_guard.recent(),
+        log_guard.recent_logs(),
         options.redacted_toml,
         data_dir,
         options.log_readers_max,
@@ -152,7 +151,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     };
     let timeouts = Timeouts {
         request_timeout: options.store.request_timeout,
-        slow_request: options.slow_request,
+        slow_request_threshold: options.slow_request_threshold,
     };
     let tracer = options
         .traces
@@ -181,7 +180,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         );
         let server = HttpServer::new(
             Arc::clone(&app),
-            options.requests,
+            options.request_limits,
             trust,
             https,
             ip,
@@ -223,14 +222,14 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     // A node without a cluster may wait indefinitely for other nodes, or for the operator's next
     // command.
     if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
-        notify(&[
+        notify_systemd(&[
             NotifyState::Ready,
             NotifyState::Status("waiting to bootstrap or join a cluster"),
         ]);
     }
     let open_store = async {
         if let Some(backup) = &options.bootstrap_backup
-            && Store::await_bootstrap(&store_options, &peer_listener).await?
+            && Store::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
         {
             recovery::restore_at_startup(backup, &store_options).await?;
         }
@@ -277,7 +276,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         node_id = store.identity().node_id,
         "the store is open"
     );
-    notify(&[
+    notify_systemd(&[
         NotifyState::Ready,
         NotifyState::Status(&format!("member of cluster {cluster_id}")),
     ]);
@@ -298,13 +297,13 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         () = shutdown_signal(&mut interrupt, &mut terminate) => {
             (ExitCode::SUCCESS, options.stop_delay)
         }
-        reason = store.failed() => {
+        reason = store.wait_for_failure() => {
             tracing::error!(reason, "the store failed; shutting down");
             (ExitCode::FAILURE, Duration::ZERO)
         }
     };
     exit_on_interrupt();
-    notify(&[NotifyState::Stopping]);
+    notify_systemd(&[NotifyState::Stopping]);
     app.stopping.store(true, Ordering::Relaxed);
     tracing::info!(?stop_max, "stopping");
     backups.inspect(JoinHandle::abort);
@@ -345,7 +344,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
 }
 
 /// Reports the node's state to systemd, if it runs under systemd.
-fn notify(state: &[NotifyState<'_>]) {
+fn notify_systemd(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
         tracing::warn!(%error, "failed to notify the service manager");
     }
@@ -366,7 +365,7 @@ fn backup_directory(options: &NodeOptions) -> anyhow::Result<Option<BackupDirect
 
 /// Makes the log directory inaccessible to other users, unless it also contains other files, as
 /// `/var/log` does.
-fn keep_logs_private(dir: &Path) -> io::Result<()> {
+fn restrict_log_dir(dir: &Path) -> io::Result<()> {
     let is_log_file = |name: &OsStr| name.as_encoded_bytes().starts_with(b"hearthd.");
     for entry in std::fs::read_dir(dir)? {
         if !is_log_file(&entry?.file_name()) {
@@ -425,16 +424,15 @@ fn exit_on_interrupt() {
     }
 }
 
-/// Listens on `address`, the value of the setting `key`. Retries for [`BIND_RETRY_TIMEOUT`] while
-/// the address is in use.
-async fn bind(key: &str, address: &str) -> anyhow::Result<TcpListener> {
+/// Listens on `address`, which is the value of `setting`. Retries for [`BIND_RETRY_TIMEOUT`] while the address is in use.
+async fn bind(setting: &str, address: &str) -> anyhow::Result<TcpListener> {
     let deadline = Instant::now() + BIND_RETRY_TIMEOUT;
     loop {
         match listen(address).await {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
                 tokio::time::sleep(BIND_RETRY_INTERVAL).await;
             }
-            bound => return bound.with_context(|| format!("{key} {address}")),
+            bound => return bound.with_context(|| format!("{setting} {address}")),
         }
     }
 }
@@ -463,5 +461,5 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     // Like the standard library, allow a quickly restarted node to rebind its previous address.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(BACKLOG)
+    socket.listen(LISTEN_BACKLOG)
 }

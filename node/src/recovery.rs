@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use hearth_raft::{
-    Inventory, Member, NewCluster, StoreOptions, SurvivingState, Survivor, TokenPolicy,
+    RestoreCounts, Member, NewCluster, StoreOptions, SurvivingState, SurvivingNode, TokenPolicy,
 };
 use tokio::runtime::Handle;
 
@@ -57,7 +57,7 @@ pub struct RestoreOptions {
         value_parser = parse_address
     )]
     peer_advertise: String,
-    /// Keep API tokens. A token that the old cluster revoked later becomes valid again
+    /// Keep API tokens. Tokens revoked after the backup was taken become valid again
     #[arg(long)]
     keep_tokens: bool,
 }
@@ -76,17 +76,17 @@ pub struct RecoverOptions {
     /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
-    /// Keep API tokens. A token that the old cluster revoked later becomes valid again
+    /// Keep API tokens. Tokens revoked after this node's last log entry become valid again
     #[arg(long)]
     keep_tokens: bool,
 }
 
-/// Authorizes a single bootstrap, and returns the message for the operator.
+/// Authorizes a one-time bootstrap, and returns the message for the operator.
 ///
 /// # Errors
 /// Fails if the directory already belongs to a cluster or cannot be written.
 pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Result<String> {
-    become_owner(data_dir)?;
+    switch_to_owner(data_dir)?;
     let is_new = !data_dir.exists();
     hearth_raft::request_bootstrap(data_dir)?;
     if is_new {
@@ -117,18 +117,18 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
         peer_advertise,
         keep_tokens,
     } = options;
-    // Open the backup before dropping privileges, because only root may be able to read it.
+    // Open the backup before dropping privileges, because it may be readable only by root.
     let (reader, source) = backup.open().await?;
-    become_owner(&data_dir)?;
-    let taken_at = timestamp(reader.header.clock_ms);
+    switch_to_owner(&data_dir)?;
+    let taken_at = format_timestamp(reader.header.clock_ms);
     let member = Member::new(name, peer_advertise);
     let cluster =
         hearth_raft::restore(reader, &data_dir, member, token_policy(keep_tokens)).await?;
-    warn(&cluster, &data_dir)?;
+    print_warnings(&cluster, &data_dir)?;
     Ok(format!(
         "Restored {source}, taken at {taken_at}.\n{}\n{}",
-        summary(&cluster),
-        next_steps(&cluster, &data_dir)
+        format_summary(&cluster),
+        format_next_steps(&cluster, &data_dir)
     ))
 }
 
@@ -140,7 +140,7 @@ pub(crate) async fn restore_at_startup(
     let (reader, source) = backup.open().await.context("bootstrap_backup")?;
     tracing::info!(
         source,
-        taken = timestamp(reader.header.clock_ms),
+        taken = format_timestamp(reader.header.clock_ms),
         "restoring a backup"
     );
     let (data_dir, member) = (
@@ -161,7 +161,7 @@ pub(crate) async fn restore_at_startup(
     let cluster = restored.context("bootstrap_backup")?;
     tracing::info!(
         "{} Remove the bootstrap_backup setting now",
-        summary(&cluster).replace('\n', " ")
+        format_summary(&cluster).replace('\n', " ")
     );
     if cluster.is_clock_behind {
         tracing::warn!("{CLOCK_WARNING}");
@@ -180,8 +180,8 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         yes,
         keep_tokens,
     } = options;
-    become_owner(&data_dir)?;
-    let survivor = Survivor::examine(&data_dir).await?;
+    switch_to_owner(&data_dir)?;
+    let survivor = SurvivingNode::inspect(&data_dir).await?;
     if let SurvivingState {
         name,
         cluster_id,
@@ -198,13 +198,13 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         ));
     }
     // Only the result goes to stdout. Other output goes to stderr.
-    write!(io::stderr(), "{}", report(&survivor.summary)).context("standard error")?;
+    write!(io::stderr(), "{}", format_surviving_state(&survivor.summary)).context("standard error")?;
     if !yes {
         confirm(&survivor.summary.name)?;
     }
     let cluster = survivor.recover(token_policy(keep_tokens)).await?;
-    warn(&cluster, &data_dir)?;
-    let mut text = format!("{}\n{}", summary(&cluster), next_steps(&cluster, &data_dir));
+    print_warnings(&cluster, &data_dir)?;
+    let mut text = format!("{}\n{}", format_summary(&cluster), format_next_steps(&cluster, &data_dir));
     if let Some(previous_data) = &cluster.previous_data {
         writeln!(
             text,
@@ -225,7 +225,7 @@ fn token_policy(keep_tokens: bool) -> TokenPolicy {
 
 /// Switches from root to the owner of `data_dir`, or of its closest existing parent, so that the
 /// node can use the files that this process creates.
-fn become_owner(data_dir: &Path) -> anyhow::Result<()> {
+fn switch_to_owner(data_dir: &Path) -> anyhow::Result<()> {
     let owner = std::path::absolute(data_dir)?
         .ancestors()
         .find_map(|path| path.metadata().ok());
@@ -241,7 +241,7 @@ fn become_owner(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-fn timestamp(unix_ms: u64) -> String {
+fn format_timestamp(unix_ms: u64) -> String {
     /// The last second of the year 9999, beyond which formatting fails. The header is not verified
     /// yet.
     const MAX_MS: u64 = 253_402_300_799_000;
@@ -249,7 +249,7 @@ fn timestamp(unix_ms: u64) -> String {
         .to_string()
 }
 
-fn report(state: &SurvivingState) -> String {
+fn format_surviving_state(state: &SurvivingState) -> String {
     let SurvivingState {
         name,
         cluster_id,
@@ -264,7 +264,7 @@ fn report(state: &SurvivingState) -> String {
     } = state;
     let last_write = match clock_ms {
         0 => "No writes were recorded".to_owned(),
-        ms => format!("Its last write was at {}", timestamp(*ms)),
+        ms => format!("Its last write was at {}", format_timestamp(*ms)),
     };
     format!(
         "\
@@ -279,12 +279,10 @@ a majority of the voters, do that instead.
     )
 }
 
-const CLOCK_WARNING: &str = "the system clock is behind the clock of an earlier restore. \
-    Revisions still increase, but could repeat if an older backup is restored later. Check the \
-    clock";
+const CLOCK_WARNING: &str = "the system time is earlier than the time of a previous restore. Revisions still increase, but could repeat if an older backup is restored later. Check the system clock";
 
 /// Prints warnings about a new cluster to standard error.
-fn warn(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
+fn print_warnings(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
     let mut stderr = io::stderr();
     if cluster.inventory.kept_tokens > 0 {
         writeln!(
@@ -308,7 +306,7 @@ fn warn(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn summary(cluster: &NewCluster) -> String {
+fn format_summary(cluster: &NewCluster) -> String {
     let NewCluster {
         cluster_id,
         name,
@@ -317,7 +315,7 @@ fn summary(cluster: &NewCluster) -> String {
         inventory,
         ..
     } = cluster;
-    let Inventory {
+    let RestoreCounts {
         keys,
         age_lists,
         expired_keys,
@@ -336,7 +334,7 @@ fn summary(cluster: &NewCluster) -> String {
     )
 }
 
-fn next_steps(NewCluster { name, .. }: &NewCluster, data_dir: &Path) -> String {
+fn format_next_steps(NewCluster { name, .. }: &NewCluster, data_dir: &Path) -> String {
     format!(
         "Next steps:\n  1. Stop all nodes of the old cluster.\n  2. Start {name} with its usual \
          configuration and data_dir {}.\n  3. On each other node, delete the contents of \
@@ -391,13 +389,13 @@ Its log ends at index 4711, term 3, and is known to be committed up to index 470
 Its last write was at 2001-09-09T01:46:40Z. It has 2 keys and 96 bytes of data.
 Writes after index 4711 that other nodes acknowledged will be lost. If you can start a majority of the voters, do that instead.
 ";
-        assert_eq!(report(&state(1_000_000_000_000)), expected);
-        assert!(report(&state(0)).contains("\nNo writes were recorded. It has 2 keys"));
+        assert_eq!(format_surviving_state(&state(1_000_000_000_000)), expected);
+        assert!(format_surviving_state(&state(0)).contains("\nNo writes were recorded. It has 2 keys"));
     }
 
     #[test]
     fn summary_lists_kept_and_dropped_data() {
-        let inventory = Inventory {
+        let inventory = RestoreCounts {
             keys: 1,
             age_lists: 2,
             expired_keys: 3,
@@ -422,6 +420,6 @@ It has the data of revision 8, and continues at revision 900.
 Kept: keys 1, age lists 2, API tokens 0.
 Dropped: sessions 5, locks 6, session keys 4, expired keys 3, API tokens 7.
 ";
-        assert_eq!(summary(&cluster), expected);
+        assert_eq!(format_summary(&cluster), expected);
     }
 }

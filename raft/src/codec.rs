@@ -90,11 +90,11 @@ pub(crate) fn encode_with_prefix<T: Serialize>(
     what: &'static str,
     record: &T,
 ) -> Result<Vec<u8>, CodecError> {
-    write(prefix, FORMAT_V1, options(), record)
+    encode_record(prefix, FORMAT_V1, options(), record)
         .map_err(|source| CodecError::Malformed { what, source })
 }
 
-fn write<T: Serialize>(
+fn encode_record<T: Serialize>(
     prefix: &[u8],
     format: u8,
     options: impl Options + Copy,
@@ -123,10 +123,10 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(
     what: &'static str,
     bytes: &'a [u8],
 ) -> Result<T, CodecError> {
-    read(what, FORMAT_V1, options(), bytes)
+    decode_record(what, FORMAT_V1, options(), bytes)
 }
 
-fn read<'a, T: Deserialize<'a>>(
+fn decode_record<'a, T: Deserialize<'a>>(
     what: &'static str,
     known: u8,
     options: impl Options,
@@ -146,7 +146,7 @@ pub(crate) fn encode_v2<T: Serialize>(
     what: &'static str,
     record: &T,
 ) -> Result<Vec<u8>, CodecError> {
-    write(&[], FORMAT_V2, options_v2(), record)
+    encode_record(&[], FORMAT_V2, options_v2(), record)
         .map_err(|source| CodecError::Malformed { what, source })
 }
 
@@ -158,7 +158,7 @@ pub(crate) fn decode_v2<'a, T: Deserialize<'a>>(
     what: &'static str,
     bytes: &'a [u8],
 ) -> Result<T, CodecError> {
-    read(what, FORMAT_V2, options_v2(), bytes)
+    decode_record(what, FORMAT_V2, options_v2(), bytes)
 }
 
 #[cfg(test)]

@@ -77,17 +77,17 @@ pub use command::op::{
     TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, Txn, TxnOp, VALUE_BYTES_MAX,
 };
 pub use command::reply::{Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue};
-pub use membership::reconfiguration::MemberOptions;
+pub use membership::reconfiguration::MembershipOptions;
 pub use recovery::error::RecoveryError;
-pub use recovery::new_cluster::{Inventory, NewCluster, TokenPolicy};
+pub use recovery::new_cluster::{RestoreCounts, NewCluster, TokenPolicy};
 pub use recovery::rejoin::rejoin;
 pub use recovery::restore::restore;
-pub use recovery::survivor::{SurvivingState, Survivor};
+pub use recovery::survivor::{SurvivingState, SurvivingNode};
 pub use state::ages::AgeList;
 pub use state::auth::StoredToken;
 pub use state::contents::{State, View};
 pub use state::event::{Change, Event, EventId};
-pub use state::locks::{LockEntry, LockRequest, lock_entry_key, lock_of_key, lock_prefix};
+pub use state::locks::{LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix};
 pub use state::record::{Metadata, Record};
 pub use state::sessions::Session;
 pub use storage::backup::{Backup, BackupError, BackupHeader, BackupReader};

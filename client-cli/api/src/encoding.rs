@@ -15,7 +15,7 @@ pub struct Base64<T>(pub T);
 
 impl<T: AsRef<[u8]>> Base64<T> {
     /// Returns the length of the JSON encoding.
-    pub fn json_bytes(&self) -> usize {
+    pub fn json_len(&self) -> usize {
         self.0.as_ref().len().div_ceil(3) * 4 + 2
     }
 }
@@ -87,11 +87,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_bytes_matches_encoded_length() {
+    fn json_len_matches_encoded_length() {
         for bytes in 0..10_000 {
             let value = Base64(vec![0xfb; bytes]);
             let json = serde_json::to_string(&value).unwrap();
-            assert_eq!(json.len(), value.json_bytes());
+            assert_eq!(json.len(), value.json_len());
         }
         assert_eq!(
             serde_json::to_string(&Base64(b"\xfb\xf0")).unwrap(),

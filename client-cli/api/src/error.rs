@@ -99,11 +99,11 @@ codes! {
     OtherPermits          "other_permits"           409 stop
         "Lock permit count mismatch"
     Pointless             "pointless_change"        409 stop
-        "Change is unnecessary"
+        "Membership change has no effect"
     Risky                 "risky_change"            409 stop
-        "Change is risky"
+        "Unsafe membership change"
     Impossible            "impossible_change"       409 stop
-        "Change is not possible"
+        "Invalid membership change"
     LevelTooLow           "level_too_low"           409 stop
         "Feature level too low"
     NotCaughtUp           "not_caught_up"           409 retry
@@ -111,7 +111,7 @@ codes! {
     MemberUnreachable     "member_unreachable"      409 retry
         "Member unreachable"
     ChangeUnderway        "change_underway"         409 retry
-        "Another change is in progress"
+        "Membership change in progress"
     Compacted             "compacted"               410 stop
         "Revision has been compacted"
     PreconditionFailed    "precondition_failed"     412 stop

@@ -22,14 +22,13 @@ pub const HEARTH_IDEMPOTENT_REPLAY: HeaderName =
     HeaderName::from_static("hearth-idempotent-replay");
 /// On 410 `compacted`: the oldest revision after which the node can resume a watch.
 pub const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
-/// On 409 `risky_change`: the name that the client passes to accept the risk.
+/// On 409 `risky_change`: the name of the risk, which the client sends to accept it.
 pub const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
 /// Makes a write conditional on a lock, given as `name/token`.
 pub const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
 /// A client-chosen key under which a write is applied at most once.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Seconds since a write was first sent with its idempotency key. A node that caches responses
-/// for a shorter time does not apply the write.
+/// Seconds since a write was first sent with its idempotency key. If this exceeds the time for which the node caches responses, the write is not applied.
 pub const IDEMPOTENCY_KEY_AGE: HeaderName = HeaderName::from_static("idempotency-key-age");
 /// The ID of the last event received, after which a watch resumes.
 pub const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");

@@ -112,7 +112,7 @@ pub struct Membership {
 
 impl Membership {
     /// Returns the number of voters.
-    pub fn voters(&self) -> usize {
+    pub fn voter_count(&self) -> usize {
         self.members
             .iter()
             .filter(|member| member.role == MemberRole::Voter)

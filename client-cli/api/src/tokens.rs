@@ -43,7 +43,7 @@ impl FromStr for Role {
     }
 }
 
-/// The properties of a new token.
+/// A request to create a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -53,8 +53,7 @@ pub struct NewToken {
     pub name: String,
     /// The token's role. Each role includes the permissions of the previous ones.
     pub role: Role,
-    /// The key and name prefixes that the token may access. Empty means no restriction. Not allowed
-    /// for `admin`.
+    /// Prefixes of the keys, age lists, locks and elections that the token may access. Empty means no restriction. Not allowed for `admin`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "openapi",
@@ -86,8 +85,7 @@ pub struct TokenInfo {
     pub id: String,
     /// Token name.
     pub name: String,
-    /// Null if the token was created by a newer release, in which case this node does not accept
-    /// it.
+    /// The token's role. Null if the token was created by a newer release, in which case this node does not accept it.
     #[serde(default, deserialize_with = "known_role")]
     pub role: Option<Role>,
     /// Key prefixes that the token can access. If empty, it can access all keys.

@@ -15,7 +15,7 @@ use crate::retry::RequestKind;
 
 impl Client {
     /// Appends `age` to the list of `name`. An idempotency key makes the request safe to retry.
-    pub async fn age_put(
+    pub async fn append_age(
         &self,
         name: &str,
         age: u8,
@@ -34,7 +34,7 @@ impl Client {
 
     /// Returns the ages of `name` as `(name, age)` pairs in insertion order. The list is empty for
     /// an unknown name.
-    pub async fn age_get(
+    pub async fn list_ages(
         &self,
         name: &str,
         consistency: Consistency,
@@ -47,7 +47,7 @@ impl Client {
 
     /// Deletes all ages of `name`. Succeeds even if there are none. An idempotency key makes the
     /// request safe to retry.
-    pub async fn age_delete(
+    pub async fn delete_ages(
         &self,
         name: &str,
         idempotency_key: Option<&IdempotencyKey>,

@@ -9,18 +9,18 @@ use crate::idempotency::IdempotencyKey;
 /// Invariant: once an attempt may have been applied, the final error never reports the request as
 /// not applied, regardless of the result of later attempts.
 #[derive(Default)]
-pub(crate) struct Attempts {
+pub(crate) struct FailedAttempts {
     /// The endpoints that did not respond, each with its latest failure.
     unresponsive: Vec<EndpointFailure>,
     /// The latest rejection that allowed trying another endpoint.
     last_rejection: Option<Box<Problem>>,
     /// The first write attempt that may have been applied.
-    unknown: Option<EndpointFailure>,
+    unknown_outcome_attempt: Option<EndpointFailure>,
     /// Whether an endpoint received the request and might handle it on a retry.
     is_retry_worthwhile: bool,
 }
 
-impl Attempts {
+impl FailedAttempts {
     /// Records that the request did not reach `endpoint`.
     pub(crate) fn record_not_sent(&mut self, endpoint: &Endpoint, reason: String) {
         self.record_unresponsive(endpoint, reason);
@@ -54,8 +54,7 @@ impl Attempts {
         }
     }
 
-    /// Records a rejection that another endpoint might not repeat. For a write, the reported
-    /// outcome may be unknown.
+    /// Records a rejection after which another endpoint may still succeed. For a write, the reported outcome may be unknown.
     pub(crate) fn record_rejection(&mut self, endpoint: &Endpoint, problem: Box<Problem>) {
         self.is_retry_worthwhile |= problem.retry_after.is_some();
         if problem.outcome == Outcome::Unknown {
@@ -66,15 +65,15 @@ impl Attempts {
     }
 
     fn record_unknown_outcome(&mut self, endpoint: &Endpoint, reason: &str) {
-        self.unknown.get_or_insert_with(|| EndpointFailure {
+        self.unknown_outcome_attempt.get_or_insert_with(|| EndpointFailure {
             endpoint: endpoint.clone(),
             reason: reason.to_owned(),
         });
     }
 
     /// Returns whether a write may have been applied.
-    pub(crate) fn is_unknown(&self) -> bool {
-        self.unknown.is_some()
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
+        self.unknown_outcome_attempt.is_some()
     }
 
     /// Returns whether an endpoint received the request and might handle it on a retry. Returns
@@ -87,21 +86,21 @@ impl Attempts {
     pub(crate) fn into_rejection_error(
         self,
         problem: Box<Problem>,
-        key: Option<&IdempotencyKey>,
+        idempotency_key: Option<&IdempotencyKey>,
     ) -> Error {
-        match self.unknown {
+        match self.unknown_outcome_attempt {
             Some(unknown) if !problem.is_definitive() => {
-                Error::outcome_unknown(unknown, Some(&problem), self.unresponsive.last(), key)
+                Error::outcome_unknown(unknown, Some(&problem), self.unresponsive.last(), idempotency_key)
             }
             _ => Error::Api(problem),
         }
     }
 
     /// Returns the error for a request that is no longer retried.
-    pub(crate) fn into_error(self, key: Option<&IdempotencyKey>) -> Error {
-        match (self.unknown, self.last_rejection) {
+    pub(crate) fn into_error(self, idempotency_key: Option<&IdempotencyKey>) -> Error {
+        match (self.unknown_outcome_attempt, self.last_rejection) {
             (Some(unknown), rejection) => {
-                Error::outcome_unknown(unknown, rejection.as_deref(), self.unresponsive.last(), key)
+                Error::outcome_unknown(unknown, rejection.as_deref(), self.unresponsive.last(), idempotency_key)
             }
             // A rejection is more informative than a connection failure.
             (None, Some(problem)) => Error::Api(problem),
@@ -119,7 +118,7 @@ impl Error {
         unknown: EndpointFailure,
         rejection: Option<&Problem>,
         last_failure: Option<&EndpointFailure>,
-        key: Option<&IdempotencyKey>,
+        idempotency_key: Option<&IdempotencyKey>,
     ) -> Self {
         let suffix = match (rejection, last_failure) {
             (Some(problem), _) if problem.outcome == Outcome::NotApplied => {
@@ -134,14 +133,14 @@ impl Error {
         Self::OutcomeUnknown {
             endpoint,
             reason: reason + &suffix,
-            idempotency_key: key.cloned(),
+            idempotency_key: idempotency_key.cloned(),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Attempts;
+    use super::FailedAttempts;
     use crate::error::{Error, Outcome, Problem};
 
     fn problem(status: u16, code: &str) -> Box<Problem> {
@@ -177,7 +176,7 @@ mod tests {
             (503, "no_leader", false),
             (507, "storage_full", false),
         ] {
-            let mut attempts = Attempts::default();
+            let mut attempts = FailedAttempts::default();
             attempts.record_lost_response(
                 &"a:1".parse().unwrap(),
                 "the connection closed before a response".into(),
@@ -200,14 +199,14 @@ mod tests {
                 other => panic!("{other:?}"),
             }
             let first_attempt =
-                Attempts::default().into_rejection_error(problem(status, code), None);
+                FailedAttempts::default().into_rejection_error(problem(status, code), None);
             assert!(first_attempt.has_code(code), "{first_attempt:?}");
         }
     }
 
     #[test]
     fn later_rejection_keeps_lost_write_unknown() {
-        let mut attempts = Attempts::default();
+        let mut attempts = FailedAttempts::default();
         let (a, b) = ("a:1".parse().unwrap(), "b:1".parse().unwrap());
         attempts.record_rejection(&b, problem(503, "no_leader"));
         attempts.record_lost_response(&a, "the request timed out".into(), true);
@@ -222,7 +221,7 @@ mod tests {
 
     #[test]
     fn reports_latest_failure_per_endpoint() {
-        let mut attempts = Attempts::default();
+        let mut attempts = FailedAttempts::default();
         let (a, b) = ("a:1".parse().unwrap(), "b:1".parse().unwrap());
         attempts.record_not_sent(&a, "no connection within 1 s".into());
         attempts.record_not_sent(&b, "connection refused".into());

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::attempts::Attempts;
+use crate::attempts::FailedAttempts;
 use crate::client::{AttemptError, Call, Client};
 use crate::connection::StreamingBody;
 use crate::error::Error;
@@ -20,7 +20,7 @@ use crate::retry::{RequestKind, RetryDecision};
 
 const MAGIC: &str = "hearth-backup ";
 /// The newest supported backup format.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION_MAX: u32 = 1;
 /// Upper bound on the combined size of the first two lines.
 const HEADER_BYTES_MAX: usize = 8192;
 /// The start of the checksum line, including the preceding newline. It is followed by 32 hex digits
@@ -52,7 +52,7 @@ pub struct Header {
     pub names: u64,
     /// Number of cached responses in the idempotency table.
     pub answers: u64,
-    /// Total size of keys, values, content types, names and ages, in bytes.
+    /// Total size of keys, values, content types and age lists, in bytes.
     pub data_bytes: u64,
     /// The state hash that every node had at this revision, in hexadecimal.
     pub state_hash: String,
@@ -75,7 +75,7 @@ pub enum InvalidBackup {
     Damaged,
     /// The backup is intact, but was written in a newer format.
     #[error(
-        "has backup format {found}, but this version supports up to {FORMAT}: use a newer version \
+        "has backup format {found}, but this version supports up to {FORMAT_VERSION_MAX}: use a newer version \
          of Hearth"
     )]
     UnsupportedFormat {
@@ -106,13 +106,13 @@ impl BackupVerifier {
                 .take(HEADER_BYTES_MAX.saturating_sub(self.head.len())),
         );
         self.tail.extend_from_slice(chunk);
-        let before = self.tail.len().saturating_sub(CHECKSUM_LINE_BYTES);
-        self.hasher.update(&self.tail[..before]);
-        self.tail.drain(..before);
+        let hashable_bytes = self.tail.len().saturating_sub(CHECKSUM_LINE_BYTES);
+        self.hasher.update(&self.tail[..hashable_bytes]);
+        self.tail.drain(..hashable_bytes);
     }
 
     /// Returns the number of bytes processed.
-    pub fn bytes(&self) -> u64 {
+    pub fn bytes_processed(&self) -> u64 {
         self.bytes
     }
 
@@ -142,7 +142,7 @@ impl BackupVerifier {
             .header_lines()
             .and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok())
         {
-            Some(found) if found > FORMAT => Err(InvalidBackup::UnsupportedFormat { found }),
+            Some(found) if found > FORMAT_VERSION_MAX => Err(InvalidBackup::UnsupportedFormat { found }),
             _ => self.header().ok_or(InvalidBackup::NotABackup),
         }
     }
@@ -160,16 +160,16 @@ impl BackupVerifier {
 }
 
 /// A backup download in progress.
-pub struct Download(StreamingBody);
+pub struct BackupDownload(StreamingBody);
 
-impl Download {
+impl BackupDownload {
     /// Returns the next chunk, or `None` at the end of the stream. Use [`BackupVerifier`] to detect
     /// a premature end.
     ///
     /// # Errors
     /// Returns a description of the failure if the connection breaks or times out.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
-        self.0.next(IDLE_TIMEOUT).await
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
+        self.0.next_chunk(IDLE_TIMEOUT).await
     }
 }
 
@@ -179,34 +179,34 @@ impl Client {
     ///
     /// # Errors
     /// No endpoint provides a backup.
-    pub async fn backup(&self, consistency: Consistency) -> Result<Download, Error> {
+    pub async fn backup(&self, consistency: Consistency) -> Result<BackupDownload, Error> {
         let call = Call::get(
             RequestKind::Read,
             consistency.add_to_query(Query::new("/v1/backup")).finish(),
         );
         let deadline = tokio::time::Instant::now() + self.options().request_timeout;
-        let mut attempts = Attempts::default();
+        let mut attempts = FailedAttempts::default();
         let mut endpoints: Vec<_> = self.endpoints().collect();
-        endpoints.rotate_left(self.preferred());
+        endpoints.rotate_left(self.preferred_endpoint());
         for (attempted, endpoint) in endpoints.iter().enumerate() {
-            let until = call.kind.deadline_for_attempt(
+            let attempt_deadline = call.kind.deadline_for_attempt(
                 tokio::time::Instant::now(),
                 deadline,
                 endpoints.len() - attempted,
             );
-            let failed = match self.open(endpoint, &call, until).await {
-                Ok((_, body)) => return Ok(Download(body)),
-                Err(failed) => failed,
+            let failure = match self.open_stream(endpoint, &call, attempt_deadline).await {
+                Ok((_, body)) => return Ok(BackupDownload(body)),
+                Err(failure) => failure,
             };
-            let next = failed.next(call.kind);
-            match failed {
-                AttemptError::NotANode(error) => return Err(error),
-                AttemptError::Rejected(problem) if next == RetryDecision::Stop => {
+            let decision = failure.retry_decision(call.kind);
+            match failure {
+                AttemptError::Fatal(error) => return Err(error),
+                AttemptError::Rejected(problem) if decision == RetryDecision::Stop => {
                     return Err(Error::Api(problem));
                 }
                 AttemptError::Rejected(problem) => attempts.record_rejection(endpoint, problem),
                 AttemptError::NotSent(reason) => attempts.record_not_sent(endpoint, reason),
-                AttemptError::Lost(reason) => {
+                AttemptError::ResponseLost(reason) => {
                     attempts.record_lost_response(endpoint, reason, false)
                 }
             }
@@ -225,7 +225,7 @@ mod tests {
         bytes
             .chunks(chunk_bytes)
             .for_each(|part| check.update(part));
-        assert_eq!(check.bytes(), bytes.len() as u64);
+        assert_eq!(check.bytes_processed(), bytes.len() as u64);
         check.finish()
     }
 
@@ -243,12 +243,12 @@ mod tests {
     #[test]
     fn detects_every_bit_flip_and_truncation() {
         let good = sample_backup(1);
-        for at in 0..good.len() {
-            assert!(check(&good[..at], 64).is_err(), "truncated at {at}");
+        for offset in 0..good.len() {
+            assert!(check(&good[..offset], 64).is_err(), "truncated at {offset}");
             for bit in 0..8 {
                 let mut damaged = good.clone();
-                damaged[at] ^= 1 << bit;
-                assert!(check(&damaged, 64).is_err(), "bit {bit} flipped at {at}");
+                damaged[offset] ^= 1 << bit;
+                assert!(check(&damaged, 64).is_err(), "bit {bit} flipped at {offset}");
             }
         }
     }

@@ -85,7 +85,7 @@ struct WireCondition {
 }
 
 #[derive(Serialize)]
-struct Request<'a> {
+struct BatchRequest<'a> {
     operations: &'a [Operation],
 }
 
@@ -121,7 +121,7 @@ impl Operation {
     }
 
     /// Appends an age to a list.
-    pub fn age(name: impl Into<String>, age: u8) -> Self {
+    pub fn append_age(name: impl Into<String>, age: u8) -> Self {
         Self(OperationBody::Age {
             name: name.into(),
             age,
@@ -161,9 +161,9 @@ impl Operation {
 
     /// Sets the TTL of a put. Has no effect on other operations.
     #[must_use]
-    pub fn ttl(mut self, time: Duration) -> Self {
+    pub fn ttl(mut self, duration: Duration) -> Self {
         if let OperationBody::Put { ttl, .. } = &mut self.0 {
-            *ttl = Some(format_ms(time));
+            *ttl = Some(format_ms(duration));
         }
         self
     }
@@ -188,17 +188,17 @@ impl Operation {
     }
 }
 
-/// Combines this result with the result of a retry.
-fn merge_retry(before: BatchOpResult, retried: BatchOpResult) -> BatchOpResult {
+/// Combines an earlier result with the result of a retry.
+fn merge_retry(previous: BatchOpResult, retried: BatchOpResult) -> BatchOpResult {
     let is_unknown = matches!(
-        &before,
+        &previous,
         BatchOpResult::Failed {
             outcome: Outcome::Unknown,
             ..
         }
     );
-    match (before.is_inconclusive(), is_unknown) {
-        (false, _) => before,
+    match (previous.is_inconclusive(), is_unknown) {
+        (false, _) => previous,
         (true, true) => with_unknown_outcome(retried),
         (true, false) => retried,
     }
@@ -241,11 +241,11 @@ impl Client {
     ) -> Result<Vec<BatchOpResult>, Error> {
         let started = Instant::now();
         let deadline = started + self.options().request_timeout.min(RETRY_WINDOW);
-        let mut known: Option<Vec<BatchOpResult>> = None;
+        let mut known_results: Option<Vec<BatchOpResult>> = None;
         // Whether a response was lost, in which case its writes may have been applied.
-        let mut is_lost = false;
-        for failures in 1.. {
-            let call = self.with_fences(request(operations, idempotency_key, false)?)?;
+        let mut is_response_lost = false;
+        for attempt_number in 1.. {
+            let call = self.with_fences(build_request(operations, idempotency_key, false)?)?;
             let mut call = Call {
                 kind: if idempotency_key.is_some() {
                     RequestKind::Batch
@@ -254,7 +254,7 @@ impl Client {
                 },
                 ..call
             };
-            if failures > 1 {
+            if attempt_number > 1 {
                 // Round up to whole seconds.
                 call.headers.insert(
                     IDEMPOTENCY_KEY_AGE,
@@ -265,19 +265,19 @@ impl Client {
                 .call_until(call, deadline)
                 .await
                 .and_then(|response| parse_results(&response, operations.len()));
-            let pause = retry::backoff_delay(failures, rand::random());
-            let is_last = idempotency_key.is_none() || Instant::now() + pause >= deadline;
+            let backoff = retry::backoff_delay(attempt_number, rand::random());
+            let is_last = idempotency_key.is_none() || Instant::now() + backoff >= deadline;
             match attempt {
                 Ok(results) => {
                     let results = results.into_iter().map(|result| {
-                        if is_lost {
+                        if is_response_lost {
                             with_unknown_outcome(result)
                         } else {
                             result
                         }
                     });
-                    let results: Vec<BatchOpResult> = match known {
-                        Some(known) => known
+                    let results: Vec<BatchOpResult> = match known_results {
+                        Some(known_results) => known_results
                             .into_iter()
                             .zip(results)
                             .map(|(before, retried)| merge_retry(before, retried))
@@ -287,21 +287,21 @@ impl Client {
                     if is_last || !results.iter().any(BatchOpResult::is_inconclusive) {
                         return Ok(results);
                     }
-                    known = Some(results);
+                    known_results = Some(results);
                 }
                 Err(error) => {
                     let is_unknown = error.outcome() == Outcome::Unknown;
                     if is_last || !is_unknown {
                         // Prefer the per-operation results of an earlier response to this error.
-                        return known.ok_or(error);
+                        return known_results.ok_or(error);
                     }
-                    is_lost = true;
-                    self.prefer((self.preferred() + 1) % self.endpoints().len());
+                    is_response_lost = true;
+                    self.set_preferred_endpoint((self.preferred_endpoint() + 1) % self.endpoints().len());
                 }
             }
-            sleep(pause).await;
+            sleep(backoff).await;
         }
-        Ok(known.unwrap_or_default())
+        Ok(known_results.unwrap_or_default())
     }
 }
 
@@ -310,19 +310,19 @@ impl Client {
 /// # Errors
 /// [`Error::Usage`] if encoding fails.
 pub fn to_cbor(operations: &[Operation]) -> Result<Vec<u8>, Error> {
-    cbor4ii::serde::to_vec(Vec::new(), &Request { operations })
+    cbor4ii::serde::to_vec(Vec::new(), &BatchRequest { operations })
         .map_err(|error| Error::Usage(format!("cannot encode the batch as CBOR: {error}")))
 }
 
 /// Builds the request for `operations`, using JSON if `is_json` is set and CBOR otherwise.
-pub fn request(
+pub fn build_request(
     operations: &[Operation],
     idempotency_key: Option<&IdempotencyKey>,
     is_json: bool,
 ) -> Result<Call, Error> {
     let call = Call::write(Method::POST, "/v1/batch", idempotency_key);
     if is_json {
-        call.json(&Request { operations })
+        call.json(&BatchRequest { operations })
     } else {
         call.cbor(to_cbor(operations)?)
     }
@@ -332,7 +332,7 @@ fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<Batch
     let BatchResponse { results } = response.json()?;
     match results.len() == operations {
         true => Ok(results),
-        false => Err(response.unexpected(format!(
+        false => Err(response.protocol_error(format!(
             "{} results for {operations} operations",
             results.len()
         ))),
@@ -352,11 +352,11 @@ mod tests {
                 .only_if(Condition::Absent),
             Operation::delete("a").only_if(Condition::Revision(7)),
             Operation::add("n", -1),
-            Operation::age("Ada", 36),
+            Operation::append_age("Ada", 36),
             Operation::get("a"),
         ];
         assert_eq!(
-            serde_json::to_string(&Request {
+            serde_json::to_string(&BatchRequest {
                 operations: &operations
             })
             .unwrap(),

@@ -107,7 +107,7 @@ pub enum State {
 
 impl ClusterStatus {
     /// Returns the number of voters.
-    pub fn voters(&self) -> usize {
+    pub fn voter_count(&self) -> usize {
         self.members
             .iter()
             .filter(|member| member.role == Role::Voter)
@@ -115,7 +115,7 @@ impl ClusterStatus {
     }
 
     /// Returns the number of voters that the responding node can reach, including itself.
-    pub fn voters_reachable(&self) -> usize {
+    pub fn reachable_voter_count(&self) -> usize {
         let reachable =
             |member: &&Member| member.role == Role::Voter && member.state != State::Unreachable;
         self.members.iter().filter(reachable).count()
@@ -123,7 +123,7 @@ impl ClusterStatus {
 
     /// Returns the number of voters needed to commit a write.
     pub fn quorum(&self) -> usize {
-        self.voters() / 2 + 1
+        self.voter_count() / 2 + 1
     }
 }
 

@@ -68,9 +68,9 @@ pub(crate) enum TransportError {
     /// No part of the request was sent, so it is safe to send elsewhere.
     NotSent(String),
     /// At least part of the request may have reached the server.
-    Sent(String),
+    MaybeSent(String),
     /// The endpoint's response exceeds the size limit.
-    TooLarge(Endpoint, String),
+    ResponseTooLarge(Endpoint, String),
 }
 
 impl ConnectionPool {
@@ -97,7 +97,7 @@ impl ConnectionPool {
 
     /// Sends `request` and streams the body if the status is 200. Any other response is read
     /// completely. `deadline` applies to the headers, and to the body of a non-200 response.
-    pub(crate) async fn open(
+    pub(crate) async fn open_stream(
         &self,
         request: Request<Body>,
         deadline: Instant,
@@ -128,8 +128,8 @@ impl ConnectionPool {
         options: &Options,
     ) -> Result<(SendRequest<Body>, Response<Incoming>), TransportError> {
         loop {
-            let reused = self.reuse(deadline).await;
-            let fresh = reused.is_none();
+            let reused = self.take_idle(deadline).await;
+            let is_new_connection = reused.is_none();
             let mut connection = match reused {
                 Some(connection) => connection,
                 None => self
@@ -138,24 +138,24 @@ impl ConnectionPool {
                     .map_err(TransportError::NotSent)?,
             };
             match timeout_at(deadline, connection.try_send_request(request)).await {
-                Err(_) => return Err(TransportError::Sent("the request timed out".to_owned())),
+                Err(_) => return Err(TransportError::MaybeSent("the request timed out".to_owned())),
                 Ok(Ok(response)) => return Ok((connection, response)),
-                Ok(Err(mut failed)) => match failed.take_message() {
+                Ok(Err(mut send_error)) => match send_error.take_message() {
                     // hyper returns the request only if none of it was written. The server may have
                     // closed an idle connection, so retry on the next one. The loop terminates
                     // because each iteration consumes one idle connection.
-                    Some(unsent) if !fresh => {
+                    Some(unsent) if !is_new_connection => {
                         request = unsent;
                         continue;
                     }
                     unsent => {
-                        let (error, endpoint) = (failed.error(), &self.endpoint);
-                        return Err(match tls_rejection(error, endpoint).filter(|_| fresh) {
+                        let (error, endpoint) = (send_error.error(), &self.endpoint);
+                        return Err(match tls_rejection(error, endpoint).filter(|_| is_new_connection) {
                             Some(reason) => TransportError::NotSent(reason),
                             None if unsent.is_some() => {
                                 TransportError::NotSent(describe_error(error))
                             }
-                            None => TransportError::Sent(describe_error(error)),
+                            None => TransportError::MaybeSent(describe_error(error)),
                         });
                     }
                 },
@@ -175,7 +175,7 @@ impl ConnectionPool {
         let body = Limited::new(body, options.response_bytes_max);
         let body = match timeout_at(deadline, body.collect()).await {
             Err(_) => {
-                return Err(TransportError::Sent(
+                return Err(TransportError::MaybeSent(
                     "reading the response body timed out".to_owned(),
                 ));
             }
@@ -184,10 +184,10 @@ impl ConnectionPool {
                     "the response exceeds the limit of {} bytes",
                     options.response_bytes_max
                 );
-                return Err(TransportError::TooLarge(self.endpoint.clone(), reason));
+                return Err(TransportError::ResponseTooLarge(self.endpoint.clone(), reason));
             }
             Ok(Err(error)) => {
-                return Err(TransportError::Sent(format!(
+                return Err(TransportError::MaybeSent(format!(
                     "reading the response failed: {error}"
                 )));
             }
@@ -203,7 +203,7 @@ impl ConnectionPool {
     }
 
     /// Takes an idle connection that is still open from the pool.
-    async fn reuse(&self, deadline: Instant) -> Option<SendRequest<Body>> {
+    async fn take_idle(&self, deadline: Instant) -> Option<SendRequest<Body>> {
         loop {
             let mut connection = self
                 .idle
@@ -223,7 +223,7 @@ impl ConnectionPool {
         deadline: Instant,
         options: &Options,
     ) -> Result<SendRequest<Body>, String> {
-        let limit = options
+        let connect_timeout = options
             .connect_timeout
             .min(deadline.saturating_duration_since(Instant::now()));
         let connecting = async {
@@ -240,11 +240,11 @@ impl ConnectionPool {
                 None => start_http(PlaintextStream::new(stream)).await,
             }
         };
-        match timeout(limit, connecting).await {
+        match timeout(connect_timeout, connecting).await {
             Ok(connected) => connected,
             Err(_) => Err(format!(
                 "connect timed out after {}",
-                format_duration(limit)
+                format_duration(connect_timeout)
             )),
         }
     }
@@ -277,7 +277,7 @@ where
 impl StreamingBody {
     /// Returns the next chunk, or `None` at the end of the body. Fails if the connection breaks or
     /// no data arrives within `idle_timeout`. Cancel safe.
-    pub(crate) async fn next(&mut self, idle_timeout: Duration) -> Result<Option<Bytes>, String> {
+    pub(crate) async fn next_chunk(&mut self, idle_timeout: Duration) -> Result<Option<Bytes>, String> {
         loop {
             let frame = match timeout(idle_timeout, self.body.frame()).await {
                 Err(_) => {
@@ -318,13 +318,13 @@ fn describe_error(error: &hyper::Error) -> String {
     if error.is_incomplete_message() {
         return "the connection closed before a response arrived".to_owned();
     }
-    io_error(error).map_or_else(|| error.to_string(), describe_io_error)
+    find_io_error(error).map_or_else(|| error.to_string(), describe_io_error)
 }
 
 /// Describes a TLS-related rejection of a new connection, which means that no request was
 /// processed. Returns `None` for other errors.
 fn tls_rejection(error: &hyper::Error, endpoint: &Endpoint) -> Option<String> {
-    let error = io_error(error)?;
+    let error = find_io_error(error)?;
     if is_tls_expected(error) {
         return Some(format!(
             "the endpoint requires TLS: use https://{}",
@@ -335,7 +335,7 @@ fn tls_rejection(error: &hyper::Error, endpoint: &Endpoint) -> Option<String> {
 }
 
 /// Returns the first I/O error in the source chain.
-fn io_error(error: &hyper::Error) -> Option<&std::io::Error> {
+fn find_io_error(error: &hyper::Error) -> Option<&std::io::Error> {
     let mut source = std::error::Error::source(error);
     while let Some(inner) = source {
         if let Some(error) = inner.downcast_ref() {

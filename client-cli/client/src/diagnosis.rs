@@ -25,7 +25,7 @@ impl Client {
         match Problem::parse(status, &response.headers, &response.body) {
             Some(problem) => Err(Error::Api(Box::new(problem))),
             None if status == 200 => response.json(),
-            None => Err(response.unexpected(format!("status {status}"))),
+            None => Err(response.protocol_error(format!("status {status}"))),
         }
     }
 }

@@ -44,7 +44,7 @@ pub enum Error {
     #[error("events were missed: {}", .problem.detail)]
     Compacted {
         /// The oldest revision after which a watch can resume, if a node reported it.
-        oldest: Option<u64>,
+        oldest_revision: Option<u64>,
         /// The error returned by the last node.
         problem: Box<Problem>,
     },
@@ -99,7 +99,7 @@ pub struct Problem {
 
 /// A problem document on the wire. Every field is optional, because a proxy may have generated it.
 #[derive(Deserialize)]
-struct Document {
+struct ProblemDocument {
     status: Option<u16>,
     title: Option<String>,
     detail: Option<String>,
@@ -146,7 +146,7 @@ impl Problem {
         if !media_type.eq_ignore_ascii_case(PROBLEM_JSON) {
             return None;
         }
-        let document: Document = serde_json::from_slice(body).ok()?;
+        let document: ProblemDocument = serde_json::from_slice(body).ok()?;
         Some(Self {
             status: document.status.unwrap_or(status),
             title: document.title.unwrap_or_else(|| format!("status {status}")),
@@ -167,10 +167,7 @@ impl Problem {
         })
     }
 
-    /// Returns whether this rejection also determines the outcome of all earlier attempts with the
-    /// same idempotency key. That is the case if it depends only on the request, or if it is the
-    /// response cached under the key. Rejections that depend on the node's state or on the
-    /// principal do not.
+    /// Returns whether this rejection also determines the outcome of all earlier attempts with the same idempotency key. This holds if the rejection depends only on the request, or is the response cached under the key. It does not hold if the rejection depends on the node's state or on the principal.
     pub(crate) fn is_definitive(&self) -> bool {
         match self.status {
             400 | 412 | 413 | 414 | 415 | 422 | 431 => true,

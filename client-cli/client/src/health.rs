@@ -33,13 +33,13 @@ pub struct Check {
 impl Client {
     /// Probes whether the node at `endpoint` is ready for traffic. Returns [`Error::Unreachable`]
     /// if it does not respond.
-    pub async fn ready(&self, endpoint: &Endpoint) -> Result<Health, Error> {
+    pub async fn check_readiness(&self, endpoint: &Endpoint) -> Result<Health, Error> {
         self.probe(endpoint, "/readyz?verbose").await
     }
 
     /// Probes whether the process at `endpoint` is alive. Returns [`Error::Unreachable`] if it does
     /// not respond.
-    pub async fn live(&self, endpoint: &Endpoint) -> Result<Health, Error> {
+    pub async fn check_liveness(&self, endpoint: &Endpoint) -> Result<Health, Error> {
         self.probe(endpoint, "/livez?verbose").await
     }
 
@@ -63,13 +63,13 @@ impl Client {
             }),
             503 => Ok(Health {
                 healthy: false,
-                checks: failing_checks(&response),
+                checks: parse_not_ready_checks(&response),
                 cluster_id,
                 latency,
             }),
             status => match Problem::parse(status, &response.headers, &response.body) {
                 Some(problem) => Err(Error::Api(Box::new(problem))),
-                None => Err(response.unexpected(format!("status {status}"))),
+                None => Err(response.protocol_error(format!("status {status}"))),
             },
         }
     }
@@ -77,7 +77,7 @@ impl Client {
 
 impl Health {
     /// Returns the name and reason of each failing check.
-    pub fn failing(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn failing_checks(&self) -> impl Iterator<Item = (&str, &str)> {
         self.checks
             .iter()
             .filter_map(|check| Some((check.name.as_str(), check.failure.as_deref()?)))
@@ -111,7 +111,7 @@ fn parse_check(line: &str) -> Option<Check> {
 
 /// Parses the checks of a not-ready response. The result always contains at least one failing
 /// check.
-fn failing_checks(response: &HttpResponse) -> Vec<Check> {
+fn parse_not_ready_checks(response: &HttpResponse) -> Vec<Check> {
     let mut results = parse_checks(&response.body);
     if results.iter().all(|check| check.failure.is_none()) {
         let reason = match Problem::parse(503, &response.headers, &response.body) {

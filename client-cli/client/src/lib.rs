@@ -22,16 +22,16 @@
 //! # async fn example() -> Result<(), crate::error::Error> {
 //! use crate::client::Client;
 //! use crate::idempotency::IdempotencyKey;
-//! use crate::kv::{Condition, Consistency, Put};
+//! use crate::kv::{Condition, Consistency, PutOptions};
 //! use crate::options::Options;
 //!
 //! let addresses = ["127.0.0.1:8080", "127.0.0.1:8081"];
 //! let endpoints = addresses.iter().flat_map(|text| text.parse()).collect();
 //! let client = Client::new(endpoints, Options::default())?;
-//! let options = Put {
+//! let options = PutOptions {
 //!     only_if: Some(Condition::Absent),
 //!     idempotency_key: Some(IdempotencyKey::random()),
-//!     ..Put::default()
+//!     ..PutOptions::default()
 //! };
 //! let written = client.kv_put("greeting", "hello", &options).await?;
 //! let found = client.kv_get("greeting", Consistency::Linearizable).await?;

@@ -15,14 +15,14 @@ use crate::retry::RequestKind;
 
 /// Options for listing keys. The default lists all keys in byte order, without values.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct List {
+pub struct ListOptions {
     /// Key prefix. An empty prefix matches all keys.
     pub prefix: String,
     /// The key after which to start, in listing order.
     pub after: Option<String>,
     /// Maximum number of keys per page, from 1 to [`PAGE_KEYS_MAX`], or `None` for the server's
     /// default. A page is also limited to 4 MiB.
-    pub page_keys: Option<u16>,
+    pub page_keys_max: Option<u16>,
     /// Whether to include values.
     pub values: bool,
     /// Whether to list keys in descending order.
@@ -38,7 +38,7 @@ pub struct Page {
     pub revision: u64,
     /// The keys, in order.
     pub items: Vec<Item>,
-    /// The value of [`List::after`] for the next page, or `None` on the last page.
+    /// The value of [`ListOptions::after`] for the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
@@ -68,7 +68,7 @@ pub struct Item {
 pub struct Paginator {
     client: Client,
     /// The options for the next page.
-    list: List,
+    options: ListOptions,
     /// Minimum revision of the next page.
     min_revision: u64,
     /// Remaining items of the current page.
@@ -79,15 +79,15 @@ pub struct Paginator {
 
 impl Client {
     /// Returns the first page of a listing.
-    pub async fn kv_list(&self, list: &List) -> Result<Page, Error> {
+    pub async fn kv_list(&self, list: &ListOptions) -> Result<Page, Error> {
         self.kv_page(list, 0).await
     }
 
     /// Returns a paginator that fetches pages on demand.
-    pub fn kv_paginate(&self, list: List) -> Paginator {
+    pub fn kv_paginate(&self, list: ListOptions) -> Paginator {
         Paginator {
             client: self.clone(),
-            list,
+            options: list,
             min_revision: 0,
             items: Vec::new().into_iter(),
             is_done: false,
@@ -95,7 +95,7 @@ impl Client {
     }
 
     /// Fetches a page that reflects at least `min_revision`.
-    async fn kv_page(&self, list: &List, min_revision: u64) -> Result<Page, Error> {
+    async fn kv_page(&self, list: &ListOptions, min_revision: u64) -> Result<Page, Error> {
         let page: KeyPage<'_> = self
             .call(Call::get(RequestKind::Read, list.path(min_revision)))
             .await?
@@ -108,7 +108,7 @@ impl Client {
     }
 }
 
-impl List {
+impl ListOptions {
     fn path(&self, min_revision: u64) -> String {
         let mut query = self
             .consistency
@@ -116,7 +116,7 @@ impl List {
         if let Some(after) = &self.after {
             query = query.with("after", after);
         }
-        if let Some(limit) = self.page_keys {
+        if let Some(limit) = self.page_keys_max {
             query = query.with("limit", &limit.to_string());
         }
         for (name, enabled) in [("values", self.values), ("reverse", self.reverse)] {
@@ -152,10 +152,10 @@ impl Paginator {
         if self.is_done {
             return Ok(None);
         }
-        let page = self.client.kv_page(&self.list, self.min_revision).await?;
+        let page = self.client.kv_page(&self.options, self.min_revision).await?;
         self.min_revision = self.min_revision.max(page.revision);
         match &page.next {
-            Some(next) => self.list.after = Some(next.clone()),
+            Some(next) => self.options.after = Some(next.clone()),
             None => self.is_done = true,
         }
         Ok(Some(page))
@@ -180,17 +180,17 @@ impl From<KeyItem<'_>> for Item {
 mod tests {
     use std::time::Duration;
 
-    use super::{Item, List, PAGE_KEYS_MAX};
+    use super::{Item, ListOptions, PAGE_KEYS_MAX};
     use crate::kv::Consistency;
     use crate::mock_server::{MockServer, json};
 
     #[test]
     fn encodes_options_in_query() {
-        assert_eq!(List::default().path(0), "/v1/kv?prefix=");
-        let list = List {
+        assert_eq!(ListOptions::default().path(0), "/v1/kv?prefix=");
+        let list = ListOptions {
             prefix: "a/".into(),
             after: Some("a/b c".into()),
-            page_keys: Some(PAGE_KEYS_MAX),
+            page_keys_max: Some(PAGE_KEYS_MAX),
             values: true,
             reverse: true,
             consistency: Consistency::MaxStaleness(Duration::from_millis(1500)),
@@ -199,9 +199,9 @@ mod tests {
             list.path(7),
             "/v1/kv?prefix=a%2F&max_staleness=1500ms&after=a%2Fb%20c&limit=1000&values=true&reverse=true&at=7"
         );
-        let local = List {
+        let local = ListOptions {
             consistency: Consistency::Local,
-            ..List::default()
+            ..ListOptions::default()
         };
         assert_eq!(local.path(0), "/v1/kv?prefix=&consistency=local");
     }
@@ -224,7 +224,7 @@ mod tests {
             json(&format!(r#"{{"revision":9,"items":[{last}],"next":null}}"#)),
         ])
         .await;
-        let mut paginator = server.client().kv_paginate(List::default());
+        let mut paginator = server.client().kv_paginate(ListOptions::default());
         let mut keys = Vec::new();
         let mut found = None;
         while let Some(item) = paginator.next().await.unwrap() {
@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(found, Some(expected));
         assert_eq!(paginator.next().await.unwrap(), None);
         assert_eq!(
-            server.lines(),
+            server.request_lines(),
             [
                 "GET /v1/kv?prefix=",
                 "GET /v1/kv?prefix=&after=b&at=9",

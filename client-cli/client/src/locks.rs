@@ -18,9 +18,8 @@ use crate::retry::RequestKind;
 use crate::sessions::Session;
 use crate::wire::format_ms;
 
-/// Maximum wait per request. The session keeps its queue entry between requests, so an unresponsive
-/// node delays it by no more than this.
-const WAIT_PER_REQUEST: Duration = Duration::from_secs(10);
+/// Maximum wait per request. The session keeps its queue entry between requests, so an unresponsive node delays the acquisition by at most this long.
+const WAIT_PER_REQUEST_MAX: Duration = Duration::from_secs(10);
 
 /// Parameters for acquiring a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +48,7 @@ pub type Lock = hearth_api::locks::Lock<'static>;
 
 impl Client {
     /// Returns the holders and waiters of a lock.
-    pub async fn lock(&self, name: &str) -> Result<Lock, Error> {
+    pub async fn get_lock(&self, name: &str) -> Result<Lock, Error> {
         self.call(Call::get(
             RequestKind::Read,
             resource_path("/v1/locks", "lock", name)?,
@@ -59,8 +58,8 @@ impl Client {
     }
 
     /// Returns all held locks whose names start with `prefix`.
-    pub async fn locks(&self, prefix: &str) -> Result<Vec<Lock>, Error> {
-        let (mut all, mut after) = (Vec::new(), None::<String>);
+    pub async fn list_locks(&self, prefix: &str) -> Result<Vec<Lock>, Error> {
+        let (mut locks, mut after) = (Vec::new(), None::<String>);
         loop {
             let mut path = Query::new("/v1/locks")
                 .with("prefix", prefix)
@@ -72,10 +71,10 @@ impl Client {
                 .call(Call::get(RequestKind::Read, path.finish()))
                 .await?
                 .json()?;
-            all.extend(page.items);
+            locks.extend(page.items);
             after = page.next.map(Into::into);
             if after.is_none() {
-                return Ok(all);
+                return Ok(locks);
             }
         }
     }
@@ -130,7 +129,7 @@ impl Client {
         let path = Query::new(resource_path("/v1/locks", "lock", name)?)
             .with("session", &session.to_string())
             .finish();
-        match self.write_once(Method::DELETE, path).await {
+        match self.write_idempotent(Method::DELETE, path).await {
             Ok(_) => Ok(true),
             Err(error) if error.has_code(Code::LockLost.as_str()) => Ok(false),
             Err(error) => Err(error),
@@ -152,8 +151,8 @@ impl Session {
         loop {
             let remaining =
                 deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let wait = remaining.map_or(WAIT_PER_REQUEST, |remaining| {
-                remaining.min(WAIT_PER_REQUEST)
+            let wait = remaining.map_or(WAIT_PER_REQUEST_MAX, |remaining| {
+                remaining.min(WAIT_PER_REQUEST_MAX)
             });
             match self
                 .client()
@@ -168,7 +167,7 @@ impl Session {
                 }
                 result => return result,
             }
-            if wait < WAIT_PER_REQUEST {
+            if wait < WAIT_PER_REQUEST_MAX {
                 self.client().release_lock(name, self.id()).await?;
                 return Ok(None);
             }
@@ -204,11 +203,11 @@ mod tests {
             Options::default(),
         );
         let client = client.unwrap().fenced("outer/1".parse().unwrap());
-        let new = NewSession {
+        let new_session = NewSession {
             ttl: Duration::from_secs(3600),
             name: String::new(),
         };
-        let session = client.keep_session(&new).await.unwrap();
+        let session = client.open_session_with_keepalive(&new_session).await.unwrap();
         assert_eq!(
             session
                 .lock("job", &LockRequest::default(), None)

@@ -1,6 +1,6 @@
 //! Log lines of all members, merged by timestamp: `GET /v1/logs`.
 //!
-//! If its stream breaks, [`Logs`] resumes at another endpoint. It requests the lines since shortly
+//! If its stream breaks, [`LogStream`] resumes at another endpoint. It requests the lines since shortly
 //! before the last one received and skips duplicates. Lines can still be lost, because each node
 //! buffers a limited number and the lines of a node that is down are unavailable.
 
@@ -26,7 +26,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum line length, larger than any line that a node logs.
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// Time before the last line from which a stream resumes, to allow for clock skew between nodes.
-const OVERLAP: Duration = Duration::from_secs(10);
+const RESUME_OVERLAP: Duration = Duration::from_secs(10);
 /// Number of recent lines tracked for deduplication. Equal to the maximum number that a node
 /// returns at once.
 const DEDUP_WINDOW_LINES: usize = 10_000;
@@ -79,7 +79,7 @@ pub enum LogEvent {
 }
 
 /// A stream of log lines.
-pub struct Logs {
+pub struct LogStream {
     client: Client,
     options: LogsOptions,
     stream: Option<Stream>,
@@ -89,12 +89,12 @@ pub struct Logs {
 }
 
 struct Stream {
-    index: usize,
+    endpoint_index: usize,
     endpoint: Endpoint,
     body: StreamingBody,
     /// Received bytes that have not yet been returned as a line.
     buffer: BytesMut,
-    opened: Instant,
+    opened_at: Instant,
     has_delivered: bool,
     /// Whether the stream may start by repeating lines from the previous stream.
     resumed: bool,
@@ -109,10 +109,10 @@ struct DeliveredLines {
 }
 
 impl Client {
-    /// Creates a log stream. No request is sent until the first call to [`Logs::next`].
-    pub fn logs(&self, options: LogsOptions) -> Logs {
+    /// Creates a log stream. No request is sent until the first call to [`LogStream::next`].
+    pub fn logs(&self, options: LogsOptions) -> LogStream {
         let opener = StreamOpener::new(self);
-        Logs {
+        LogStream {
             client: self.clone(),
             options,
             stream: None,
@@ -122,7 +122,7 @@ impl Client {
     }
 }
 
-impl Logs {
+impl LogStream {
     /// Waits for the next event. This method is cancel safe.
     ///
     /// Fails with [`Error::Unreachable`] or [`Error::Api`] if a stream cannot be opened in time,
@@ -155,9 +155,9 @@ impl Logs {
             }
         };
         let endpoint = stream.endpoint.clone();
-        let quality = stream_opener::StreamQuality::classify(stream.opened, stream.has_delivered);
+        let quality = stream_opener::StreamQuality::classify(stream.opened_at, stream.has_delivered);
         self.opener
-            .resume(stream.index, quality, self.options.reconnect_timeout);
+            .prepare_reconnect(stream.endpoint_index, quality, self.options.reconnect_timeout);
         self.stream = None;
         Ok(LogEvent::Disconnected {
             endpoint,
@@ -178,11 +178,11 @@ impl Logs {
             self.delivered.time_range.is_some(),
         );
         self.stream = Some(Stream {
-            index,
+            endpoint_index: index,
             endpoint: endpoint.clone(),
             body,
             buffer,
-            opened,
+            opened_at: opened,
             has_delivered: false,
             resumed,
         });
@@ -199,8 +199,8 @@ impl Logs {
             limit,
             ..
         } = &self.options;
-        let resumed = self.delivered.resume_since();
-        let limit = if resumed.is_some() {
+        let resume_since = self.delivered.resume_since();
+        let limit = if resume_since.is_some() {
             Some(DEDUP_WINDOW_LINES.to_string())
         } else {
             limit.map(|n| n.to_string())
@@ -209,7 +209,7 @@ impl Logs {
             ("follow", follow.then(|| "true".to_owned())),
             ("node", node.clone()),
             ("level", level.clone()),
-            ("since", resumed.or_else(|| since.clone())),
+            ("since", resume_since.or_else(|| since.clone())),
             ("request_id", request_id.clone()),
             ("limit", limit),
         ];
@@ -239,7 +239,7 @@ impl Stream {
                     "log line exceeds the limit of {LINE_BYTES_MAX} bytes"
                 ));
             }
-            match self.body.next(IDLE_TIMEOUT).await? {
+            match self.body.next_chunk(IDLE_TIMEOUT).await? {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
                 None => return Ok(None),
             }
@@ -280,7 +280,7 @@ impl DeliveredLines {
     fn resume_since(&self) -> Option<String> {
         let (first, last) = self.time_range.as_ref()?;
         let last = humantime::parse_rfc3339_weak(last).ok()?;
-        let overlapping = humantime::format_rfc3339_micros(last.checked_sub(OVERLAP)?).to_string();
+        let overlapping = humantime::format_rfc3339_micros(last.checked_sub(RESUME_OVERLAP)?).to_string();
         // Lines older than the first delivered line were not requested.
         Some(overlapping.max(first.clone()))
     }
@@ -333,7 +333,7 @@ mod tests {
         }
         assert_eq!((received, disconnects), (lines, 2));
         assert_eq!(
-            server.lines(),
+            server.request_lines(),
             [
                 "GET /v1/logs?follow=true&request_id=a%20b&limit=3",
                 "GET \

@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
 
-const MEMBERS: &str = "/v1/cluster/members";
+const MEMBERS_PATH: &str = "/v1/cluster/members";
 
 /// A membership change. Members are identified by name or ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub enum MembershipChange {
     },
     /// Transfers leadership to the given voter or, if `None`, to the voter with the most up-to-date
     /// log.
-    Transfer(Option<String>),
+    TransferLeadership(Option<String>),
     /// Raises the cluster's feature level to the highest that all members support.
     Upgrade,
 }
@@ -54,7 +54,7 @@ impl Client {
     /// A rejection by the leader is final, even if the change could succeed later. The request is
     /// retried only while there is no leader. After [`Error::OutcomeUnknown`], check the membership
     /// before retrying.
-    pub async fn change_members(
+    pub async fn change_membership(
         &self,
         change: &MembershipChange,
         mode: ChangeMode,
@@ -72,7 +72,7 @@ impl Client {
         let call = match change {
             MembershipChange::Add(member) => call.json(member)?,
             MembershipChange::UpdateAddress { address, .. } => call.json(address)?,
-            MembershipChange::Transfer(to) => call.json(&NewLeader { to: to.clone() })?,
+            MembershipChange::TransferLeadership(to) => call.json(&NewLeader { to: to.clone() })?,
             MembershipChange::Promote(_)
             | MembershipChange::Demote(_)
             | MembershipChange::Remove(_)
@@ -90,14 +90,14 @@ impl Client {
 impl MembershipChange {
     /// Returns the HTTP method and path for this change.
     fn route(&self) -> Result<(Method, String), Error> {
-        let member_path = |member: &str, tail| Ok(resource_path(MEMBERS, "member", member)? + tail);
+        let member_path = |member: &str, tail| Ok(resource_path(MEMBERS_PATH, "member", member)? + tail);
         Ok(match self {
-            Self::Add(_) => (Method::POST, MEMBERS.to_owned()),
+            Self::Add(_) => (Method::POST, MEMBERS_PATH.to_owned()),
             Self::Promote(member) => (Method::POST, member_path(member, "/promote")?),
             Self::Demote(member) => (Method::POST, member_path(member, "/demote")?),
             Self::Remove(member) => (Method::DELETE, member_path(member, "")?),
             Self::UpdateAddress { member, .. } => (Method::PUT, member_path(member, "/address")?),
-            Self::Transfer(_) => (Method::POST, "/v1/cluster/leader".to_owned()),
+            Self::TransferLeadership(_) => (Method::POST, "/v1/cluster/leader".to_owned()),
             Self::Upgrade => (Method::POST, "/v1/cluster/upgrade".to_owned()),
         })
     }

@@ -109,7 +109,7 @@ impl MockServer {
     }
 
     /// Returns the request lines received so far.
-    pub fn lines(&self) -> Vec<String> {
+    pub fn request_lines(&self) -> Vec<String> {
         self.requests()
             .into_iter()
             .map(|request| request.line)

@@ -21,7 +21,7 @@ use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
 use crate::wire::format_ms;
 
-const SESSIONS: &str = "/v1/sessions";
+const SESSIONS_PATH: &str = "/v1/sessions";
 /// Maximum number of initial renewals spent on finding a node that responds promptly.
 const INITIAL_RENEWALS_MAX: usize = 3;
 /// Delay before a failed renewal is retried.
@@ -41,13 +41,13 @@ pub type SessionInfo = hearth_api::sessions::SessionInfo<'static>;
 
 impl Client {
     /// Opens a session and returns its ID. The session expires unless it is renewed.
-    pub async fn open_session(&self, new: &NewSession) -> Result<u64, Error> {
-        let path = Query::new(SESSIONS)
-            .with("ttl", &format_ms(new.ttl))
-            .with("name", &new.name)
+    pub async fn open_session(&self, new_session: &NewSession) -> Result<u64, Error> {
+        let path = Query::new(SESSIONS_PATH)
+            .with("ttl", &format_ms(new_session.ttl))
+            .with("name", &new_session.name)
             .finish();
         Ok(self
-            .write_once(Method::POST, path)
+            .write_idempotent(Method::POST, path)
             .await?
             .json::<OpenedSession>()?
             .session)
@@ -56,7 +56,7 @@ impl Client {
     /// Renews a session for a full TTL, measured from the time the request is sent. Returns `false`
     /// if the session no longer exists. Gives up at `deadline`.
     pub async fn renew_session(&self, id: u64, deadline: Instant) -> Result<bool, Error> {
-        let path = format!("{SESSIONS}/{id}/keepalive");
+        let path = format!("{SESSIONS_PATH}/{id}/keepalive");
         // A renewal is as safe to retry as a read.
         let call = Call {
             method: Method::POST,
@@ -72,8 +72,8 @@ impl Client {
     /// Closes a session, deleting its keys and releasing its locks. Returns `false` if the session
     /// no longer exists.
     pub async fn close_session(&self, id: u64) -> Result<bool, Error> {
-        let path = resource_path(SESSIONS, "session", &id.to_string())?;
-        match self.write_once(Method::DELETE, path).await {
+        let path = resource_path(SESSIONS_PATH, "session", &id.to_string())?;
+        match self.write_idempotent(Method::DELETE, path).await {
             Ok(_) => Ok(true),
             Err(error) if error.has_code("session_not_found") => Ok(false),
             Err(error) => Err(error),
@@ -81,10 +81,10 @@ impl Client {
     }
 
     /// Returns all sessions, oldest first.
-    pub async fn sessions(&self) -> Result<Vec<SessionInfo>, Error> {
+    pub async fn list_sessions(&self) -> Result<Vec<SessionInfo>, Error> {
         let (mut all, mut after) = (Vec::new(), 0);
         loop {
-            let path = Query::new(SESSIONS)
+            let path = Query::new(SESSIONS_PATH)
                 .with("after", &after.to_string())
                 .with("limit", "1000")
                 .finish();
@@ -101,17 +101,17 @@ impl Client {
     }
 
     /// Opens a session and renews it in the background until the returned handle is dropped.
-    pub async fn keep_session(&self, new: &NewSession) -> Result<Session, Error> {
-        let sent = Instant::now();
-        let id = self.open_session(new).await?;
-        let grace_period = default_grace_period(new.ttl);
+    pub async fn open_session_with_keepalive(&self, new_session: &NewSession) -> Result<Session, Error> {
+        let sent_at = Instant::now();
+        let id = self.open_session(new_session).await?;
+        let grace_period = default_grace_period(new_session.ttl);
         // A slow endpoint may have used up much of the session's guaranteed lifetime.
-        if sent.elapsed() >= renewal_interval(new.ttl, grace_period)
-            && let Some(session) = self.resume_session(id, new.ttl, grace_period).await?
+        if sent_at.elapsed() >= renewal_interval(new_session.ttl, grace_period)
+            && let Some(session) = self.resume_session(id, new_session.ttl, grace_period).await?
         {
             return Ok(session);
         }
-        Ok(Session::start(self, id, sent, new.ttl, grace_period))
+        Ok(Session::start(self, id, sent_at, new_session.ttl, grace_period))
     }
 
     /// Renews an existing session immediately and keeps renewing it in the background. Returns
@@ -123,20 +123,20 @@ impl Client {
         ttl: Duration,
         grace_period: Duration,
     ) -> Result<Option<Session>, Error> {
-        let mut sent = Instant::now();
+        let mut sent_at = Instant::now();
         for _ in 0..INITIAL_RENEWALS_MAX {
-            sent = Instant::now();
+            sent_at = Instant::now();
             if !self
-                .renew_session(id, sent + self.options().request_timeout)
+                .renew_session(id, sent_at + self.options().request_timeout)
                 .await?
             {
                 return Ok(None);
             }
-            if sent.elapsed() < renewal_interval(ttl, grace_period) {
+            if sent_at.elapsed() < renewal_interval(ttl, grace_period) {
                 break;
             }
         }
-        Ok(Some(Session::start(self, id, sent, ttl, grace_period)))
+        Ok(Some(Session::start(self, id, sent_at, ttl, grace_period)))
     }
 }
 
@@ -185,12 +185,12 @@ impl Session {
     fn start(
         client: &Client,
         id: u64,
-        renewed: Instant,
+        renewed_at: Instant,
         ttl: Duration,
         grace_period: Duration,
     ) -> Self {
-        let (sender, state) = watch::channel(SessionState::Alive(renewed + ttl));
-        let task = tokio::spawn(renew(client.clone(), id, ttl, grace_period, sender));
+        let (sender, state) = watch::channel(SessionState::Alive(renewed_at + ttl));
+        let task = tokio::spawn(run_keepalive(client.clone(), id, ttl, grace_period, sender));
         Self {
             client: client.clone(),
             id,
@@ -234,7 +234,7 @@ impl Session {
     ///
     /// Returns the reason and the time until which no other session can acquire its locks. Any work
     /// that depends on the session must stop by then.
-    pub async fn lost(&self) -> (String, Instant) {
+    pub async fn wait_lost(&self) -> (String, Instant) {
         let mut state = self.state.clone();
         match state
             .wait_for(|state| matches!(state, SessionState::Lost { .. }))
@@ -266,7 +266,7 @@ impl Drop for Session {
     }
 }
 
-async fn renew(
+async fn run_keepalive(
     client: Client,
     id: u64,
     ttl: Duration,
@@ -288,8 +288,8 @@ async fn renew(
     loop {
         let deadline = valid_until - grace_period;
         sleep_until(next_renewal.min(deadline)).await;
-        let sent = Instant::now();
-        if sent >= deadline {
+        let sent_at = Instant::now();
+        if sent_at >= deadline {
             let reason = last_error
                 .map_or("this process was suspended".to_owned(), |error: Error| {
                     error.to_string()
@@ -302,7 +302,7 @@ async fn renew(
         }
         match client.renew_session(id, deadline).await {
             Ok(true) => {
-                (valid_until, next_renewal, last_error) = (sent + ttl, sent + interval, None);
+                (valid_until, next_renewal, last_error) = (sent_at + ttl, sent_at + interval, None);
                 state.send_replace(SessionState::Alive(valid_until));
             }
             Ok(false) => {

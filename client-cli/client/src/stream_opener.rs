@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::HeaderMap;
 use tokio::time::{Instant, sleep_until};
 
-use crate::attempts::Attempts;
+use crate::attempts::FailedAttempts;
 use crate::client::{AttemptError, Call, Client};
 use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
@@ -26,8 +26,8 @@ impl StreamQuality {
     const HEALTHY_AFTER: Duration = Duration::from_secs(1);
 
     /// Classifies a stream by the time it was opened and whether it delivered data.
-    pub(crate) fn classify(opened: Instant, has_delivered: bool) -> Self {
-        if has_delivered || opened.elapsed() >= Self::HEALTHY_AFTER {
+    pub(crate) fn classify(opened_at: Instant, has_delivered: bool) -> Self {
+        if has_delivered || opened_at.elapsed() >= Self::HEALTHY_AFTER {
             Self::Healthy
         } else {
             Self::ShortLived
@@ -38,15 +38,14 @@ impl StreamQuality {
 /// Opens a stream, tracking the attempts made since the previous stream ended or since creation.
 pub(crate) struct StreamOpener {
     backoff: EndpointBackoff,
-    attempts: Attempts,
+    attempts: FailedAttempts,
     /// Start time of the first attempt.
-    started: Option<Instant>,
+    first_attempt_at: Option<Instant>,
     /// Time after the first attempt at which to give up.
     timeout: Duration,
     /// Timeout that applies instead if no endpoint is reachable.
     unreachable_timeout: Duration,
-    /// The error from a node that no longer has the events needed to resume, and the oldest
-    /// revision available on any such node.
+    /// The `compacted` error from a node that no longer has the events needed to resume, and the oldest revision available on any node that returned this error.
     compacted: Option<(Box<Problem>, Option<u64>)>,
 }
 
@@ -57,32 +56,31 @@ impl StreamOpener {
         Self {
             backoff: EndpointBackoff::new(
                 client.endpoints().len(),
-                client.preferred(),
+                client.preferred_endpoint(),
                 Instant::now(),
             ),
-            attempts: Attempts::default(),
-            started: None,
+            attempts: FailedAttempts::default(),
+            first_attempt_at: None,
             timeout: options.request_timeout,
             unreachable_timeout: options.unreachable_timeout,
             compacted: None,
         }
     }
 
-    /// Prepares to reconnect after the stream from the endpoint at `index` has ended.
+    /// Prepares to reconnect after the stream from the endpoint at `endpoint_index` has ended.
     ///
-    /// After a healthy stream, all endpoints may be tried immediately, that one last. After a
-    /// short-lived stream, its endpoint backs off for longer each time.
-    pub(crate) fn resume(&mut self, index: usize, quality: StreamQuality, timeout: Duration) {
+    /// After a healthy stream, all endpoints may be tried immediately, and the previous endpoint is tried last. After a short-lived stream, the backoff for its endpoint increases.
+    pub(crate) fn prepare_reconnect(&mut self, endpoint_index: usize, quality: StreamQuality, timeout: Duration) {
         let now = Instant::now();
         match quality {
             StreamQuality::Healthy => {
                 self.backoff = self
                     .backoff
-                    .restart((index + 1) % self.backoff.count().max(1), now)
+                    .restart((endpoint_index + 1) % self.backoff.count().max(1), now)
             }
             StreamQuality::ShortLived => {
                 self.backoff
-                    .schedule_retry(index, now, None, rand::random())
+                    .schedule_retry(endpoint_index, now, None, rand::random())
             }
         }
         self.reset(timeout);
@@ -96,18 +94,18 @@ impl StreamOpener {
         call: &Call,
         reconnect_timeout: Duration,
     ) -> Result<(usize, Endpoint, HeaderMap, StreamingBody), Error> {
-        while let Some((index, at)) = self.next() {
+        while let Some((index, attempt_at)) = self.next_attempt() {
             let Some(endpoint) = client.endpoints().nth(index).cloned() else {
                 break;
             };
-            sleep_until(at).await;
+            sleep_until(attempt_at).await;
             let now = Instant::now();
             let deadline = now + client.options().request_timeout;
             let attempt_deadline =
                 RequestKind::Read.deadline_for_attempt(now, deadline, client.endpoints().len());
-            match client.open(&endpoint, call, attempt_deadline).await {
+            match client.open_stream(&endpoint, call, attempt_deadline).await {
                 Ok((headers, body)) => {
-                    client.prefer(index);
+                    client.set_preferred_endpoint(index);
                     return Ok((index, endpoint, headers, body));
                 }
                 Err(failure) => self.record_failure(index, &endpoint, failure)?,
@@ -118,22 +116,22 @@ impl StreamOpener {
 
     /// Returns the index of the next endpoint and the time at which to try it, or `None` to give
     /// up.
-    pub(crate) fn next(&mut self) -> Option<(usize, Instant)> {
+    pub(crate) fn next_attempt(&mut self) -> Option<(usize, Instant)> {
         // Another node may retain more history, so try each node once.
         if self.compacted.is_some() && self.backoff.all_tried() {
             return None;
         }
-        let (index, at) = self.backoff.next()?;
+        let (index, attempt_at) = self.backoff.next_endpoint()?;
         let all_unreachable = self.backoff.all_tried() && !self.attempts.is_retry_worthwhile();
         // The timeout starts at the first attempt, not when the watch was created.
-        let started = *self.started.get_or_insert_with(Instant::now);
-        let delay = at.saturating_duration_since(started);
+        let started = *self.first_attempt_at.get_or_insert_with(Instant::now);
+        let delay = attempt_at.saturating_duration_since(started);
         let time_limit = if all_unreachable {
             self.unreachable_timeout.min(self.timeout)
         } else {
             self.timeout
         };
-        (delay.is_zero() || delay < time_limit).then_some((index, at))
+        (delay.is_zero() || delay < time_limit).then_some((index, attempt_at))
     }
 
     /// Records a failed attempt. Returns an error if the failure must not be retried.
@@ -143,7 +141,7 @@ impl StreamOpener {
         endpoint: &Endpoint,
         failure: AttemptError,
     ) -> Result<(), Error> {
-        let decision = failure.next(RequestKind::Read);
+        let decision = failure.retry_decision(RequestKind::Read);
         match decision {
             RetryDecision::Retry(after) => {
                 self.backoff
@@ -152,10 +150,10 @@ impl StreamOpener {
             RetryDecision::Failover | RetryDecision::Stop => self.backoff.exclude(index),
         }
         match failure {
-            AttemptError::NotANode(error) => return Err(error),
+            AttemptError::Fatal(error) => return Err(error),
             AttemptError::Rejected(problem) if problem.code == "compacted" => {
-                let before = self.compacted.take().and_then(|(_, oldest)| oldest);
-                let oldest = [before, problem.oldest_revision]
+                let previous_oldest = self.compacted.take().and_then(|(_, oldest)| oldest);
+                let oldest = [previous_oldest, problem.oldest_revision]
                     .into_iter()
                     .flatten()
                     .min();
@@ -166,7 +164,7 @@ impl StreamOpener {
             }
             AttemptError::Rejected(problem) => self.attempts.record_rejection(endpoint, problem),
             AttemptError::NotSent(reason) => self.attempts.record_not_sent(endpoint, reason),
-            AttemptError::Lost(reason) => {
+            AttemptError::ResponseLost(reason) => {
                 self.attempts.record_lost_response(endpoint, reason, false)
             }
         }
@@ -177,18 +175,18 @@ impl StreamOpener {
     /// the caller can retry.
     pub(crate) fn give_up(&mut self, client: &Client, timeout: Duration) -> Error {
         let (attempts, compacted) = (std::mem::take(&mut self.attempts), self.compacted.take());
-        self.backoff = self.backoff.restart(client.preferred(), Instant::now());
+        self.backoff = self.backoff.restart(client.preferred_endpoint(), Instant::now());
         self.reset(timeout);
         match compacted {
-            Some((problem, oldest)) => Error::Compacted { oldest, problem },
+            Some((problem, oldest)) => Error::Compacted { oldest_revision: oldest, problem },
             None => attempts.into_error(None),
         }
     }
 
     fn reset(&mut self, timeout: Duration) {
-        self.attempts = Attempts::default();
+        self.attempts = FailedAttempts::default();
         self.compacted = None;
-        self.started = None;
+        self.first_attempt_at = None;
         self.timeout = timeout;
         self.unreachable_timeout = timeout;
     }

@@ -43,12 +43,12 @@ impl Client {
     ///
     /// The request is not retried, because the secret is lost along with the response. After
     /// [`Error::OutcomeUnknown`], revoke the token by name.
-    pub async fn create_token(&self, new: &NewToken) -> Result<CreatedToken, Error> {
+    pub async fn create_token(&self, params: &NewToken) -> Result<CreatedToken, Error> {
         let body = api::NewToken {
-            name: new.name.clone(),
-            role: new.role,
-            prefixes: new.prefixes.clone(),
-            ttl: new.ttl.map(format_ms),
+            name: params.name.clone(),
+            role: params.role,
+            prefixes: params.prefixes.clone(),
+            ttl: params.ttl.map(format_ms),
         };
         let call = Call::write(Method::POST, TOKENS, None).json(&body)?;
         let api::CreatedToken { info, token } = self.call(call).await?.json()?;

@@ -19,7 +19,7 @@ use object_store::{
     RetryConfig,
 };
 
-use crate::listing::{Entry, NO_BACKUP, newest};
+use crate::listing::{Entry, NO_BACKUP_MESSAGE, newest_backup};
 
 const SCHEME: &str = "s3://";
 
@@ -45,8 +45,7 @@ pub struct Url {
     key: Path,
 }
 
-/// Returns whether `text` is meant as a URL. A mistyped one must not become the name of a local
-/// directory.
+/// Returns whether `text` looks like a URL, valid or not, so that a mistyped URL is not treated as a local path.
 pub fn is_url(text: &str) -> bool {
     text.contains("://") || text.starts_with("s3:") || text.starts_with("S3:")
 }
@@ -169,7 +168,7 @@ impl Location {
     /// Lists the objects directly under this prefix.
     ///
     /// # Errors
-    /// The server is unreachable or rejects the request. The same holds for the other operations.
+    /// Fails if the server is unreachable or rejects the request, as do the other operations.
     pub async fn list(&self) -> Result<Vec<Entry>, Error> {
         let listed = self.store.list_with_delimiter(Some(&self.url.key)).await;
         let objects = listed
@@ -193,7 +192,7 @@ impl Location {
     }
 
     /// Starts a download. Returns `None` if there is no such object.
-    pub async fn download(&self) -> Result<Option<Download>, Error> {
+    pub async fn start_download(&self) -> Result<Option<Download>, Error> {
         if self.url.key.as_ref().is_empty() {
             return Ok(None);
         }
@@ -211,22 +210,22 @@ impl Location {
     /// Starts downloading this object or, if this is a prefix, the newest scheduled backup under
     /// it.
     pub async fn download_backup(&self) -> Result<Download, Error> {
-        if let Some(download) = self.download().await? {
+        if let Some(download) = self.start_download().await? {
             return Ok(download);
         }
-        let download = match newest(self.list().await?) {
-            Some(name) => self.join(&name).download().await?,
+        let download = match newest_backup(self.list().await?) {
+            Some(name) => self.join(&name).start_download().await?,
             None => None,
         };
         download.ok_or_else(|| Error {
             action: "read",
             url: self.url.clone(),
-            reason: NO_BACKUP.to_owned(),
+            reason: NO_BACKUP_MESSAGE.to_owned(),
         })
     }
 
     /// Starts an upload. The object appears, or is replaced, only when [`Upload::finish`] succeeds.
-    pub async fn upload(&self) -> Result<Upload, Error> {
+    pub async fn start_upload(&self) -> Result<Upload, Error> {
         if self.url.key.as_ref().is_empty() {
             let reason = "the URL has no key. Add an object name".to_owned();
             return Err(Error {
@@ -239,8 +238,8 @@ impl Location {
         let parts = parts.map_err(|error| self.url.error("write", &error))?;
         Ok(Upload {
             url: self.url.clone(),
-            parts,
-            part: PutPayloadMut::new(),
+            multipart: parts,
+            current_part: PutPayloadMut::new(),
         })
     }
 }
@@ -260,7 +259,7 @@ impl Download {
     }
 
     /// Returns the next part, or `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+    pub async fn next_part(&mut self) -> Result<Option<Bytes>, Error> {
         let range = self.offset..self.object.size.min(self.offset + PART_BYTES as u64);
         if range.is_empty() {
             return Ok(None);
@@ -283,8 +282,8 @@ impl Download {
 #[derive(Debug)]
 pub struct Upload {
     url: Url,
-    parts: Box<dyn MultipartUpload>,
-    part: PutPayloadMut,
+    multipart: Box<dyn MultipartUpload>,
+    current_part: PutPayloadMut,
 }
 
 impl Upload {
@@ -292,12 +291,12 @@ impl Upload {
     pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         while !bytes.is_empty() {
             // Some servers require all parts but the last to have the same size.
-            if self.part.content_length() == PART_BYTES {
+            if self.current_part.content_length() == PART_BYTES {
                 self.send_part().await?;
             }
             let (head, rest) =
-                bytes.split_at(bytes.len().min(PART_BYTES - self.part.content_length()));
-            self.part.extend_from_slice(head);
+                bytes.split_at(bytes.len().min(PART_BYTES - self.current_part.content_length()));
+            self.current_part.extend_from_slice(head);
             bytes = rest;
         }
         Ok(())
@@ -306,7 +305,7 @@ impl Upload {
     /// Sends the last part and creates the object.
     pub async fn finish(&mut self) -> Result<(), Error> {
         self.send_part().await?;
-        self.parts
+        self.multipart
             .complete()
             .await
             .map(drop)
@@ -315,15 +314,15 @@ impl Upload {
 
     /// Deletes the parts of a failed upload, which are invisible but consume storage until deleted.
     pub async fn abort(&mut self) -> Result<(), Error> {
-        self.parts
+        self.multipart
             .abort()
             .await
             .map_err(|error| self.url.error("abort the upload to", &error))
     }
 
     async fn send_part(&mut self) -> Result<(), Error> {
-        let part = std::mem::take(&mut self.part).freeze();
-        self.parts
+        let part = std::mem::take(&mut self.current_part).freeze();
+        self.multipart
             .put_part(part)
             .await
             .map_err(|error| self.url.error("write", &error))

@@ -10,7 +10,7 @@ pub const PREFIX: &str = "hearth-";
 /// The file name suffix of scheduled backups.
 pub const SUFFIX: &str = ".backup";
 /// The error message for a directory or prefix that contains no backup.
-pub(crate) const NO_BACKUP: &str =
+pub(crate) const NO_BACKUP_MESSAGE: &str =
     "it is not a backup and contains no file named hearth-*.backup. Check the path or URL";
 
 /// A file or object in a listing.
@@ -28,7 +28,7 @@ impl Entry {
     /// Returns the earlier of the time in the name and the modification time. Copying a backup
     /// resets the latter, and a node with a wrong clock puts the former in the future.
     fn created_at(&self) -> SystemTime {
-        let named = self
+        let time_in_name = self
             .name
             .split('-')
             .nth(2)
@@ -44,12 +44,12 @@ impl Entry {
                 );
                 humantime::parse_rfc3339(&time).ok()
             });
-        named.map_or(self.modified, |named| named.min(self.modified))
+        time_in_name.map_or(self.modified, |time_in_name| time_in_name.min(self.modified))
     }
 }
 
 /// Returns the name of the newest scheduled backup among `entries`.
-pub(crate) fn newest(entries: Vec<Entry>) -> Option<String> {
+pub(crate) fn newest_backup(entries: Vec<Entry>) -> Option<String> {
     let backups = entries
         .into_iter()
         .filter(|entry| entry.name.starts_with(PREFIX) && entry.name.ends_with(SUFFIX));
@@ -67,16 +67,16 @@ pub fn list_directory(path: &Path) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::new();
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
-        let file = match entry.metadata() {
+        let metadata = match entry.metadata() {
             // Another node that shares the directory has just deleted or renamed it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            file => file?,
+            metadata => metadata?,
         };
         let name = entry.file_name().to_string_lossy().into_owned();
         entries.push(Entry {
             name,
-            modified: file.modified()?,
-            bytes: file.len(),
+            modified: metadata.modified()?,
+            bytes: metadata.len(),
         });
     }
     Ok(entries)
@@ -90,9 +90,9 @@ pub fn resolve_path(path: &Path) -> io::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.to_owned());
     }
-    newest(list_directory(path)?)
+    newest_backup(list_directory(path)?)
         .map(|name| path.join(name))
-        .ok_or_else(|| io::Error::other(NO_BACKUP))
+        .ok_or_else(|| io::Error::other(NO_BACKUP_MESSAGE))
 }
 
 #[cfg(test)]
@@ -125,7 +125,7 @@ mod tests {
             ),
         ];
         assert_eq!(
-            newest(entries).unwrap(),
+            newest_backup(entries).unwrap(),
             "hearth-aa-20260601T000000Z-n-1.backup"
         );
     }

@@ -20,6 +20,6 @@ async fn main() -> ExitCode {
     let mut output = Output::to_stdout(cli.output);
     let result = commands::run(cli, &mut output)
         .await
-        .and_then(|()| output.finish());
-    exit_report.exit_code(result)
+        .and_then(|()| output.flush());
+    exit_report.report(result)
 }

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::{format_size, printable};
+use crate::support::text::{format_size, escape_control_chars};
 
 /// Collects diagnostics from every member, through one node, into an archive: status, configuration
 /// without secrets, metrics, recent log lines, versions, and machine and disk details.
@@ -69,7 +69,7 @@ impl Diagnose {
         let path = self
             .out_file
             .unwrap_or_else(|| format!("{directory}.tar.gz").into());
-        let failed =
+        let write_error =
             |error: io::Error| Failure::Failed(format!("cannot write {}: {error}", path.display()));
         // Create the file first, so that an invalid path fails before any request is sent.
         let file = File::options()
@@ -77,13 +77,13 @@ impl Diagnose {
             .create_new(true)
             .mode(0o600)
             .open(&path)
-            .map_err(failed)?;
+            .map_err(write_error)?;
 
-        let diagnoses = collect(client).await;
+        let diagnoses = collect_diagnostics(client).await;
         let written = if diagnoses.iter().any(|diagnosis| diagnosis.error.is_none()) {
-            write_archive(file, &directory, now, &diagnoses).map_err(failed)
+            write_archive(file, &directory, now, &diagnoses).map_err(write_error)
         } else {
-            let reasons: Vec<String> = diagnoses.iter().map(summary).collect();
+            let reasons: Vec<String> = diagnoses.iter().map(summary_line).collect();
             Err(Failure::Failed(format!(
                 "no node returned diagnostics: {}",
                 reasons.join("; ")
@@ -95,7 +95,7 @@ impl Diagnose {
             drop(fs::remove_file(&path));
             return Err(error);
         }
-        let bytes = path.metadata().map_err(failed)?.len();
+        let bytes = path.metadata().map_err(write_error)?.len();
         let file = path.display().to_string();
         match output.format {
             Format::Json => output.json(&DiagnoseOutput {
@@ -106,7 +106,7 @@ impl Diagnose {
             Format::Table => {
                 diagnoses
                     .iter()
-                    .try_for_each(|diagnosis| output.line(&printable(&summary(diagnosis))))?;
+                    .try_for_each(|diagnosis| output.line(&escape_control_chars(&summary_line(diagnosis))))?;
                 output.line(&format!("wrote {file}, {}", format_size(bytes)))
             }
         }
@@ -115,7 +115,7 @@ impl Diagnose {
 
 /// Collects every member's diagnostics through one node. If the cluster is unavailable, queries
 /// each endpoint directly.
-async fn collect(client: &Client) -> Vec<Diagnosis> {
+async fn collect_diagnostics(client: &Client) -> Vec<Diagnosis> {
     let unreachable = |node: String, error: Error| Diagnosis {
         node,
         files: Default::default(),
@@ -142,7 +142,7 @@ async fn collect(client: &Client) -> Vec<Diagnosis> {
 }
 
 /// Formats a line such as `n1: 8 files, 1.2 MiB` or `n1: unreachable: <reason>`.
-fn summary(diagnosis: &Diagnosis) -> String {
+fn summary_line(diagnosis: &Diagnosis) -> String {
     match &diagnosis.error {
         Some(error) => format!("{}: unreachable: {error}", diagnosis.node),
         None => {
@@ -165,7 +165,7 @@ fn write_archive(
 ) -> io::Result<()> {
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-    let mut add = |name: &str, text: &str| {
+    let mut append_file = |name: &str, text: &str| {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         // Accessible only to the owner.
@@ -179,17 +179,17 @@ fn write_archive(
     };
     let summary: String = diagnoses
         .iter()
-        .map(|diagnosis| summary(diagnosis) + "\n")
+        .map(|diagnosis| summary_line(diagnosis) + "\n")
         .collect();
     let version = env!("CARGO_PKG_VERSION");
     let time = humantime::format_rfc3339_seconds(now);
-    add(
+    append_file(
         "summary.txt",
         &format!("collected at {time} by hearth {version}\n{summary}"),
     )?;
     for diagnosis in diagnoses {
         for (name, text) in &diagnosis.files {
-            add(
+            append_file(
                 &format!(
                     "{}/{}",
                     sanitize_component(&diagnosis.node),
@@ -272,7 +272,7 @@ mod tests {
         );
         assert_eq!(text, expected);
         assert_eq!(
-            server.lines(),
+            server.request_lines(),
             [
                 "GET /v1/cluster",
                 "GET /v1/diagnose?node=n1",

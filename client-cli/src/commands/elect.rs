@@ -6,11 +6,10 @@ use hearth_client::client::Client;
 use hearth_client::locks::LockRequest;
 
 use crate::support::failure::Failure;
-use crate::support::locked_command::{HoldOptions, LockedCommand};
+use crate::support::locked_command::{LockOptions, LockedCommand};
 use crate::support::output::Output;
 
-/// Campaigns in an election and runs a command while it is the leader. Publishes a value, such as
-/// its address, to observers.
+/// Campaigns in an election and runs a command while holding leadership. Publishes a value, such as an address, to observers.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example: hearth elect scheduler 10.0.0.7:9000 -- ./scheduler\n\
@@ -25,7 +24,7 @@ pub struct Elect {
     /// Value to publish while leading, up to 4,096 bytes
     pub value: String,
     #[command(flatten)]
-    options: HoldOptions,
+    options: LockOptions,
     /// Command to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,

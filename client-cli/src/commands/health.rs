@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
-use crate::support::text::printable;
+use crate::support::text::escape_control_chars;
 
 /// Probes all endpoints concurrently. Fails if any is not ready or if they belong to different
 /// clusters.
@@ -51,16 +51,16 @@ impl Health {
     /// Probes the endpoints and prints the results. Returns [`Failure::Reported`] if any endpoint
     /// is not ready.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let lines = probe_all(client, Duration::MAX).await;
+        let results = probe_all(client, Duration::MAX).await;
         if output.format == Format::Json {
-            output.json(&lines)?;
+            output.json(&results)?;
         } else {
-            for line in &lines {
-                output.line(&line.text(output))?;
+            for line in &results {
+                output.line(&line.format_line(output))?;
             }
         }
-        check_one_cluster(&lines)?;
-        if lines.iter().all(|line| line.healthy) {
+        check_cluster_ids(&results)?;
+        if results.iter().all(|line| line.healthy) {
             Ok(())
         } else {
             Err(Failure::Reported)
@@ -69,16 +69,16 @@ impl Health {
 }
 
 /// Fails if the endpoints that respond within `timeout` belong to different clusters.
-pub(super) async fn compare_clusters(client: &Client, timeout: Duration) -> Result<(), Failure> {
+pub(super) async fn ensure_same_cluster(client: &Client, timeout: Duration) -> Result<(), Failure> {
     if client.endpoints().count() == 1 {
         return Ok(());
     }
-    check_one_cluster(&probe_all(client, timeout).await)
+    check_cluster_ids(&probe_all(client, timeout).await)
 }
 
-fn check_one_cluster(lines: &[EndpointHealth]) -> Result<(), Failure> {
+fn check_cluster_ids(results: &[EndpointHealth]) -> Result<(), Failure> {
     let mut clusters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for line in lines {
+    for line in results {
         if let Some(id) = &line.cluster_id {
             clusters.entry(id).or_default().push(&line.endpoint);
         }
@@ -104,15 +104,15 @@ async fn probe_all(client: &Client, timeout: Duration) -> Vec<EndpointHealth> {
     for (index, endpoint) in client.endpoints().cloned().enumerate() {
         let client = client.clone();
         probes.spawn(async move {
-            let result = tokio::time::timeout(timeout, client.ready(&endpoint))
+            let result = tokio::time::timeout(timeout, client.check_readiness(&endpoint))
                 .await
                 .ok()?;
             Some((index, EndpointHealth::new(&endpoint, result)))
         });
     }
-    let mut lines: Vec<_> = probes.join_all().await.into_iter().flatten().collect();
-    lines.sort_by_key(|(index, _)| *index);
-    lines.into_iter().map(|(_, line)| line).collect()
+    let mut results: Vec<_> = probes.join_all().await.into_iter().flatten().collect();
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, line)| line).collect()
 }
 
 impl EndpointHealth {
@@ -125,7 +125,7 @@ impl EndpointHealth {
                 cluster_id: health.cluster_id.clone(),
                 took_ms: Some(health.latency.as_secs_f64() * 1e3),
                 failing: health
-                    .failing()
+                    .failing_checks()
                     .map(|(name, reason)| FailedCheck {
                         name: name.to_owned(),
                         reason: reason.to_owned(),
@@ -162,15 +162,15 @@ impl EndpointHealth {
 
     /// Formats a line such as `127.0.0.1:8080 is healthy (2 ms)` or
     /// `127.0.0.1:8080 is unreachable: connection refused`.
-    fn text(&self, output: &Output<'_>) -> String {
-        let endpoint = printable(&self.endpoint);
-        let took = self
+    fn format_line(&self, output: &Output<'_>) -> String {
+        let endpoint = escape_control_chars(&self.endpoint);
+        let latency = self
             .took_ms
             .map(|ms| format!(" ({:.0} ms)", ms.ceil()))
             .unwrap_or_default();
         if self.healthy {
             return format!(
-                "{endpoint} is {}{took}",
+                "{endpoint} is {}{latency}",
                 output.paint(Colour::Green, "healthy")
             );
         }
@@ -180,7 +180,7 @@ impl EndpointHealth {
             return format!(
                 "{endpoint} {}: {}",
                 output.paint(Colour::Red, "is unreachable"),
-                printable(reason)
+                escape_control_chars(reason)
             );
         }
         let failing = self
@@ -189,9 +189,9 @@ impl EndpointHealth {
             .map(|check| format!("{}: {}", check.name, check.reason));
         let failing = failing.collect::<Vec<_>>().join("; ");
         format!(
-            "{endpoint} is {}: {}{took}",
+            "{endpoint} is {}: {}{latency}",
             output.paint(Colour::Red, "unhealthy"),
-            printable(&failing)
+            escape_control_chars(&failing)
         )
     }
 }

@@ -6,7 +6,7 @@ use hearth_client::client::Client;
 use hearth_client::locks::{Contender, LockRequest};
 
 use crate::support::failure::Failure;
-use crate::support::locked_command::{HoldOptions, LockedCommand};
+use crate::support::locked_command::{LockOptions, LockedCommand};
 use crate::support::output::{Format, Output};
 
 /// Runs a command while holding a lock. Without a command, shows the lock's holders. Without a
@@ -24,7 +24,7 @@ pub struct Lock {
     /// Name of the lock
     pub name: Option<String>,
     #[command(flatten)]
-    options: HoldOptions,
+    options: LockOptions,
     /// Maximum number of concurrent holders. All contenders must specify the same value
     #[arg(
         long,
@@ -68,8 +68,8 @@ impl Lock {
             .await;
         }
         let locks = match &name {
-            Some(name) => vec![client.lock(name).await?],
-            None => client.locks("").await?,
+            Some(name) => vec![client.get_lock(name).await?],
+            None => client.list_locks("").await?,
         };
         match output.format {
             Format::Json => locks.iter().try_for_each(|lock| output.json(lock)),

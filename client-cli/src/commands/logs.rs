@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
-use crate::support::text::printable;
+use crate::support::text::escape_control_chars;
 
 /// Colours assigned to nodes. All are readable on both dark and light backgrounds.
 const NODE_COLOURS: [Colour; 7] = [
@@ -25,17 +25,10 @@ const NODE_COLOURS: [Colour; 7] = [
 /// Fields that have a fixed position in a formatted line.
 const FIXED_FIELDS: [&str; 5] = ["timestamp", "level", "node", "target", "message"];
 
-/// Shows the recent log lines of all nodes, merged by time. Queries one node, which adds a line for
-/// each member that it cannot reach.
+/// Shows the recent log lines of all nodes, merged by time. One node collects the logs and reports each member that it cannot reach.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Nodes keep only their most recent lines in memory (log.recent_lines_max). Older \
-        lines are in their log files or in Loki.\n\
-        With --follow, the command switches to another node if one becomes unavailable, and \
-        prints a note to stderr. Exits with code 0 after Ctrl-C.\n\
-        With -o json, lines are printed as the nodes wrote them. A line with \"unreachable\" \
-        explains why the lines of \"node\" are missing. A line with \"missed\" gives the number \
-        of lines lost."
+    after_help = "Nodes keep only their most recent lines in memory (log.recent_lines_max). Older lines are in their log files or in Loki.\nWith --follow, the command switches to another node if one becomes unavailable, and prints a note to stderr. Exits with code 0 after Ctrl-C.\nWith -o json, records are printed as the nodes wrote them. A record with an \"unreachable\" field gives the reason that a node's logs are missing. A record with a \"missed\" field gives the number of lines lost."
 )]
 pub struct Logs {
     /// Keep printing new lines as they are logged
@@ -79,34 +72,34 @@ impl Logs {
             limit: Some(self.limit),
             reconnect_timeout: self.reconnect_timeout,
         });
-        let (mut nodes, mut was_lost) = (Vec::new(), false);
+        let (mut nodes, mut is_reconnecting) = (Vec::new(), false);
         let mut interrupted = pin!(tokio::signal::ctrl_c());
         loop {
-            let step = tokio::select! {
-                step = logs.next() => step?,
+            let event = tokio::select! {
+                event = logs.next() => event?,
                 signal = &mut interrupted => return Ok(signal?),
             };
-            match step {
+            match event {
                 LogEvent::Line(line) if output.format == Format::Json => output.line(&line.json)?,
                 LogEvent::Line(line) => {
                     let text =
                         format_line(&line, &mut nodes, |colour, text| output.paint(colour, text));
                     output.line(&text)?;
                 }
-                LogEvent::Opened(endpoint) if was_lost => {
-                    was_lost = false;
+                LogEvent::Opened(endpoint) if is_reconnecting => {
+                    is_reconnecting = false;
                     output.note(&format!("reconnected to {endpoint}"));
                 }
                 LogEvent::Opened(_) => {}
                 LogEvent::Disconnected { endpoint, reason } => {
-                    was_lost = true;
+                    is_reconnecting = true;
                     output.note(&format!(
                         "lost connection to {endpoint}: {reason}; trying another node"
                     ));
                 }
                 LogEvent::End => return Ok(()),
             }
-            output.finish()?;
+            output.flush()?;
         }
     }
 }
@@ -136,14 +129,14 @@ fn format_line(
     let level = match text("level") {
         "ERROR" => paint(Colour::Red, &level),
         "WARN" => paint(Colour::BrightYellow, &level),
-        _ => printable(&level),
+        _ => escape_control_chars(&level),
     };
     let mut formatted = format!(
         "{} {level} {} {}: {}",
-        printable(text("timestamp")),
-        paint(NODE_COLOURS[index % NODE_COLOURS.len()], &printable(node)),
-        printable(text("target")),
-        printable(text("message")),
+        escape_control_chars(text("timestamp")),
+        paint(NODE_COLOURS[index % NODE_COLOURS.len()], &escape_control_chars(node)),
+        escape_control_chars(text("target")),
+        escape_control_chars(text("message")),
     );
     for (name, value) in line
         .fields
@@ -157,7 +150,7 @@ fn format_line(
             // This quotes the remaining strings.
             other => other.to_string(),
         };
-        formatted.push_str(&printable(&format!(" {name}={value}")));
+        formatted.push_str(&escape_control_chars(&format!(" {name}={value}")));
     }
     formatted
 }
@@ -196,7 +189,7 @@ mod tests {
 ";
         assert_eq!(text, expected);
         assert_eq!(
-            server.lines(),
+            server.request_lines(),
             ["GET /v1/logs?node=n1&level=info&since=10m&request_id=r-1&limit=3"]
         );
     }

@@ -31,7 +31,7 @@ pub mod token;
 
 /// Default timeout for membership changes, which may have to wait for a previous change and for a
 /// new leader. A change can still be applied after the client has timed out.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Command-line client for a Hearth cluster
 #[derive(Debug, Parser)]
@@ -109,7 +109,7 @@ pub enum Command {
     /// Create, list and revoke API tokens
     #[command(subcommand)]
     Token(token::Token),
-    /// Generate certificates, secrets and configuration files for a networked cluster
+    /// Generate certificates, secrets and configuration files for a multi-host cluster
     #[command(subcommand)]
     Security(security::Security),
     /// Manage named connection profiles (endpoints and credentials)
@@ -125,7 +125,7 @@ pub enum Command {
 pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
     let mut connection = cli.connection;
     if matches!(&cli.command, Command::Cluster(command) if command.is_write()) {
-        connection.timeout.get_or_insert(CHANGE_TIMEOUT);
+        connection.timeout.get_or_insert(MEMBERSHIP_CHANGE_TIMEOUT);
     }
     // Create a client only for commands that need one, so that the others work without a reachable
     // cluster.

@@ -5,13 +5,13 @@ use std::time::Duration;
 use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Member, Role, State};
 
-use super::health::compare_clusters;
+use super::health::ensure_same_cluster;
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
-use crate::support::text::{format_size, printable};
+use crate::support::text::{format_size, escape_control_chars};
 
 /// How long to wait for the cluster IDs of the other endpoints.
-const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
+const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Shows the cluster status as seen by the responding node.
 ///
@@ -19,8 +19,8 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "ROLE   voter: a write needs a majority of the voters\n       learner: \
-        replicates all data but does not vote\n       standby: a learner that is promoted once \
-        that gives an odd number of voters\n\
+        replicates all data but does not vote\n       standby: a learner that is promoted when \
+        doing so results in an odd number of voters\n\
         STATE  leader, follower, learner, or candidate (campaigning for leadership)\n       \
         unreachable: the queried node cannot reach the member\n       reserved: the member was \
         added but has not joined yet\n\
@@ -28,7 +28,7 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
         LAG    number of log entries that the member has yet to apply\n\n\
         --wide adds more columns, including PEER (peer address), LOG (last log index) and APPLIED \
         (last applied index).\n\
-        The level is the feature level that all members support. Raise it with `hearth cluster \
+        The level in the summary is the cluster's feature level. Raise it with `hearth cluster \
         upgrade` after an upgrade.\n\n\
         Exits with code 1 if there is no quorum, the node was removed, or the endpoints belong to \
         different clusters.\n\
@@ -48,10 +48,10 @@ impl Status {
             Format::Json => output.json(&cluster)?,
             Format::Table => self.print_table(&cluster, output)?,
         }
-        output.finish()?;
-        compare_clusters(client, COMPARE_TIMEOUT).await?;
+        output.flush()?;
+        ensure_same_cluster(client, CLUSTER_ID_TIMEOUT).await?;
         let is_available =
-            cluster.removed.is_none() && cluster.voters_reachable() >= cluster.quorum();
+            cluster.removed.is_none() && cluster.reachable_voter_count() >= cluster.quorum();
         if is_available {
             Ok(())
         } else {
@@ -67,21 +67,21 @@ impl Status {
         }
         for member in cluster.members.iter().filter(|member| !member.awaited) {
             if let Some(error) = &member.error {
-                output.line(&printable(&unreachable_line(member, error)))?;
+                output.line(&escape_control_chars(&unreachable_line(member, error)))?;
             }
         }
         output.line("")?;
         if let Some(reason) = &cluster.removed {
-            let heading = format!("{} IS NO LONGER A MEMBER: ", printable(&cluster.node));
-            return output.line(&(output.paint(Colour::Red, &heading) + &printable(reason)));
+            let heading = format!("{} IS NO LONGER A MEMBER: ", escape_control_chars(&cluster.node));
+            return output.line(&(output.paint(Colour::Red, &heading) + &escape_control_chars(reason)));
         }
-        let is_lost = cluster.voters_reachable() < cluster.quorum();
-        let lost = if is_lost {
+        let is_quorum_lost = cluster.reachable_voter_count() < cluster.quorum();
+        let quorum_warning = if is_quorum_lost {
             output.paint(Colour::Red, "QUORUM LOST: ")
         } else {
             String::new()
         };
-        output.line(&(lost + &summary(cluster)))?;
+        output.line(&(quorum_warning + &summary(cluster)))?;
         if cluster.changing {
             output.line("a change to the voter set is in progress")?;
         }
@@ -111,15 +111,15 @@ const WIDE_HEADER: [&str; 14] = [
 fn row(member: &Member) -> [String; 5] {
     [
         member.name.clone(),
-        role(member),
+        format_role(member),
         if member.awaited {
             "reserved"
         } else {
-            state(member.state)
+            state_name(member.state)
         }
         .to_owned(),
-        member.http.clone().unwrap_or_else(unknown),
-        number(member.lag),
+        member.http.clone().unwrap_or_else(placeholder),
+        format_number(member.lag),
     ]
 }
 
@@ -132,22 +132,22 @@ fn wide_row(member: &Member) -> [String; 14] {
         state,
         http,
         member.peer.clone(),
-        member.version.clone().unwrap_or_else(unknown),
-        number(member.term),
-        number(member.last_log_index),
-        number(member.applied_index),
+        member.version.clone().unwrap_or_else(placeholder),
+        format_number(member.term),
+        format_number(member.last_log_index),
+        format_number(member.applied_index),
         lag,
-        number(member.keys),
-        member.data_bytes.map_or_else(unknown, format_size),
-        member.disk_free_bytes.map_or_else(unknown, format_size),
+        format_number(member.keys),
+        member.data_bytes.map_or_else(placeholder, format_size),
+        member.disk_free_bytes.map_or_else(placeholder, format_size),
     ]
 }
 
-fn number(value: Option<u64>) -> String {
-    value.map_or_else(unknown, |value| value.to_string())
+fn format_number(value: Option<u64>) -> String {
+    value.map_or_else(placeholder, |value| value.to_string())
 }
 
-fn unknown() -> String {
+fn placeholder() -> String {
     "-".to_owned()
 }
 
@@ -162,9 +162,8 @@ fn unreachable_line(member: &Member, error: &str) -> String {
     format!("{name} is unreachable at {peer}: {cause}")
 }
 
-/// Formats a member's role. A `standby` is a learner that is promoted once it has caught up and
-/// another voter is useful.
-fn role(member: &Member) -> String {
+/// Formats a member's role. A `standby` is a learner that is promoted once it has caught up and the promotion results in an odd number of voters.
+fn format_role(member: &Member) -> String {
     let role = match (member.role, member.wanted_role) {
         (Role::Voter, _) => "voter",
         (Role::Learner, Some(Role::Voter)) => "standby",
@@ -177,7 +176,7 @@ fn role(member: &Member) -> String {
     }
 }
 
-fn state(state: State) -> &'static str {
+fn state_name(state: State) -> &'static str {
     match state {
         State::Leader => "leader",
         State::Follower => "follower",
@@ -192,15 +191,15 @@ fn state(state: State) -> &'static str {
 /// level 4 (as seen by n1)`.
 fn summary(cluster: &ClusterStatus) -> String {
     let (voters, reachable, quorum) = (
-        cluster.voters(),
-        cluster.voters_reachable(),
+        cluster.voter_count(),
+        cluster.reachable_voter_count(),
         cluster.quorum(),
     );
     let leader = cluster
         .leader
         .as_deref()
         .map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
-    printable(&format!(
+    escape_control_chars(&format!(
         "quorum {quorum} of {voters}, {reachable} voter{} reachable; {leader}; term {}; revision \
          {}; level {} (as seen by {})",
         if reachable == 1 { "" } else { "s" },

@@ -20,31 +20,31 @@ pub(crate) async fn hearth_with_stderr(
     let args = ["hearth", "--endpoints", endpoints]
         .into_iter()
         .chain(args.iter().copied());
-    run_parsed(parse(without_environment(), args).unwrap()).await
+    run_parsed(parse(parser_without_env(), args).unwrap()).await
 }
 
 /// Returns the parser without its `HEARTH_*` variables, which may point to the user's own cluster.
-pub(crate) fn without_environment() -> clap::Command {
+pub(crate) fn parser_without_env() -> clap::Command {
     Cli::command().mut_args(|arg| arg.env(None))
 }
 
 /// Runs a parsed command line. Returns stdout, stderr and the result.
 pub(crate) async fn run_parsed(cli: Cli) -> (String, String, Result<(), Failure>) {
-    let (mut written, mut notes) = (Vec::new(), Vec::new());
-    let mut output = Output::to_writers(cli.output, &mut written, &mut notes);
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut output = Output::to_writers(cli.output, &mut stdout, &mut stderr);
     let result = run(cli, &mut output).await;
     drop(output);
     (
-        String::from_utf8(written).unwrap(),
-        String::from_utf8(notes).unwrap(),
+        String::from_utf8(stdout).unwrap(),
+        String::from_utf8(stderr).unwrap(),
         result,
     )
 }
 
 /// Runs `hearth ARGS` against `endpoints`. Returns stdout and the result.
 pub(crate) async fn hearth(endpoints: &str, args: &[&str]) -> (String, Result<(), Failure>) {
-    let (written, _, result) = hearth_with_stderr(endpoints, args).await;
-    (written, result)
+    let (stdout, _, result) = hearth_with_stderr(endpoints, args).await;
+    (stdout, result)
 }
 
 /// Runs a command against a server that sends `reply`, asserts that it succeeds, and returns
@@ -63,7 +63,7 @@ pub(crate) async fn stdout_of(reply: Reply, args: &[&str]) -> String {
 pub(crate) struct Transcript {
     pub(crate) text: String,
     /// Path of the contexts file.
-    pub(crate) contexts: Option<PathBuf>,
+    pub(crate) contexts_path: Option<PathBuf>,
     /// Strings that differ between runs, and their placeholders.
     pub(crate) redactions: Vec<(String, &'static str)>,
 }
@@ -79,19 +79,19 @@ impl Transcript {
         let command = Cli::command()
             .term_width(100)
             .mut_args(|arg| arg.hide_env_values(true));
-        match parse(without_environment(), args.clone()) {
+        match parse(parser_without_env(), args.clone()) {
             Err(usage) if usage.use_stderr() => {
-                entry.push_str(&without_connection(&usage.to_string()))
+                entry.push_str(&strip_connection_options(&usage.to_string()))
             }
             // The help lists the variables, so it needs the complete parser.
-            Err(_) => entry.push_str(&without_connection(
+            Err(_) => entry.push_str(&strip_connection_options(
                 &parse(command, args).unwrap_err().to_string(),
             )),
             Ok(mut cli) => {
-                if cli.connection.endpoints.is_empty() && self.contexts.is_none() {
+                if cli.connection.endpoints.is_empty() && self.contexts_path.is_none() {
                     cli.connection.endpoints = vec![server.endpoint.clone()];
                 }
-                cli.connection.contexts = self.contexts.clone();
+                cli.connection.contexts = self.contexts_path.clone();
                 let report = ExitReport::new(&cli);
                 let (stdout, notes, result) = run_parsed(cli).await;
                 for request in server.requests() {
@@ -106,8 +106,8 @@ impl Transcript {
                 entry.push_str(&stdout);
                 entry.push_str(&notes);
                 if let Err(failure) = result {
-                    entry.push_str(&report.text(&failure));
-                    writeln!(entry, "exit code {}", report.code(&failure)).unwrap();
+                    entry.push_str(&report.format_failure(&failure));
+                    writeln!(entry, "exit code {}", report.exit_code_for(&failure)).unwrap();
                 }
             }
         }
@@ -124,7 +124,7 @@ impl Transcript {
     }
 
     /// Compares the transcript with `expected`, the contents of the file `path` in this directory.
-    pub(crate) fn compare(self, path: &str, expected: &str) {
+    pub(crate) fn assert_matches_golden(self, path: &str, expected: &str) {
         let actual = self
             .text
             .lines()
@@ -142,7 +142,7 @@ impl Transcript {
 }
 
 /// Removes the global connection options from a help text.
-fn without_connection(help: &str) -> String {
+fn strip_connection_options(help: &str) -> String {
     let Some((before, rest)) = help.split_once("\nConnection:\n") else {
         return help.to_owned();
     };
@@ -198,7 +198,7 @@ fn cli_reference_is_current() {
     let mut page = Transcript::default();
     page.text.push_str(REFERENCE_HEADER);
     render(&hearth, "hearth", &mut page.text);
-    page.compare(
+    page.assert_matches_golden(
         "../../../docs/reference/cli.md",
         include_str!("../../../docs/reference/cli.md"),
     );

@@ -60,7 +60,7 @@ pub struct IdempotencyArgs {
 
 impl IdempotencyArgs {
     /// Returns the given key, or a random one.
-    pub(crate) fn key(&self) -> IdempotencyKey {
+    pub(crate) fn key_or_random(&self) -> IdempotencyKey {
         self.idempotency_key
             .clone()
             .unwrap_or_else(IdempotencyKey::random)
@@ -77,9 +77,8 @@ pub struct FenceArgs {
 }
 
 impl FenceArgs {
-    /// Returns `client` with the fence, if any. An empty variable means no fence, whereas an empty
-    /// flag is an error.
-    pub(crate) fn apply(&self, client: &Client) -> Result<Client, Failure> {
+    /// Returns a copy of `client` that sends the fence, if any. An empty `HEARTH_FENCE` means no fence, whereas an empty `--fence` is an error.
+    pub(crate) fn fenced_client(&self, client: &Client) -> Result<Client, Failure> {
         let fence = match (&self.fence, std::env::var_os("HEARTH_FENCE")) {
             (Some(fence), _) => fence.clone(),
             (None, Some(text)) if !text.is_empty() => {
@@ -123,10 +122,10 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
 /// Returns the parser for `--role`.
 pub(crate) fn role_parser() -> impl TypedValueParser<Value = Role> {
     let roles = [
-        PossibleValue::new("read").help("Read, list and watch keys and ages, and run computations"),
-        PossibleValue::new("write").help("All read permissions, and modify keys and ages"),
+        PossibleValue::new("read").help("Read, list and watch keys and age lists, and run computations"),
+        PossibleValue::new("write").help("All read permissions, plus modifying keys and age lists"),
         PossibleValue::new("admin")
-            .help("All write permissions, and manage the cluster and its tokens and read its logs"),
+            .help("All write permissions, plus managing the cluster and its tokens, and reading its logs"),
     ];
     PossibleValuesParser::new(roles).try_map(|name| name.parse().map_err(|()| "unknown role"))
 }

@@ -42,15 +42,15 @@ pub(crate) struct Context {
 
 /// Returns the path of the user's contexts file, or `None` if the user has no home directory.
 pub(crate) fn default_path() -> Option<PathBuf> {
-    let configuration = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
+    let config_dir = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
     // The XDG specification requires relative paths to be ignored.
-    let configuration = configuration
+    let config_dir = config_dir
         .filter(|path| path.is_absolute())
         .or_else(|| {
             let home = env::var_os("HOME").filter(|home| !home.is_empty())?;
             Some(Path::new(&home).join(".config"))
         })?;
-    Some(configuration.join("hearth").join("contexts.toml"))
+    Some(config_dir.join("hearth").join("contexts.toml"))
 }
 
 impl Contexts {
@@ -97,7 +97,7 @@ impl Contexts {
     }
 
     /// Returns the context called `name`, or the current context, if any, when `name` is `None`.
-    pub(crate) fn take(mut self, name: Option<&str>) -> Result<Option<Context>, Failure> {
+    pub(crate) fn into_context(mut self, name: Option<&str>) -> Result<Option<Context>, Failure> {
         let Some(name) = name.map(str::to_owned).or_else(|| self.current.clone()) else {
             return Ok(None);
         };

@@ -7,7 +7,7 @@ use hearth_client::error::{Error, LOCK_TAKEN, Outcome, Problem};
 use super::text::format_size;
 
 /// Exit code when a lock was not acquired or was lost: `EX_TEMPFAIL` in `sysexits.h`.
-pub(crate) const EXIT_NO_LOCK: u8 = 75;
+pub(crate) const EXIT_LOCK_UNAVAILABLE: u8 = 75;
 
 /// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum Failure {
     /// A key that must be absent already exists.
     #[error(
         "key {key:?} already exists{}",
-        revision.map(|at| format!(" (revision {at})")).unwrap_or_default()
+        revision.map(|revision| format!(" (revision {revision})")).unwrap_or_default()
     )]
     KeyExists {
         /// The key.
@@ -34,7 +34,7 @@ pub enum Failure {
     },
     /// A binary value that is unsafe to print to a terminal.
     #[error("cannot print a binary value ({}) to a terminal", format_size(*bytes))]
-    NotText {
+    BinaryValue {
         /// Size of the value, in bytes.
         bytes: u64,
     },
@@ -91,7 +91,7 @@ impl Failure {
                 "check that the endpoint is a Hearth node of the same version"
             }
             Self::Usage(_) | Self::Client(Error::Usage(_)) => "see --help",
-            Self::NotText { .. } => {
+            Self::BinaryValue { .. } => {
                 "write it to a file with --out-file FILE, or to the terminal with --out-file -"
             }
             Self::Output(_)
@@ -117,7 +117,7 @@ impl Failure {
             Self::Client(Error::Usage(_)) | Self::Usage(_) => "usage",
             Self::KeyNotFound(_) => "key_not_found",
             Self::KeyExists { .. } => "precondition_failed",
-            Self::NotText { .. } => "not_text",
+            Self::BinaryValue { .. } => "not_text",
             Self::Output(_) => "output",
             Self::LockTaken(_) => LOCK_TAKEN,
             Self::LockLost(_) => "lock_lost",

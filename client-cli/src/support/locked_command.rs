@@ -19,7 +19,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::duration;
-use super::failure::{EXIT_NO_LOCK, Failure};
+use super::failure::{EXIT_LOCK_UNAVAILABLE, Failure};
 use super::output::Output;
 use super::supervisor::{Deadlines, Job, Report, Request, Supervisor};
 use crate::sys::process::monotonic_time;
@@ -34,11 +34,9 @@ const SESSION_NAME_BYTES_MAX: usize = 256;
 const DEFAULT_GRACE_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between SIGKILL and the earliest expiry of the session.
 const KILL_MARGIN_MIN: Duration = Duration::from_millis(200);
-/// Grace period once the lock has been released from outside, when the next holder may already have
-/// it.
+/// Grace period after another client has released the lock, when the next holder may already have acquired it.
 const RELEASED_GRACE: Duration = Duration::from_millis(100);
-/// Delay before a queued waiter starts its command, so that a holder released from outside can stop
-/// first.
+/// Delay before a queued waiter starts its command, so that a previous holder whose lock was released by another client can stop first.
 const HANDOVER_DELAY: Duration = Duration::from_millis(250);
 /// Maximum interval between reads that verify that the lock is still held.
 const VERIFY_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -49,7 +47,7 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options shared by `hearth lock` and `hearth elect`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct HoldOptions {
+pub(crate) struct LockOptions {
     /// Session TTL: how long the lock stays held if this machine fails, from 1s to 1d
     #[arg(
         long,
@@ -91,14 +89,14 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     }
 }
 
-impl HoldOptions {
+impl LockOptions {
     fn kill_margin(&self) -> Duration {
         KILL_MARGIN_MIN.max(self.ttl / 20)
     }
 
     /// Time between SIGTERM and the earliest expiry of the session. Half of the TTL is reserved for
     /// renewals.
-    fn notice(&self) -> Duration {
+    fn termination_lead_time(&self) -> Duration {
         (self.grace.unwrap_or_default() + self.kill_margin())
             .clamp(default_grace_period(self.ttl), self.ttl / 2)
     }
@@ -107,12 +105,12 @@ impl HoldOptions {
         // In this order, a pause between the two clock readings makes the deadlines earlier.
         let expiry = monotonic_time() + expiry.saturating_duration_since(Instant::now());
         Deadlines {
-            terminate: expiry.saturating_sub(self.notice()),
+            terminate: expiry.saturating_sub(self.termination_lead_time()),
             kill: expiry.saturating_sub(self.kill_margin()),
         }
     }
 
-    fn progress(&self, output: &mut Output<'_>, message: &str) {
+    fn print_progress(&self, output: &mut Output<'_>, message: &str) {
         if !self.quiet {
             output.note(message);
         }
@@ -124,7 +122,7 @@ pub(crate) struct LockedCommand<'a> {
     client: &'a Client,
     name: String,
     request: LockRequest,
-    options: HoldOptions,
+    options: LockOptions,
     program: OsString,
     arguments: Vec<OsString>,
     /// The latest session. It is reused after an outage, which preserves its position in the queue.
@@ -146,7 +144,7 @@ impl<'a> LockedCommand<'a> {
         client: &'a Client,
         name: String,
         request: LockRequest,
-        options: HoldOptions,
+        options: LockOptions,
         command: Vec<OsString>,
     ) -> Result<Self, Failure> {
         if name.is_empty() {
@@ -170,28 +168,28 @@ impl<'a> LockedCommand<'a> {
     /// Acquires the lock, runs the command, and releases the lock after the command's last
     /// descendant has exited.
     pub(crate) async fn run(mut self, output: &mut Output<'_>) -> Result<(), Failure> {
-        let failed = |error| Failure::Failed(format!("cannot supervise the command: {error}"));
-        let mut signals = Signals::install().map_err(failed)?;
-        let grace_max = self.options.notice() - self.options.kill_margin();
+        let supervise_error = |error| Failure::Failed(format!("cannot supervise the command: {error}"));
+        let mut signals = Signals::install().map_err(supervise_error)?;
+        let grace_max = self.options.termination_lead_time() - self.options.kill_margin();
         if self.options.grace.is_some_and(|grace| grace > grace_max) {
             let message = format!(
                 "--grace is limited to {grace_max:?} if the session cannot be renewed; raise \
                  --ttl for more"
             );
-            self.options.progress(output, &message);
+            self.options.print_progress(output, &message);
         }
         let acquired = tokio::select! {
             biased;
             received = signals.next() => {
-                Err(Completion::Interrupted(received.map_err(failed)?.signal))
+                Err(Completion::Interrupted(received.map_err(supervise_error)?.signal))
             }
             acquired = Box::pin(self.acquire(output)) => acquired.map_err(Completion::Failed),
         };
         let completion = match acquired {
             // After an error the command may still be running, so the session is left to expire.
-            Ok((session, held)) => Box::pin(self.hold(&session, &held, &mut signals, output))
+            Ok((session, held)) => Box::pin(self.run_while_held(&session, &held, &mut signals, output))
                 .await
-                .map_err(failed)?,
+                .map_err(supervise_error)?,
             Err(completion) => completion,
         };
         self.release(&completion, output).await;
@@ -202,14 +200,14 @@ impl<'a> LockedCommand<'a> {
                 // A shell aborts its script on Ctrl-C only if the child died of the signal. SIGQUIT
                 // would dump core.
                 if signal != Signal::QUIT {
-                    raise_default(signal).map_err(failed)?;
+                    raise_default(signal).map_err(supervise_error)?;
                 }
                 Err(Failure::Exit(exit_code(ExitStatus::from_raw(
                     signal.as_raw(),
                 ))))
             }
             Completion::Failed(Failure::LockTaken(_)) if self.options.quiet => {
-                Err(Failure::Exit(EXIT_NO_LOCK))
+                Err(Failure::Exit(EXIT_LOCK_UNAVAILABLE))
             }
             Completion::Failed(failure) => Err(failure),
         }
@@ -232,7 +230,7 @@ impl<'a> LockedCommand<'a> {
             let retry = async {
                 sleep(retry::backoff_delay(failures, rand::random())).await;
                 if failures.is_power_of_two() {
-                    self.options.progress(
+                    self.options.print_progress(
                         output,
                         &format!("still waiting for {}: {failure}", self.name),
                     );
@@ -258,19 +256,19 @@ impl<'a> LockedCommand<'a> {
         deadline: Option<Instant>,
         output: &mut Output<'_>,
     ) -> Result<(Session, AcquiredLock), Failure> {
-        let session = self.session().await?;
+        let session = self.resume_or_open_session().await?;
         let held = tokio::select! {
             biased;
-            (reason, _) = session.lost() => return Err(Failure::LockLost(reason)),
-            held = self.lock(&session, deadline, output) => held?,
+            (reason, _) = session.wait_lost() => return Err(Failure::LockLost(reason)),
+            held = self.wait_for_lock(&session, deadline, output) => held?,
         };
         let held = held.ok_or_else(|| Failure::LockTaken(self.name.clone()))?;
         Ok((session, held))
     }
 
     /// Resumes the previous session if it still exists, or opens a new one.
-    async fn session(&mut self) -> Result<Session, Failure> {
-        let (ttl, notice) = (self.options.ttl, self.options.notice());
+    async fn resume_or_open_session(&mut self) -> Result<Session, Failure> {
+        let (ttl, notice) = (self.options.ttl, self.options.termination_lead_time());
         if let Some(id) = self.session_id
             && let Some(session) = self.client.resume_session(id, ttl, notice).await?
         {
@@ -292,7 +290,7 @@ impl<'a> LockedCommand<'a> {
 
     /// Returns `None` if the lock is still taken at `deadline`. Closing the session then removes it
     /// from the queue.
-    async fn lock(
+    async fn wait_for_lock(
         &self,
         session: &Session,
         deadline: Option<Instant>,
@@ -313,7 +311,7 @@ impl<'a> LockedCommand<'a> {
         }
         let progress = async {
             sleep(PROGRESS_DELAY).await;
-            options.progress(
+            options.print_progress(
                 output,
                 &format!("waiting for {name}; `hearth lock {name}` shows who holds it"),
             );
@@ -340,7 +338,7 @@ impl<'a> LockedCommand<'a> {
 
     /// Runs the command under a supervisor, and relays renewals, signals and the loss of the lock
     /// to it.
-    async fn hold(
+    async fn run_while_held(
         &self,
         session: &Session,
         held: &AcquiredLock,
@@ -348,12 +346,12 @@ impl<'a> LockedCommand<'a> {
         output: &mut Output<'_>,
     ) -> io::Result<Completion> {
         let Self { name, options, .. } = self;
-        options.progress(
+        options.print_progress(
             output,
             &format!("acquired lock '{name}' (fencing token {})", held.token),
         );
         let mut expiry = session.expiry();
-        let mut supervisor = self.start(session, held).await?;
+        let mut supervisor = self.start_supervisor(session, held).await?;
         let (mut released, mut is_released) = (pin!(self.wait_until_released(held)), false);
         let mut forwarded = Vec::new();
         let report = loop {
@@ -374,7 +372,7 @@ impl<'a> LockedCommand<'a> {
                         supervisor.send(Request::StartGrace).await?;
                     }
                 }
-                report = supervisor.report() => break report?,
+                report = supervisor.wait_for_report() => break report?,
                 changed = session.expiry_changed(expiry), if !is_released => {
                     expiry = changed;
                     supervisor.send(Request::Deadlines(options.deadlines(expiry))).await?;
@@ -387,8 +385,8 @@ impl<'a> LockedCommand<'a> {
                     supervisor.send(Request::Deadlines(deadlines)).await?;
                 }
                 // Only needed to wake a supervisor that has been stopped.
-                () = sleep_until(expiry - options.notice()),
-                    if !is_released && Instant::now() + options.notice() < expiry =>
+                () = sleep_until(expiry - options.termination_lead_time()),
+                    if !is_released && Instant::now() + options.termination_lead_time() < expiry =>
                 {
                     supervisor.send(Request::Deadlines(options.deadlines(expiry))).await?;
                 }
@@ -415,7 +413,7 @@ impl<'a> LockedCommand<'a> {
                 })
             }
             Some(Report::Expired) => {
-                let reason = match timeout(Duration::ZERO, session.lost()).await {
+                let reason = match timeout(Duration::ZERO, session.wait_lost()).await {
                     Ok((reason, _)) => reason,
                     Err(_) if is_released => {
                         "another client released the lock or closed its session".to_owned()
@@ -432,7 +430,7 @@ impl<'a> LockedCommand<'a> {
         })
     }
 
-    async fn start(&self, session: &Session, held: &AcquiredLock) -> io::Result<Supervisor> {
+    async fn start_supervisor(&self, session: &Session, held: &AcquiredLock) -> io::Result<Supervisor> {
         let job = Job {
             program: self.program.clone(),
             arguments: self.arguments.clone(),
@@ -445,7 +443,7 @@ impl<'a> LockedCommand<'a> {
         let environment = vec![
             ("HEARTH_LOCK", held.name.clone()),
             ("HEARTH_LOCK_TOKEN", held.token.to_string()),
-            ("HEARTH_FENCE", held.fence()),
+            ("HEARTH_FENCE", held.if_fence_value()),
             ("HEARTH_SESSION", session.id().to_string()),
         ];
         Supervisor::start(&job, environment).await
@@ -503,13 +501,13 @@ impl<'a> LockedCommand<'a> {
             }
             _ => format!("cannot close session {id}, which expires after {ttl:?}: {reason}"),
         };
-        self.options.progress(output, &message);
+        self.options.print_progress(output, &message);
     }
 }
 
 async fn is_held(client: &Client, held: &AcquiredLock) -> Result<bool, Error> {
     Ok(client
-        .lock(&held.name)
+        .get_lock(&held.name)
         .await?
         .holders
         .iter()

@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use serde::Serialize;
 
 use super::failure::Failure;
-use super::text::printable;
+use super::text::escape_control_chars;
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -31,13 +31,13 @@ pub(crate) enum Colour {
     BrightCyan = 96,
 }
 
-/// The destination of command output. Buffered, so [`Output::finish`] must be called at the end.
+/// The destination of command output. Buffered, so [`Output::flush`] must be called at the end.
 pub struct Output<'a> {
     /// The requested format.
     pub format: Format,
     /// Whether the output is a terminal. If so, a missing final newline is added and control
     /// characters are never printed.
-    terminal: bool,
+    is_terminal: bool,
     /// Whether colours are enabled.
     coloured: bool,
     sink: Box<dyn Write + 'a>,
@@ -47,7 +47,7 @@ pub struct Output<'a> {
 
 /// A table that is written incrementally, with columns that only ever grow. Implemented by hand
 /// because table libraries need all rows in advance.
-pub struct Columns<const N: usize> {
+pub struct StreamingTable<const N: usize> {
     header: [&'static str; N],
     /// Column widths, in characters.
     widths: [usize; N],
@@ -64,7 +64,7 @@ impl Output<'_> {
         let coloured = colours_enabled(&stdout);
         Output {
             format,
-            terminal: stdout.is_terminal(),
+            is_terminal: stdout.is_terminal(),
             coloured,
             sink,
             notes: Box::new(io::stderr()),
@@ -80,18 +80,18 @@ impl Output<'_> {
     ) -> Output<'a> {
         Output {
             format,
-            terminal: false,
+            is_terminal: false,
             coloured: false,
             sink: Box::new(sink),
             notes: Box::new(notes),
         }
     }
 
-    /// Prints a diagnostic line to stderr. Call [`Output::finish`] first if earlier results must
+    /// Prints a diagnostic line to stderr. Call [`Output::flush`] first if earlier results must
     /// appear before it.
     pub fn note(&mut self, text: &str) {
         // If stderr is closed, there is nowhere to report the error.
-        let _ = writeln!(self.notes, "hearth: {}", printable(text));
+        let _ = writeln!(self.notes, "hearth: {}", escape_control_chars(text));
     }
 
     /// Writes one line of text.
@@ -113,13 +113,13 @@ impl Output<'_> {
     /// Writes a value verbatim. On a terminal, adds a missing final newline and rejects anything
     /// but plain text, which could contain escape sequences.
     pub fn value(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        if self.terminal && !is_plain_text(bytes) {
-            return Err(Failure::NotText {
+        if self.is_terminal && !is_plain_text(bytes) {
+            return Err(Failure::BinaryValue {
                 bytes: bytes.len() as u64,
             });
         }
         self.bytes(bytes)?;
-        if self.terminal && !bytes.ends_with(b"\n") {
+        if self.is_terminal && !bytes.ends_with(b"\n") {
             self.bytes(b"\n")?;
         }
         Ok(())
@@ -131,9 +131,9 @@ impl Output<'_> {
     }
 
     /// Writes a key on its own line. Control characters are escaped only on a terminal.
-    pub fn key(&mut self, key: &str) -> Result<(), Failure> {
-        if self.terminal {
-            self.line(&printable(key))
+    pub fn write_key(&mut self, key: &str) -> Result<(), Failure> {
+        if self.is_terminal {
+            self.line(&escape_control_chars(key))
         } else {
             self.line(key)
         }
@@ -155,16 +155,16 @@ impl Output<'_> {
         header: [&'static str; N],
         rows: Vec<[String; N]>,
     ) -> Result<(), Failure> {
-        Columns::new(header).write(rows, self)
+        StreamingTable::new(header).write(rows, self)
     }
 
     /// Flushes the output.
-    pub fn finish(&mut self) -> Result<(), Failure> {
+    pub fn flush(&mut self) -> Result<(), Failure> {
         Ok(self.sink.flush()?)
     }
 }
 
-impl<const N: usize> Columns<N> {
+impl<const N: usize> StreamingTable<N> {
     /// Creates a table whose columns are initially as wide as their headers.
     pub fn new(header: [&'static str; N]) -> Self {
         Self {
@@ -196,7 +196,7 @@ impl<const N: usize> Columns<N> {
     ) -> Result<(), Failure> {
         let rows: Vec<_> = rows
             .into_iter()
-            .map(|row| row.map(|cell| printable(&cell)))
+            .map(|row| row.map(|cell| escape_control_chars(&cell)))
             .collect();
         for row in &rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
@@ -205,13 +205,13 @@ impl<const N: usize> Columns<N> {
         }
         if !self.header_written {
             self.header_written = true;
-            output.line(&self.line(self.header.iter().copied()))?;
+            output.line(&self.format_line(self.header.iter().copied()))?;
         }
         rows.iter()
-            .try_for_each(|row| output.line(&self.line(row.iter().map(String::as_str))))
+            .try_for_each(|row| output.line(&self.format_line(row.iter().map(String::as_str))))
     }
 
-    fn line<'a>(&self, cells: impl Iterator<Item = &'a str>) -> String {
+    fn format_line<'a>(&self, cells: impl Iterator<Item = &'a str>) -> String {
         let padded = cells
             .zip(self.widths)
             .take(self.visible)
@@ -240,7 +240,7 @@ fn is_plain_text(bytes: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Colour, Columns, Format, Output};
+    use super::{Colour, StreamingTable, Format, Output};
 
     #[test]
     fn tables_are_aligned_without_trailing_spaces() {
@@ -269,7 +269,7 @@ mod tests {
         ] {
             let mut written = Vec::new();
             let mut output = Output::to_writers(Format::Table, &mut written, std::io::sink());
-            output.terminal = true;
+            output.is_terminal = true;
             assert_eq!(output.value(bytes).is_ok(), expected.is_some(), "{bytes:?}");
             drop(output);
             assert_eq!(
@@ -287,7 +287,7 @@ mod tests {
     fn columns_only_get_wider() {
         let mut written = Vec::new();
         let mut output = Output::to_writers(Format::Table, &mut written, std::io::sink());
-        let mut columns = Columns::new(["A", "KEY", "VALUE"]);
+        let mut columns = StreamingTable::new(["A", "KEY", "VALUE"]);
         let row = |cells: [&str; 3]| cells.map(str::to_owned);
         columns
             .write(

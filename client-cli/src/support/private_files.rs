@@ -56,7 +56,7 @@ fn with_context(dir: &Path, result: io::Result<()>) -> Result<(), Failure> {
 }
 
 /// Makes `path` absolute, so that it does not depend on the working directory.
-pub(crate) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+pub(crate) fn absolute_path(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|error| {
         Failure::Usage(format!(
             "invalid path {:?}: {error}",

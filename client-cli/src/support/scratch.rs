@@ -58,7 +58,7 @@ pub(crate) fn unique_prefix(prefix: &str) -> String {
 }
 
 /// Deletes all keys with `prefix`, however many there are.
-pub(crate) async fn remove(client: &Client, prefix: &str) -> Result<(), Failure> {
+pub(crate) async fn delete_prefix(client: &Client, prefix: &str) -> Result<(), Failure> {
     let mut pending = vec![prefix.to_owned()];
     while let Some(subprefix) = pending.pop() {
         match client

@@ -34,13 +34,13 @@ use crate::sys::process::{
 use crate::sys::signals::Received;
 
 /// The process name. It omits "hearth" so that `pkill -9 hearth` leaves the supervisor to clean up.
-const NAME: &str = "lock-supervisor";
+const PROCESS_NAME: &str = "lock-supervisor";
 /// The first argument of a supervisor process.
-const MODE: &str = "--supervise";
+const SUPERVISE_FLAG: &str = "--supervise";
 /// Minimum interval between rounds of SIGKILL. A process can fork during a round.
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum interval between checks of the deadlines and, where necessary, scans for descendants.
-const TICK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// When to stop the command, as readings of the monotonic clock. Delayed delivery cannot extend
 /// them.
@@ -128,8 +128,8 @@ impl Supervisor {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         let (mut channel, descriptor) = (Channel::new(ours)?, theirs.as_raw_fd().to_string());
         let child = reexecute(theirs)?
-            .arg0(NAME)
-            .args([MODE, &descriptor])
+            .arg0(PROCESS_NAME)
+            .args([SUPERVISE_FLAG, &descriptor])
             .envs(environment)
             .spawn()?;
         channel.send(job).await?;
@@ -147,7 +147,7 @@ impl Supervisor {
     }
 
     /// Waits for the report. Returns `None` if the supervisor died. Cancel safe.
-    pub(crate) async fn report(&mut self) -> io::Result<Option<Report>> {
+    pub(crate) async fn wait_for_report(&mut self) -> io::Result<Option<Report>> {
         self.channel.receive().await
     }
 
@@ -167,18 +167,18 @@ impl Supervisor {
 /// arguments.
 pub async fn run_if_requested() -> Option<ExitCode> {
     let mut arguments = std::env::args_os().skip(1);
-    arguments.next().filter(|first| first == MODE)?;
+    arguments.next().filter(|first| first == SUPERVISE_FLAG)?;
     let descriptor = arguments.next()?.to_str()?.parse().ok()?;
     let Err(error) = run(descriptor).await else {
         return Some(ExitCode::SUCCESS);
     };
     // If stderr is closed, there is nowhere to report the error.
-    let _ = writeln!(io::stderr(), "hearth: {NAME} failed: {error}");
+    let _ = writeln!(io::stderr(), "hearth: {PROCESS_NAME} failed: {error}");
     Some(ExitCode::FAILURE)
 }
 
 async fn run(descriptor: RawFd) -> io::Result<()> {
-    set_name(NAME)?;
+    set_name(PROCESS_NAME)?;
     let mut channel = Channel::new(inherited_socket(descriptor)?)?;
     let Some(job) = channel.receive().await? else {
         return Ok(());
@@ -224,7 +224,7 @@ async fn supervise(
         }
     };
     let (mut report, mut connected, mut grace_deadline) = (None, true, Duration::MAX);
-    let (mut terminate_at, mut signalled, mut terminated, mut left_behind) =
+    let (mut terminate_at, mut signalled, mut terminated, mut had_leftovers) =
         (Duration::MAX, false, false, false);
     loop {
         let (mut status, now) = (None, monotonic_time());
@@ -243,13 +243,13 @@ async fn supervise(
                 || signalled && report.is_some()
                 || now >= terminate_at.min(deadlines.terminate))
         {
-            (terminated, left_behind) = (true, has_descendants && now >= terminate_at);
+            (terminated, had_leftovers) = (true, has_descendants && now >= terminate_at);
             report.get_or_insert(Report::Expired);
             grace_deadline = grace_deadline.min(now + grace);
             tree.terminate()?;
         }
         if let Some(report) = report.take_if(|_| !has_descendants) {
-            if left_behind {
+            if had_leftovers {
                 // Printed last, because a write to stderr may block. A write error cannot be
                 // reported.
                 let _ = writeln!(
@@ -289,7 +289,7 @@ async fn supervise(
             },
             // Without adoption, each scan runs `ps`, whose exit would trigger the next scan.
             _ = child_exited.recv(), if ADOPTS_ORPHANS => {}
-            () = sleep(pause.min(TICK)) => {}
+            () = sleep(pause.min(POLL_INTERVAL_MAX)) => {}
         }
     }
 }
@@ -376,6 +376,6 @@ async fn kill_all(descendants: &mut Descendants) -> io::Result<()> {
             .into_iter()
             .try_for_each(|pid| send_signal(pid, Signal::KILL))?;
         sleep(pause).await;
-        pause = TICK.min(pause * 2);
+        pause = POLL_INTERVAL_MAX.min(pause * 2);
     }
 }

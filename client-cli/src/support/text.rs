@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Escapes characters that would break a line or control a terminal. Line breaks and tabs become
 /// `\n`, `\r` and `\t`, and other control characters become `�`.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn escape_control_chars(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         match c {

@@ -19,11 +19,11 @@ const PORTS: Range<u32> = 10_000..32_768;
 
 /// Returns the loopback address on which this process's nodes listen.
 #[must_use]
-pub fn own_loopback() -> IpAddr {
+pub fn process_loopback() -> IpAddr {
     sys::loopback().into()
 }
 
-/// Returns a free TCP address on [`own_loopback`]. A port is reused only after all others.
+/// Returns a free TCP address on [`process_loopback`]. A port is reused only after all others.
 ///
 /// # Errors
 /// No port can be bound.
@@ -34,9 +34,8 @@ pub fn free_address() -> Result<SocketAddr> {
     for _ in PORTS {
         let offset =
             start.wrapping_add(ISSUED.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
-        let address = SocketAddr::new(own_loopback(), u16::try_from(PORTS.start + offset)?);
-        // The probe never listens: a child forked by another thread holds a copy until it calls
-        // exec.
+        let address = SocketAddr::new(process_loopback(), u16::try_from(PORTS.start + offset)?);
+        // The probe socket never listens, because a child forked by another thread would keep a copy of it open until the child calls exec.
         let probe = TcpSocket::new_v4()?;
         probe.set_reuseaddr(true)?;
         match probe.bind(address) {
@@ -48,7 +47,7 @@ pub fn free_address() -> Result<SocketAddr> {
             }
         }
     }
-    bail!("all ports in {PORTS:?} on {} are in use", own_loopback())
+    bail!("all ports in {PORTS:?} on {} are in use", process_loopback())
 }
 
 /// Listens on a [`free_address`].

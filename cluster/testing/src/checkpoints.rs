@@ -60,7 +60,7 @@ impl CheckpointMonitor {
     ///
     /// # Errors
     /// Fails if that takes longer than `timeout`.
-    pub async fn wait_written(&self, timeout: Duration) -> Result<()> {
+    pub async fn wait_checkpointed(&self, timeout: Duration) -> Result<()> {
         wait::until(
             timeout,
             "all applied entries are checkpointed",
@@ -88,7 +88,7 @@ impl CheckpointMonitor {
 }
 
 async fn poll_metrics(node: usize, client: Client, completed: Arc<Mutex<Vec<Checkpoint>>>) {
-    let mut before: Option<(u64, f64)> = None;
+    let mut previous: Option<(u64, f64)> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // The node may be restarting.
@@ -100,7 +100,7 @@ async fn poll_metrics(node: usize, client: Client, completed: Arc<Mutex<Vec<Chec
         let (Some(count), Some(seconds)) = (count, seconds) else {
             continue;
         };
-        if let Some((count_before, seconds_before)) = before
+        if let Some((count_before, seconds_before)) = previous
             && count > count_before
         {
             let end = Instant::now();
@@ -112,6 +112,6 @@ async fn poll_metrics(node: usize, client: Client, completed: Arc<Mutex<Vec<Chec
                 .unwrap_or_else(PoisonError::into_inner)
                 .push(Checkpoint { node, start, end });
         }
-        before = Some((count, seconds));
+        previous = Some((count, seconds));
     }
 }

@@ -18,9 +18,9 @@ use rand::rngs::StdRng;
 use rustix::process::Signal;
 
 use crate::cluster::READY_TIMEOUT;
-use crate::cluster::options::Links;
+use crate::cluster::options::NetworkMode;
 use crate::http::Outcome;
-use crate::membership::{change, leaders_by_term, status_from, status_from_leader, voters};
+use crate::membership::{change_membership, leaders_by_term, status_from, status_from_leader, voters};
 use crate::workload::{Ledger, Workload};
 use crate::{Cluster, Node, Options, wait};
 
@@ -28,7 +28,7 @@ use crate::{Cluster, Node, Options, wait};
 const STEPS_PER_ROUND: usize = 10;
 const WRITERS_PER_NODE: usize = 1;
 /// Minimum and maximum number of members.
-const MEMBERS: std::ops::RangeInclusive<usize> = 3..=6;
+const MEMBER_COUNT_RANGE: std::ops::RangeInclusive<usize> = 3..=6;
 /// Maximum duration of a fault. It exceeds the leader stickiness period of the followers.
 const FAULT_MS_MAX: u64 = 1500;
 
@@ -40,7 +40,7 @@ enum OperatorAction {
     /// Requests a membership change through the API.
     Request(MembershipChange),
     /// Restarts a node at a new address.
-    Move(usize),
+    ChangeAddress(usize),
 }
 
 /// A fault that affects one node during a change.
@@ -62,8 +62,8 @@ pub struct Churn {
     /// Number of nodes created so far.
     nodes_created: usize,
     changes_applied: usize,
-    unknown: usize,
-    acknowledged: usize,
+    changes_unknown: usize,
+    writes_acknowledged: usize,
     /// Number of rejections by error code.
     rejections: BTreeMap<String, usize>,
 }
@@ -74,7 +74,7 @@ impl fmt::Display for Churn {
             f,
             "{} changes applied, {} with an unknown outcome, rejected: {:?}; {} writes \
              acknowledged, none lost",
-            self.changes_applied, self.unknown, self.rejections, self.acknowledged
+            self.changes_applied, self.changes_unknown, self.rejections, self.writes_acknowledged
         )
     }
 }
@@ -86,7 +86,7 @@ impl Churn {
     /// Fails if the nodes do not start.
     pub async fn start(rng: StdRng) -> Result<Self> {
         let options = Options {
-            links: Links::Simulated,
+            network: NetworkMode::Simulated,
             ..Options::default()
         };
         let cluster = Cluster::start(options).await?;
@@ -97,8 +97,8 @@ impl Churn {
             steps: 0,
             nodes_created: 3,
             changes_applied: 0,
-            unknown: 0,
-            acknowledged: 0,
+            changes_unknown: 0,
+            writes_acknowledged: 0,
             rejections: BTreeMap::new(),
         };
         churn.start_writers();
@@ -112,8 +112,8 @@ impl Churn {
     }
 
     /// Preserves the data and logs, and returns their directory.
-    pub fn keep(&mut self) -> &std::path::Path {
-        self.cluster.keep()
+    pub fn preserve_data_dir(&mut self) -> &std::path::Path {
+        self.cluster.preserve_data_dir()
     }
 
     /// Makes one change with one fault, and waits until the cluster is healthy again.
@@ -125,11 +125,11 @@ impl Churn {
         let (action, fault) = (self.choose_action(&before), self.choose_fault());
         let description = format!("step {}: {action:?} with {fault:?}", self.steps);
         let started = Instant::now();
-        self.run(action, fault)
+        self.run_action(action, fault)
             .await
             .with_context(|| description.clone())?;
         let change_time = started.elapsed();
-        self.settle().await.with_context(|| description.clone())?;
+        self.wait_healthy().await.with_context(|| description.clone())?;
         println!(
             "{description}: {change_time:.1?}, healthy after {:.1?}",
             started.elapsed()
@@ -152,20 +152,20 @@ impl Churn {
             return Ok(());
         };
         let ledger: Ledger = writes.stop().await?;
-        self.cluster.wait_equal().await?;
-        for i in self.cluster.present() {
+        self.cluster.wait_replicas_equal().await?;
+        for i in self.cluster.active_indexes() {
             let node = self.cluster.node(i);
             ledger
-                .check(&node.client)
+                .verify(&node.client)
                 .await
                 .with_context(|| format!("read from {}", node.name))?;
         }
-        self.acknowledged += ledger.count(Outcome::Acknowledged);
+        self.writes_acknowledged += ledger.count(Outcome::Acknowledged);
         leaders_by_term(&self.cluster).map(drop)
     }
 
     fn start_writers(&mut self) {
-        let present = self.cluster.present();
+        let present = self.cluster.active_indexes();
         let clients: Vec<_> = present
             .iter()
             .map(|i| self.cluster.node(*i).client.clone())
@@ -187,9 +187,9 @@ impl Churn {
             .iter()
             .map(|member| member.name.clone())
             .collect();
-        let any = self.pick(&names).cloned().unwrap_or_default();
-        let can_grow = names.len() < *MEMBERS.end();
-        let can_shrink = names.len() > *MEMBERS.start();
+        let random_member = self.pick(&names).cloned().unwrap_or_default();
+        let can_grow = names.len() < *MEMBER_COUNT_RANGE.end();
+        let can_shrink = names.len() > *MEMBER_COUNT_RANGE.start();
         let learners = status
             .members
             .iter()
@@ -198,29 +198,29 @@ impl Churn {
         let learner = self.pick(&learners).cloned();
         if let Some(learner) = learner
             .as_ref()
-            .filter(|_| voters(status).len() < *MEMBERS.start())
+            .filter(|_| voters(status).len() < *MEMBER_COUNT_RANGE.start())
         {
             return OperatorAction::Request(MembershipChange::Promote(learner.clone()));
         }
         match self.rng.random_range(0..10) {
             0..3 if can_grow => OperatorAction::Join { replaces: None },
             3..5 if can_grow => OperatorAction::Join {
-                replaces: Some(any),
+                replaces: Some(random_member),
             },
-            0..5 if can_shrink => OperatorAction::Request(MembershipChange::Remove(any)),
-            5 => OperatorAction::Request(MembershipChange::Demote(any)),
-            6 => OperatorAction::Request(MembershipChange::Promote(learner.unwrap_or(any))),
-            7 => OperatorAction::Request(MembershipChange::Transfer(None)),
-            8 => OperatorAction::Request(MembershipChange::Transfer(Some(any))),
+            0..5 if can_shrink => OperatorAction::Request(MembershipChange::Remove(random_member)),
+            5 => OperatorAction::Request(MembershipChange::Demote(random_member)),
+            6 => OperatorAction::Request(MembershipChange::Promote(learner.unwrap_or(random_member))),
+            7 => OperatorAction::Request(MembershipChange::TransferLeadership(None)),
+            8 => OperatorAction::Request(MembershipChange::TransferLeadership(Some(random_member))),
             _ => {
-                let present = self.cluster.present();
-                OperatorAction::Move(self.pick(&present).copied().unwrap_or(0))
+                let present = self.cluster.active_indexes();
+                OperatorAction::ChangeAddress(self.pick(&present).copied().unwrap_or(0))
             }
         }
     }
 
     fn choose_fault(&mut self) -> Fault {
-        let present = self.cluster.present();
+        let present = self.cluster.active_indexes();
         let node = self.pick(&present).copied().unwrap_or(0);
         match self.rng.random_range(0..4) {
             0 => Fault::None,
@@ -230,14 +230,14 @@ impl Churn {
         }
     }
 
-    async fn run(&mut self, action: OperatorAction, fault: Fault) -> Result<()> {
+    async fn run_action(&mut self, action: OperatorAction, fault: Fault) -> Result<()> {
         let (delay_ms, duration_ms) = (
             self.rng.random_range(0..300),
             self.rng.random_range(0..FAULT_MS_MAX),
         );
-        if let OperatorAction::Move(i) = action {
+        if let OperatorAction::ChangeAddress(i) = action {
             self.cluster.kill(i)?;
-            self.cluster.move_nodes(&[i])?;
+            self.cluster.change_addresses(&[i])?;
             self.cluster.spawn(i)?;
             self.changes_applied += 1;
         }
@@ -263,7 +263,7 @@ impl Churn {
                 injected?;
                 Some(result)
             }
-            OperatorAction::Join { .. } | OperatorAction::Move(_) => {
+            OperatorAction::Join { .. } | OperatorAction::ChangeAddress(_) => {
                 injection.await?;
                 None
             }
@@ -291,7 +291,7 @@ impl Churn {
             }
             Err(error) if error.outcome() == WriteOutcome::Unknown => {
                 println!("  unknown: {error}");
-                self.unknown += 1;
+                self.changes_unknown += 1;
             }
             Err(error) => println!("  not sent: {error}"),
         }
@@ -300,7 +300,7 @@ impl Churn {
 
     /// Waits until every member is running and ready, and every other running node reports that it
     /// was removed. Then retires the removed nodes.
-    async fn settle(&mut self) -> Result<()> {
+    async fn wait_healthy(&mut self) -> Result<()> {
         let cluster = &self.cluster;
         let members = wait::until(READY_TIMEOUT, "the cluster is healthy", async || {
             let status = status_from_leader(cluster)
@@ -349,7 +349,7 @@ impl Churn {
             }
         });
         let members = members.await?;
-        for i in self.cluster.present() {
+        for i in self.cluster.active_indexes() {
             if !members.contains(&self.cluster.node(i).name) {
                 self.cluster.retire(i)?;
             }
@@ -365,10 +365,10 @@ async fn request_change(
     requested: &MembershipChange,
     accept_risk: bool,
 ) -> Result<(), Error> {
-    match change(&cluster.running(), requested, None).await {
+    match change_membership(&cluster.running_nodes(), requested, None).await {
         Err(Error::Api(problem)) if accept_risk && problem.risk.is_some() => {
             println!("  accepted: {}", problem.detail);
-            change(&cluster.running(), requested, problem.risk.as_deref())
+            change_membership(&cluster.running_nodes(), requested, problem.risk.as_deref())
                 .await
                 .map(drop)
         }

@@ -86,7 +86,7 @@ impl Collector {
 
     /// Returns the flag that makes a node export its traces to this collector.
     #[must_use]
-    pub fn flag(&self) -> String {
+    pub fn trace_endpoint_flag(&self) -> String {
         format!("--trace-endpoint=http://{}", self.address)
     }
 

@@ -26,10 +26,10 @@ pub struct HoldInterval {
     /// The fencing token.
     pub token: u64,
     /// Time at which the holder learned that it had acquired the lock.
-    pub from: Instant,
+    pub acquired_at: Instant,
     /// Time at which the holder started to release the lock or could no longer rely on it. Its
     /// permit must not be granted to another contender before then.
-    pub to: Instant,
+    pub released_at: Instant,
 }
 
 /// Runs `contenders` clients that repeatedly acquire `lock` until `done` is set, and returns the
@@ -50,13 +50,13 @@ pub async fn contend(
     for number in 0..contenders {
         let (client, lock, done) = (client.clone(), lock.to_owned(), Arc::clone(&done));
         tasks.spawn(async move {
-            let new = NewSession {
+            let new_session = NewSession {
                 ttl: TTL,
                 name: format!("contender {number}"),
             };
             let mut holds: Vec<HoldInterval> = Vec::new();
             while !done.load(Ordering::Relaxed) {
-                let Ok(session) = client.keep_session(&new).await else {
+                let Ok(session) = client.open_session_with_keepalive(&new_session).await else {
                     sleep(RETRY_DELAY).await;
                     continue;
                 };
@@ -66,7 +66,7 @@ pub async fn contend(
                 };
                 let acquired = tokio::select! {
                     acquired = session.lock(&lock, &request, None) => acquired,
-                    _ = session.lost() => continue,
+                    _ = session.wait_lost() => continue,
                 };
                 // No node was reachable for a while. The queue entry is removed when the session
                 // expires.
@@ -76,9 +76,9 @@ pub async fn contend(
                 let from = Instant::now();
                 let to = tokio::select! {
                     () = sleep(HOLD_TIME) => Instant::now(),
-                    (_, valid_until) = session.lost() => valid_until.min(Instant::now()),
+                    (_, valid_until) = session.wait_lost() => valid_until.min(Instant::now()),
                 };
-                holds.push(HoldInterval { token, from, to });
+                holds.push(HoldInterval { token, acquired_at: from, released_at: to });
                 // Never abandon the session in the last round, which would only delay the end.
                 if holds.len() % ABANDON_ONE_IN == ABANDON_ONE_IN - 1
                     && !done.load(Ordering::Relaxed)
@@ -106,12 +106,12 @@ pub async fn contend(
 /// Fails with the intervals that violate either rule.
 pub fn check_holds(holds: &[Vec<HoldInterval>], permits: u32) -> Result<(usize, usize)> {
     let mut holds: Vec<&HoldInterval> = holds.iter().flatten().collect();
-    holds.sort_by_key(|hold| hold.from);
+    holds.sort_by_key(|hold| hold.acquired_at);
     let mut concurrent_max = 0;
     for (number, hold) in holds.iter().enumerate() {
         let before = holds[..number]
             .iter()
-            .filter(|earlier| hold.from < earlier.to);
+            .filter(|earlier| hold.acquired_at < earlier.released_at);
         let concurrent: Vec<_> = before.chain([hold]).collect();
         ensure!(
             concurrent.len() <= permits as usize,
@@ -140,8 +140,8 @@ mod tests {
         let at = |ms| started + Duration::from_millis(ms);
         let hold = |token, from, to| HoldInterval {
             token,
-            from: at(from),
-            to: at(to),
+            acquired_at: at(from),
+            released_at: at(to),
         };
         let valid = vec![vec![hold(1, 0, 5), hold(7, 20, 25)], vec![hold(4, 5, 10)]];
         assert_eq!(check_holds(&valid, 1).unwrap(), (3, 1));

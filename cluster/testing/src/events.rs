@@ -27,14 +27,14 @@ pub struct Event {
 
 /// A stream of events.
 #[derive(Debug)]
-pub struct Events {
+pub struct EventStream {
     response: Response<Incoming>,
     received: Vec<u8>,
     id: String,
     heartbeats: u32,
 }
 
-impl Events {
+impl EventStream {
     /// Wraps a streaming response.
     ///
     /// # Errors
@@ -67,7 +67,7 @@ impl Events {
     ///
     /// # Errors
     /// Fails if the connection breaks, is idle for too long, or delivers malformed data.
-    pub async fn next(&mut self) -> Result<Option<Event>> {
+    pub async fn next_event(&mut self) -> Result<Option<Event>> {
         loop {
             while let Some(end) = self.received.windows(2).position(|two| two == b"\n\n") {
                 let block: Vec<u8> = self.received.drain(..end + 2).collect();

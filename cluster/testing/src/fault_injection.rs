@@ -63,7 +63,7 @@ pub enum Fault {
 
 /// The nodes that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Target {
+pub enum FaultTarget {
     /// All nodes at once.
     All,
     /// The node that is writing a checkpoint or receiving a snapshot, otherwise a random node.
@@ -78,7 +78,7 @@ pub struct Injection {
     /// The kind of fault.
     pub fault: Fault,
     /// The affected nodes.
-    pub target: Target,
+    pub target: FaultTarget,
 }
 
 impl fmt::Display for Injection {
@@ -107,7 +107,7 @@ pub struct Trial {
     cluster: Cluster,
     clients: Vec<Client>,
     ledgers: Vec<Ledger>,
-    random: StdRng,
+    rng: StdRng,
 }
 
 impl Trial {
@@ -127,7 +127,7 @@ impl Trial {
             cluster,
             clients,
             ledgers: Vec::new(),
-            random,
+            rng: random,
         })
     }
 
@@ -147,7 +147,7 @@ impl Trial {
             self.cluster.restart_all().await?;
         }
         let name = char::from(b'a' + u8::try_from(round)?).to_string();
-        let writes = Workload::start_with(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
+        let writes = Workload::start_with_mix(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
         let reached = self.reach_phase(injection, writes).await;
         let (writes, target_node) = reached.with_context(|| format!("reach {injection}"))?;
         self.apply_fault(injection, target_node)?;
@@ -179,11 +179,11 @@ impl Trial {
     ///
     /// # Errors
     /// The disk contents cannot be saved.
-    pub fn keep(&mut self) -> Result<PathBuf> {
-        let directory = self.cluster.keep().to_owned();
+    pub fn preserve_data_dir(&mut self) -> Result<PathBuf> {
+        let directory = self.cluster.preserve_data_dir().to_owned();
         for node in self.cluster.nodes() {
             if let Some(disk) = &node.disk {
-                disk.save(&directory.join(format!("{}-left", node.name)))?;
+                disk.save_crash_image(&directory.join(format!("{}-left", node.name)))?;
             }
         }
         Ok(directory)
@@ -196,8 +196,8 @@ impl Trial {
         injection: Injection,
         writes: Workload,
     ) -> Result<(Option<Workload>, usize)> {
-        let node = self.random.random_range(0..self.clients.len());
-        let min_writes = self.random.random_range(1..30);
+        let node = self.rng.random_range(0..self.clients.len());
+        let min_writes = self.rng.random_range(1..30);
         match injection.phase {
             Phase::Bootstrap => {
                 (0..self.clients.len()).try_for_each(|i| self.cluster.spawn(i))?;
@@ -213,7 +213,7 @@ impl Trial {
                 writes
                     .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
                     .await?;
-                wait_state_changes(&self.state_dir(node)).await?;
+                wait_state_dir_modified(&self.state_dir(node)).await?;
                 self.sleep_random(0..50).await;
             }
             Phase::Snapshot => {
@@ -223,7 +223,7 @@ impl Trial {
                 self.cluster.kill(node)?;
                 self.wait_logs_purged_past(node).await?;
                 self.cluster.spawn(node)?;
-                wait_state_changes(&self.state_dir(node)).await?;
+                wait_state_dir_modified(&self.state_dir(node)).await?;
                 self.sleep_random(0..300).await;
             }
             Phase::Idle => {
@@ -253,22 +253,22 @@ impl Trial {
 
     fn apply_fault(&mut self, injection: Injection, node: usize) -> Result<()> {
         let nodes = match injection.target {
-            Target::All => (0..self.clients.len()).collect(),
-            Target::One => vec![node],
+            FaultTarget::All => (0..self.clients.len()).collect(),
+            FaultTarget::One => vec![node],
         };
         match (injection.fault, injection.target) {
-            (Fault::Power(loss), _) => self.cluster.lose_power(&nodes, loss, &mut self.random),
-            (Fault::Kill, Target::All) => self.cluster.kill_all(),
-            (Fault::Kill, Target::One) => self.cluster.kill(node),
+            (Fault::Power(loss), _) => self.cluster.lose_power(&nodes, loss, &mut self.rng),
+            (Fault::Kill, FaultTarget::All) => self.cluster.kill_all(),
+            (Fault::Kill, FaultTarget::One) => self.cluster.kill(node),
         }
     }
 
     async fn check(&mut self) -> Result<()> {
-        self.cluster.wait_equal().await?;
+        self.cluster.wait_replicas_equal().await?;
         for (client, node) in self.clients.iter().zip(self.cluster.nodes()) {
             for ledger in &self.ledgers {
                 ledger
-                    .check(client)
+                    .verify(client)
                     .await
                     .with_context(|| format!("read from {}", node.name))?;
             }
@@ -285,9 +285,9 @@ impl Trial {
                 .filter(|(i, _)| *i != stopped_node)
                 .map(|(_, client)| client)
         };
-        let mut last = 0;
+        let mut last_index = 0;
         for client in others() {
-            last = last.max(client.metric("hearth_raft_last_log_index").await?);
+            last_index = last_index.max(client.metric("hearth_raft_last_log_index").await?);
         }
         wait::until(
             WAIT_TIMEOUT,
@@ -295,8 +295,8 @@ impl Trial {
             async || {
                 for client in others() {
                     match client.metric("hearth_raft_purged_index").await {
-                        Ok(purged) if purged > last => {}
-                        other => return Err(format!("{other:?}, expected more than {last}")),
+                        Ok(purged) if purged > last_index => {}
+                        other => return Err(format!("{other:?}, expected more than {last_index}")),
                     }
                 }
                 Ok(())
@@ -312,12 +312,12 @@ impl Trial {
     /// Sleeps for a random duration to vary the timing of the fault, since the worst case is
     /// unknown.
     async fn sleep_random(&mut self, range_ms: std::ops::Range<u64>) {
-        tokio::time::sleep(Duration::from_millis(self.random.random_range(range_ms))).await;
+        tokio::time::sleep(Duration::from_millis(self.rng.random_range(range_ms))).await;
     }
 }
 
 /// Waits until a file under `state_dir` changes.
-async fn wait_state_changes(state_dir: &Path) -> Result<()> {
+async fn wait_state_dir_modified(state_dir: &Path) -> Result<()> {
     let before = list_files(state_dir)?;
     wait::until(
         WAIT_TIMEOUT,

@@ -21,10 +21,10 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 ///
 /// # Errors
 /// Returns the client error unchanged, because most tests inspect it.
-pub async fn change(
+pub async fn change_membership(
     nodes: &[&Node],
     change: &MembershipChange,
-    accepted: Option<&str>,
+    accepted_risk: Option<&str>,
 ) -> Result<MembershipChangeResponse, Error> {
     let endpoints = nodes.iter().map(|node| Endpoint::from(node.http)).collect();
     let token = nodes
@@ -37,7 +37,7 @@ pub async fn change(
         ..Options::default()
     };
     Client::new(endpoints, options)?
-        .change_members(change, ChangeMode::Apply, accepted)
+        .change_membership(change, ChangeMode::Apply, accepted_risk)
         .await
 }
 
@@ -47,14 +47,14 @@ pub async fn change(
 ///
 /// # Errors
 /// Returns the last error after [`READY_TIMEOUT`].
-pub async fn remove(
+pub async fn remove_member(
     nodes: &[&Node],
     name: &str,
-    accepted: Option<&str>,
+    accepted_risk: Option<&str>,
 ) -> Result<Option<MembershipChangeResponse>> {
     let (mut nodes, removal) = (nodes.to_vec(), MembershipChange::Remove(name.to_owned()));
     wait::until(READY_TIMEOUT, "the member is removed", async || {
-        let result = change(&nodes, &removal, accepted).await;
+        let result = change_membership(&nodes, &removal, accepted_risk).await;
         // The first node may no longer be a member, in which case it cannot find a leader.
         nodes.rotate_left(1);
         match result {
@@ -116,7 +116,7 @@ pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
 ///
 /// # Errors
 /// The membership still differs after `timeout`. The error lists the actual members.
-pub async fn wait_members(
+pub async fn wait_for_members(
     cluster: &Cluster,
     voters: &[&str],
     learners: &[&str],

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::address;
-use crate::peer::{Channel, caller_channel, caller_name, frame, read_frame};
+use crate::peer::{Channel, caller_channel, caller_name, encode_frame, read_frame};
 
 /// Maximum number of bytes that a relay forwards at a time.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -98,13 +98,13 @@ impl Network {
 
     /// Delays each chunk (up to 64 KiB) sent to or from the named nodes by the given duration.
     /// Replaces the previous delays.
-    pub fn slow_down(&self, names: impl IntoIterator<Item = (String, Duration)>) {
+    pub fn set_delays(&self, names: impl IntoIterator<Item = (String, Duration)>) {
         self.faults
             .send_modify(|faults| faults.delays = names.into_iter().collect());
     }
 
     /// Resets all connections to and from the named node. New connections are not affected.
-    pub fn reset(&self, name: &str) {
+    pub fn reset_connections(&self, name: &str) {
         self.faults
             .send_modify(|faults| *faults.resets.entry(name.to_owned()).or_default() += 1);
     }
@@ -119,7 +119,7 @@ impl Network {
     ///
     /// # Errors
     /// The relay cannot bind a listener.
-    pub fn relay(&self, name: &str, target: SocketAddr) -> Result<Relay> {
+    pub fn start_relay(&self, name: &str, target: SocketAddr) -> Result<Relay> {
         let listener = address::listener()?;
         let address = listener.local_addr().context("get the relay address")?;
         listener
@@ -173,16 +173,16 @@ async fn proxy_connection(mut caller: TcpStream, target: SocketAddr, mut link: L
         let mut node = TcpStream::connect(target).await?;
         node.set_nodelay(true)?;
         caller.set_nodelay(true)?;
-        node.write_all(&frame(id, &handshake)).await?;
+        node.write_all(&encode_frame(id, &handshake)).await?;
         let ((from_caller, to_caller), (from_node, to_node)) = (caller.split(), node.split());
-        let both = async {
+        let forwarding = async {
             tokio::try_join!(
-                copy(from_caller, to_node, link.clone(), Sender::Caller),
-                copy(from_node, to_caller, link.clone(), Sender::Callee)
+                forward(from_caller, to_node, link.clone(), Sender::Caller),
+                forward(from_node, to_caller, link.clone(), Sender::Callee)
             )
         };
         tokio::select! {
-            result = both => result.map(drop),
+            result = forwarding => result.map(drop),
             () = link.clone().wait_reset() => {
                 caller.set_zero_linger()?;
                 node.set_zero_linger()
@@ -252,11 +252,11 @@ impl Link {
         let resets = |faults: &LinkFaults| {
             [&self.caller, &self.callee].map(|name| faults.resets.get(name).copied())
         };
-        let before = resets(&self.faults.borrow());
+        let initial_resets = resets(&self.faults.borrow());
         // Once the network is dropped, no reset can occur. The relay stops on its own.
         if self
             .faults
-            .wait_for(|faults| resets(faults) != before)
+            .wait_for(|faults| resets(faults) != initial_resets)
             .await
             .is_err()
         {
@@ -266,7 +266,7 @@ impl Link {
     }
 }
 
-async fn copy(
+async fn forward(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
     mut link: Link,

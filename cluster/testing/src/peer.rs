@@ -60,7 +60,7 @@ pub fn golden_records(kind: &str) -> Vec<Vec<u8>> {
 
 /// Returns the request that forwards `operation`, given in hexadecimal, to a leader.
 #[must_use]
-pub fn write_request(operation: &str) -> Vec<u8> {
+pub fn encode_write_request(operation: &str) -> Vec<u8> {
     // The format byte, followed by the clock, the quota and the length of an empty envelope.
     let command = [&[4][..], &[0; 18], &decode_hex(operation)].concat();
     [
@@ -74,9 +74,9 @@ pub fn write_request(operation: &str) -> Vec<u8> {
 /// Decodes a hexadecimal string.
 #[must_use]
 pub fn decode_hex(digits: &str) -> Vec<u8> {
-    let digit = |at: usize| {
+    let digit = |offset: usize| {
         digits
-            .get(at..at + 2)
+            .get(offset..offset + 2)
             .and_then(|pair| u8::from_str_radix(pair, 16).ok())
     };
     (0..digits.len()).step_by(2).filter_map(digit).collect()
@@ -84,9 +84,9 @@ pub fn decode_hex(digits: &str) -> Vec<u8> {
 
 /// Encodes `record` as a frame.
 #[must_use]
-pub fn frame(id: u64, record: &[u8]) -> Vec<u8> {
-    let bytes = u32::try_from(record.len() + 8).unwrap_or(u32::MAX);
-    [&bytes.to_be_bytes()[..], &id.to_le_bytes(), record].concat()
+pub fn encode_frame(id: u64, record: &[u8]) -> Vec<u8> {
+    let frame_len = u32::try_from(record.len() + 8).unwrap_or(u32::MAX);
+    [&frame_len.to_be_bytes()[..], &id.to_le_bytes(), record].concat()
 }
 
 /// Reads the next frame and returns its ID and record.
@@ -94,9 +94,9 @@ pub fn frame(id: u64, record: &[u8]) -> Vec<u8> {
 /// # Errors
 /// Reading from the connection fails.
 pub async fn read_frame(input: &mut (impl AsyncRead + Unpin)) -> std::io::Result<(u64, Vec<u8>)> {
-    let bytes = input.read_u32().await?;
+    let frame_len = input.read_u32().await?;
     let id = input.read_u64_le().await?;
-    let mut record = vec![0; (bytes as usize).saturating_sub(8)];
+    let mut record = vec![0; (frame_len as usize).saturating_sub(8)];
     input.read_exact(&mut record).await?;
     Ok((id, record))
 }
@@ -106,7 +106,7 @@ async fn write_frame(
     id: u64,
     record: &[u8],
 ) -> std::io::Result<()> {
-    output.write_all(&frame(id, record)).await?;
+    output.write_all(&encode_frame(id, record)).await?;
     // TLS may buffer part of the frame.
     output.flush().await
 }
@@ -138,7 +138,7 @@ pub struct Handshake {
 impl Handshake {
     /// Encodes the handshake as the first record of a connection.
     #[must_use]
-    pub fn record(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let mut record = b"\x01HEARTHPR".to_vec();
         record.extend([VERSION, 0, VERSION, 0]);
         record.extend([self.channel as u8, 0, 0, 0]);
@@ -171,12 +171,11 @@ pub fn caller_name(handshake: &[u8]) -> Option<String> {
     String::from_utf8(name.to_vec()).ok()
 }
 
-/// Encodes the record that identifies a process: its incarnation, the log index of its latest
-/// membership and its peer address.
+/// Encodes the introduction record, which identifies a process by its incarnation, the log index of its latest membership configuration and its peer address.
 #[must_use]
-pub fn introduction(incarnation: u64, membership: u64, peer_address: &str) -> Vec<u8> {
-    let (membership, address_len) = (
-        membership.to_le_bytes(),
+pub fn encode_introduction(incarnation: u64, membership_index: u64, peer_address: &str) -> Vec<u8> {
+    let (membership_index, address_len) = (
+        membership_index.to_le_bytes(),
         (peer_address.len() as u64).to_le_bytes(),
     );
     let no_http = [0; 8];
@@ -184,7 +183,7 @@ pub fn introduction(incarnation: u64, membership: u64, peer_address: &str) -> Ve
         &[1][..],
         &incarnation.to_le_bytes(),
         &[FEATURE_LEVEL, 0],
-        &membership,
+        &membership_index,
         &address_len,
         peer_address.as_bytes(),
         &no_http,
@@ -208,8 +207,8 @@ impl PeerConnection {
     ) -> Result<Self> {
         Self::handshake(
             TcpStream::connect(address).await?,
-            &handshake.record(),
-            &introduction(incarnation, 0, ""),
+            &handshake.encode(),
+            &encode_introduction(incarnation, 0, ""),
         )
         .await
     }
@@ -288,16 +287,16 @@ mod tests {
             from: 12,
             to: 1,
         };
-        assert_eq!(caller_name(&handshake.record()).as_deref(), Some("n12"));
-        assert_eq!(caller_name(&handshake.record()[..50]), None);
+        assert_eq!(caller_name(&handshake.encode()).as_deref(), Some("n12"));
+        assert_eq!(caller_name(&handshake.encode()[..50]), None);
         assert_eq!(caller_name(b"HTTP"), None);
-        assert_eq!(caller_channel(&handshake.record()), Some(Channel::Append));
+        assert_eq!(caller_channel(&handshake.encode()), Some(Channel::Append));
     }
 
     #[test]
     fn introduction_matches_golden_record() {
         let golden = &golden_records("introduction of a member")[0];
-        let encoded = introduction(258, 258, "h:1");
+        let encoded = encode_introduction(258, 258, "h:1");
         // Only the trailing HTTP address differs.
         assert_eq!(encoded[..30], golden[..30]);
         assert_eq!(encoded.len() + "h:2".len(), golden.len());

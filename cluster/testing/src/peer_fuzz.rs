@@ -24,8 +24,8 @@ use tokio::task::JoinSet;
 use crate::address::free_address;
 use crate::cluster::READY_TIMEOUT;
 use crate::peer::{
-    CHANNELS, Channel, Handshake, VERSION, cluster_id, frame, golden_records, introduction,
-    read_frame, write_request,
+    CHANNELS, Channel, Handshake, VERSION, cluster_id, encode_frame, golden_records, encode_introduction,
+    read_frame, encode_write_request,
 };
 use crate::{Cluster, Options, wait};
 
@@ -38,7 +38,7 @@ const OPERATIONS: [&str; 4] = [
     "0107000000020000000000000000000000010000000000000061010000000100000001000000000000006201000000000000000002000000000000000000000001000000000000006101000000000000003101000000000000007400000300000001000000000000006effffffffffffffff02000000000000000200000001000000000000006101000000010000000000000062",
 ];
 
-const CALLERS: usize = 16;
+const SENDER_TASKS: usize = 16;
 /// Maximum number of request frames to generate per connection. The node closes the connection at
 /// the first undecodable frame.
 const FRAMES_MAX: u64 = 12;
@@ -74,29 +74,29 @@ pub struct Report {
 pub async fn run(frames: u64, seed: u64) -> Result<Report> {
     let address = free_address()?;
     let mut cluster = Cluster::start(Options {
-        absent: vec![address],
+        absent_peers: vec![address],
         ..Options::default()
     })
     .await?;
     let cluster_id = cluster_id(&cluster.node(0).client).await?;
     let peers = cluster.nodes().iter().map(|node| node.peer).collect();
-    let fuzz = Arc::new(Fuzzer::new(address, peers, cluster_id, frames));
+    let fuzzer = Arc::new(Fuzzer::new(address, peers, cluster_id, frames));
 
     let started = Instant::now();
     let listener = TcpListener::bind(address)
         .await
         .context("listen as a member")?;
-    let responder = tokio::spawn(Arc::clone(&fuzz).serve(listener, StdRng::seed_from_u64(seed)));
+    let responder = tokio::spawn(Arc::clone(&fuzzer).serve(listener, StdRng::seed_from_u64(seed)));
     let mut callers = JoinSet::new();
-    for caller in 0..CALLERS as u64 {
-        callers.spawn(Arc::clone(&fuzz).send_frames(StdRng::seed_from_u64(seed ^ (caller + 1))));
+    for caller in 0..SENDER_TASKS as u64 {
+        callers.spawn(Arc::clone(&fuzzer).send_frames(StdRng::seed_from_u64(seed ^ (caller + 1))));
     }
     while let Some(result) = callers.join_next().await {
         result.context("a fuzzing task panicked")??;
     }
     responder.abort();
     let elapsed = started.elapsed();
-    check(&mut cluster).await?;
+    verify_healthy(&mut cluster).await?;
 
     let mut resident_peak_bytes = 0;
     for node in cluster.nodes() {
@@ -110,7 +110,7 @@ pub async fn run(frames: u64, seed: u64) -> Result<Report> {
         "a node used {resident_peak_bytes} bytes of memory, more than the limit of \
          {RESIDENT_BYTES_MAX}"
     );
-    let [frames, connections, responses] = [&fuzz.sent, &fuzz.connections, &fuzz.responses_sent]
+    let [frames, connections, responses] = [&fuzzer.frames_sent, &fuzzer.connections, &fuzzer.responses_sent]
         .map(|count| count.load(Ordering::Relaxed));
     Ok(Report {
         frames,
@@ -122,7 +122,7 @@ pub async fn run(frames: u64, seed: u64) -> Result<Report> {
 }
 
 /// Verifies that the original processes are still running, accept writes and have identical state.
-async fn check(cluster: &mut Cluster) -> Result<()> {
+async fn verify_healthy(cluster: &mut Cluster) -> Result<()> {
     // Fails if a process has exited, because the harness does not restart nodes.
     cluster.wait_ready().await?;
     for node in cluster.nodes() {
@@ -174,8 +174,8 @@ struct Fuzzer {
     peers: Vec<SocketAddr>,
     cluster_id: u128,
     /// Total number of frames to send.
-    frames: u64,
-    sent: AtomicU64,
+    frames_total: u64,
+    frames_sent: AtomicU64,
     connections: AtomicU64,
     responses_sent: AtomicU64,
     requests: Vec<Vec<u8>>,
@@ -188,14 +188,14 @@ impl Fuzzer {
     fn new(address: SocketAddr, peers: Vec<SocketAddr>, cluster_id: u128, frames: u64) -> Self {
         let mut requests = golden_records("request ");
         for operation in OPERATIONS {
-            requests.push(write_request(operation));
+            requests.push(encode_write_request(operation));
         }
         Self {
             address,
             peers,
             cluster_id,
-            frames,
-            sent: AtomicU64::new(0),
+            frames_total: frames,
+            frames_sent: AtomicU64::new(0),
             connections: AtomicU64::new(0),
             responses_sent: AtomicU64::new(0),
             requests,
@@ -206,11 +206,11 @@ impl Fuzzer {
 
     /// Opens connections to random nodes until enough frames have been sent.
     async fn send_frames(self: Arc<Self>, mut random: StdRng) -> Result<()> {
-        while self.sent.load(Ordering::Relaxed) < self.frames {
+        while self.frames_sent.load(Ordering::Relaxed) < self.frames_total {
             let peer = *pick(&self.peers, &mut random);
             let (bytes, frames) = self.generate_input(peer, &mut random);
             self.connections.fetch_add(1, Ordering::Relaxed);
-            self.sent.fetch_add(frames, Ordering::Relaxed);
+            self.frames_sent.fetch_add(frames, Ordering::Relaxed);
             tokio::time::timeout(CLOSE_TIMEOUT, send_and_drain(peer, &bytes))
                 .await
                 .with_context(|| {
@@ -243,13 +243,13 @@ impl Fuzzer {
             from,
             to,
         }
-        .record();
+        .encode();
         let mut records = match channel {
             Channel::Bootstrap => vec![handshake],
-            _ if random.random() => vec![handshake, introduction(INCARNATION, 0, "")],
+            _ if random.random() => vec![handshake, encode_introduction(INCARNATION, 0, "")],
             _ => vec![
                 handshake,
-                introduction(INCARNATION, 0, &self.address.to_string()),
+                encode_introduction(INCARNATION, 0, &self.address.to_string()),
             ],
         };
         if random.random_ratio(1, 8) {
@@ -275,7 +275,7 @@ impl Fuzzer {
         }
         let mut bytes = Vec::new();
         for record in &records {
-            bytes.extend(frame(random.random_range(0..4), record));
+            bytes.extend(encode_frame(random.random_range(0..4), record));
         }
         match random.random_range(0..16) {
             // Truncate the input, or append an oversized or incorrect length prefix.
@@ -293,9 +293,9 @@ impl Fuzzer {
         while let Ok((stream, _)) = listener.accept().await {
             while tasks.try_join_next().is_some() {}
             let random = StdRng::seed_from_u64(random.random());
-            let fuzz = Arc::clone(&self);
+            let fuzzer = Arc::clone(&self);
             // The node may close the connection at any time.
-            tasks.spawn(async move { drop(fuzz.serve_connection(stream, random).await) });
+            tasks.spawn(async move { drop(fuzzer.serve_connection(stream, random).await) });
         }
     }
 
@@ -306,12 +306,12 @@ impl Fuzzer {
     ) -> std::io::Result<()> {
         let (_, handshake) = read_frame(&mut stream).await?;
         let is_bootstrap = handshake.get(13) == Some(&(Channel::Bootstrap as u8));
-        let mut handshake_reply = frame(0, &[1, 0, 0, 0, 0, VERSION, 0]);
+        let mut handshake_reply = encode_frame(0, &[1, 0, 0, 0, 0, VERSION, 0]);
         if !is_bootstrap {
-            handshake_reply.extend(frame(0, &introduction(INCARNATION, 0, "")));
+            handshake_reply.extend(encode_frame(0, &encode_introduction(INCARNATION, 0, "")));
             // Admit the caller right away. The node does not check that its own introduction came
             // first.
-            handshake_reply.extend(frame(0, &[1, 0, 0, 0, 0]));
+            handshake_reply.extend(encode_frame(0, &[1, 0, 0, 0, 0]));
         }
         if random.random_ratio(1, 16) {
             mutate(&mut handshake_reply, &mut random);
@@ -323,7 +323,7 @@ impl Fuzzer {
             if random.random_ratio(1, 2) {
                 mutate(&mut response, &mut random);
             }
-            stream.write_all(&frame(id, &response)).await?;
+            stream.write_all(&encode_frame(id, &response)).await?;
             self.responses_sent.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -362,18 +362,18 @@ fn clear_leadership_claim(record: &mut [u8]) {
 
 fn mutate(bytes: &mut Vec<u8>, random: &mut StdRng) {
     for _ in 0..random.random_range(1..4) {
-        let at = random.random_range(0..=bytes.len());
+        let offset = random.random_range(0..=bytes.len());
         match random.random_range(0..8) {
-            0 => bytes.truncate(at),
-            1 => bytes.insert(at, random.random()),
-            2 if at + 8 <= bytes.len() => bytes[at..at + 8].fill(0xff),
+            0 => bytes.truncate(offset),
+            1 => bytes.insert(offset, random.random()),
+            2 if offset + 8 <= bytes.len() => bytes[offset..offset + 8].fill(0xff),
             // Write the fuzzer's ID where a node ID may be, to reach code that rejects other
             // senders.
-            3 | 4 if at + 8 <= bytes.len() => {
-                bytes[at..at + 8].copy_from_slice(&MEMBER_ID.to_le_bytes())
+            3 | 4 if offset + 8 <= bytes.len() => {
+                bytes[offset..offset + 8].copy_from_slice(&MEMBER_ID.to_le_bytes())
             }
             5 => {
-                let tail = bytes[at..].to_vec();
+                let tail = bytes[offset..].to_vec();
                 bytes.extend(tail);
             }
             6 => {
@@ -383,7 +383,7 @@ fn mutate(bytes: &mut Vec<u8>, random: &mut StdRng) {
                     *format = 1;
                 }
             }
-            _ if at < bytes.len() => bytes[at] ^= 1 << random.random_range(0..8),
+            _ if offset < bytes.len() => bytes[offset] ^= 1 << random.random_range(0..8),
             _ => {}
         }
     }

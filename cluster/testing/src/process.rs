@@ -265,9 +265,9 @@ type SpawnRequest = (Command, mpsc::SyncSender<io::Result<Child>>);
 fn spawn(command: Command) -> Result<Child> {
     static SPAWNER: OnceLock<mpsc::Sender<SpawnRequest>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
-        let (requests, received) = mpsc::channel::<SpawnRequest>();
+        let (requests, receiver) = mpsc::channel::<SpawnRequest>();
         std::thread::spawn(move || {
-            for (mut command, reply) in received {
+            for (mut command, reply) in receiver {
                 // If the requester is gone, the child is dropped without being reaped. That is a
                 // bug in the requester.
                 if reply.send(sys::spawn_supervised(&mut command)).is_err() {

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use crate::http::raw;
 
 /// Maximum number of connections being opened concurrently.
-const MAX_CONCURRENT_OPENS: usize = 64;
+const CONCURRENT_OPENS_MAX: usize = 64;
 /// Size of the receive buffer.
 const RECEIVE_BUFFER_BYTES: usize = 4096;
 /// The first line of every watch stream.
@@ -24,8 +24,8 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 ///
 /// # Errors
 /// The node is unreachable, or returns an unexpected response.
-pub async fn open_plain(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
-    open(
+pub async fn open_idle_connections(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
+    open_connections(
         node,
         count,
         |_| "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n".to_owned(),
@@ -37,41 +37,41 @@ pub async fn open_plain(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>
 /// Opens `count` watch streams, each on a distinct prefix that is never written to.
 ///
 /// # Errors
-/// See [`open_plain`].
-pub async fn open_idle(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
-    open(
+/// See [`open_idle_connections`].
+pub async fn open_idle_watches(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
+    open_connections(
         node,
         count,
-        |number| request(&format!("idle/{number}/")),
+        |number| watch_request(&format!("idle/{number}/")),
         STREAM_PREAMBLE,
     )
     .await
 }
 
-fn request(prefix: &str) -> String {
+fn watch_request(prefix: &str) -> String {
     format!("GET /v1/watch?prefix={prefix} HTTP/1.1\r\nhost: x\r\n\r\n")
 }
 
-async fn open(
+async fn open_connections(
     node: SocketAddr,
     count: usize,
     request: impl Fn(usize) -> String,
     marker: &'static str,
 ) -> Result<Vec<TcpStream>> {
-    let (mut opening, mut open) = (JoinSet::new(), Vec::with_capacity(count));
+    let (mut opening, mut streams) = (JoinSet::new(), Vec::with_capacity(count));
     for number in 0..count {
-        if opening.len() == MAX_CONCURRENT_OPENS
+        if opening.len() == CONCURRENT_OPENS_MAX
             && let Some(opened) = opening.join_next().await
         {
-            open.push(opened.context("open a connection")??);
+            streams.push(opened.context("open a connection")??);
         }
         let request = request(number);
         opening.spawn_blocking(move || open_connection(node, &request, marker));
     }
     while let Some(opened) = opening.join_next().await {
-        open.push(opened.context("open a connection")??);
+        streams.push(opened.context("open a connection")??);
     }
-    Ok(open)
+    Ok(streams)
 }
 
 /// Sends `request` and waits until `marker` is received.
@@ -98,14 +98,14 @@ impl Watchers {
     /// Opens `count` streams.
     ///
     /// # Errors
-    /// See [`open_plain`].
+    /// See [`open_idle_connections`].
     pub async fn open(node: SocketAddr, count: u32) -> Result<Self> {
-        // Holds at most one message per watcher per round.
+        // The channel holds at most one message per watcher per round.
         let (sender, arrivals) = mpsc::unbounded_channel();
         let mut tasks = JoinSet::new();
-        let streams = open(node, count as usize, |_| request("hot/"), STREAM_PREAMBLE).await?;
+        let streams = open_connections(node, count as usize, |_| watch_request("hot/"), STREAM_PREAMBLE).await?;
         for stream in streams {
-            tasks.spawn(listen(stream, sender.clone()));
+            tasks.spawn(report_arrivals(stream, sender.clone()));
         }
         Ok(Self {
             count,
@@ -135,14 +135,14 @@ impl Watchers {
             .write_all(request.as_bytes())
             .await
             .context("write")?;
-        let all = async {
+        let last_arrival = async {
             let mut last = sent;
             for _ in 0..self.count {
                 last = last.max(self.arrivals.recv().await.context("a stream ended")?);
             }
             Ok::<_, anyhow::Error>(last)
         };
-        let last = tokio::time::timeout(DELIVERY_TIMEOUT, all)
+        let last = tokio::time::timeout(DELIVERY_TIMEOUT, last_arrival)
             .await
             .context("not all streams received the event in time")??;
         Ok(last - sent)
@@ -151,7 +151,7 @@ impl Watchers {
 
 /// Reports the arrival time of each event. An event is smaller than a loopback TCP segment, so it
 /// arrives in a single read.
-async fn listen(mut stream: TcpStream, arrivals: mpsc::UnboundedSender<Instant>) {
+async fn report_arrivals(mut stream: TcpStream, arrivals: mpsc::UnboundedSender<Instant>) {
     let mut received = [0; RECEIVE_BUFFER_BYTES];
     while let Ok(length) = stream.read(&mut received).await {
         if length == 0 {

@@ -20,7 +20,7 @@ impl Volume {
     ///
     /// # Errors
     /// `mount` fails. The error includes its output.
-    pub fn mount(path: &Path, bytes: u64) -> Result<Self> {
+    pub fn mount_tmpfs(path: &Path, bytes: u64) -> Result<Self> {
         fs::create_dir_all(path)?;
         let size = format!("size={bytes}");
         run(
@@ -46,7 +46,7 @@ impl Volume {
     /// # Errors
     /// The file system cannot be created or mounted. The error includes the output of the failed
     /// command.
-    pub fn mount_disk(path: &Path, bytes: u64) -> Result<Self> {
+    pub fn mount_ext4(path: &Path, bytes: u64) -> Result<Self> {
         fs::create_dir_all(path)?;
         let image = path.with_extension("ext4");
         File::create(&image)?.set_len(bytes)?;
@@ -114,11 +114,11 @@ impl Volume {
     ///
     /// # Errors
     /// Any I/O error other than a full disk.
-    pub fn fill(&self, remaining_bytes: u64) -> Result<()> {
+    pub fn fill_leaving(&self, remaining_bytes: u64) -> Result<()> {
         let mut file = File::options()
             .create(true)
             .append(true)
-            .open(self.filler())?;
+            .open(self.filler_path())?;
         let block = [7; 64 * 1024];
         loop {
             let free = self.free_bytes()?;
@@ -135,15 +135,15 @@ impl Volume {
         }
     }
 
-    /// Frees the space used by [`Volume::fill`].
+    /// Frees the space used by [`Volume::fill_leaving`].
     ///
     /// # Errors
     /// The filler file cannot be removed.
     pub fn remove_filler(&self) -> Result<()> {
-        Ok(fs::remove_file(self.filler())?)
+        Ok(fs::remove_file(self.filler_path())?)
     }
 
-    fn filler(&self) -> PathBuf {
+    fn filler_path(&self) -> PathBuf {
         self.path.join("filler")
     }
 }

@@ -28,9 +28,8 @@ pub async fn until<T>(
     }
 }
 
-/// Default number of attempts for [`retry`]. A machine that stalls for a second in every attempt is
-/// unsuitable for testing.
-pub const ROUNDS: usize = 3;
+/// Default number of rounds for [`retry`]. A machine that stalls for a second in every round is unsuitable for testing.
+pub const DEFAULT_ROUNDS: usize = 3;
 
 /// Runs `round` up to `rounds` times until it succeeds, passing the 1-based round number. Use this
 /// for expectations that a brief machine stall can break, such as a stable leader or a fast

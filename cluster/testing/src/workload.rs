@@ -28,8 +28,7 @@ use crate::{seed, wait};
 /// Delay after a write that was not applied, to avoid retrying in a tight loop while a node is
 /// down.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Maximum age accepted by the API. A writer appends the ages from 0 to this value, then moves on
-/// to a new name.
+/// Maximum age accepted by the API. A writer appends the ages from 0 to this value, then moves on to a new age list.
 const AGE_MAX: u8 = 150;
 /// Maximum value size for [`WriteMix::Small`], in bytes.
 const VALUE_BYTES_MAX: usize = 300;
@@ -82,17 +81,15 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Starts `writers` writers on each of `clients`, using [`WriteMix::Small`]. `round` prefixes
-    /// every key and name, and must be unique within a cluster.
+    /// Starts `writers` writers on each of `clients`, using [`WriteMix::Small`]. `prefix` is prepended to every key and age list name, and must be unique within a cluster.
     #[must_use]
-    pub fn start(clients: &[Client], writers: usize, round: &str) -> Self {
-        Self::start_with(WriteMix::Small, clients, writers, round)
+    pub fn start(clients: &[Client], writers: usize, prefix: &str) -> Self {
+        Self::start_with_mix(WriteMix::Small, clients, writers, prefix)
     }
 
-    /// Like [`Workload::start`], but with the given write mix. [`WriteMix::Varied`] also uses
-    /// `round` itself as a key.
+    /// Like [`Workload::start`], but with the given write mix. [`WriteMix::Varied`] also uses `prefix` itself as a key.
     #[must_use]
-    pub fn start_with(writes: WriteMix, clients: &[Client], writers: usize, round: &str) -> Self {
+    pub fn start_with_mix(mix: WriteMix, clients: &[Client], writers: usize, prefix: &str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged: Vec<_> = clients
             .iter()
@@ -104,14 +101,14 @@ impl Workload {
                 let number = all_writers.len();
                 let writer = Writer {
                     client: client.clone(),
-                    writes,
-                    round: round.to_owned(),
-                    number,
-                    random: seed::random(number as u64),
+                    mix,
+                    prefix: prefix.to_owned(),
+                    id: number,
+                    random: seed::rng(number as u64),
                     acknowledged: acknowledged.clone(),
                     stop: stop.clone(),
                     ledger: Ledger::default(),
-                    appended: 0,
+                    ages_sent: 0,
                 };
                 all_writers.push(writer);
             }
@@ -177,15 +174,15 @@ enum Write<'a> {
 #[derive(Debug)]
 struct Writer {
     client: Client,
-    writes: WriteMix,
-    round: String,
-    number: usize,
+    mix: WriteMix,
+    prefix: String,
+    id: usize,
     random: StdRng,
     acknowledged: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     ledger: Ledger,
     /// Number of ages sent so far.
-    appended: usize,
+    ages_sent: usize,
 }
 
 impl Requester for Writer {
@@ -194,7 +191,7 @@ impl Requester for Writer {
     async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
         let outcome = match self.random.random_range(0..20) {
             0..10 => self.append_age().await,
-            10..12 if self.writes == WriteMix::Varied => self.delete_key().await,
+            10..12 if self.mix == WriteMix::Varied => self.delete_key().await,
             _ => self.put_key().await,
         };
         match outcome {
@@ -209,16 +206,16 @@ impl Requester for Writer {
 impl Writer {
     async fn put_key(&mut self) -> Outcome {
         let key = self.next_key();
-        let bytes = match (self.writes, self.random.random_range(0..100)) {
+        let value_bytes = match (self.mix, self.random.random_range(0..100)) {
             (WriteMix::Small, _) | (WriteMix::Varied, 10..) => {
                 self.random.random_range(0..VALUE_BYTES_MAX)
             }
             (WriteMix::Varied, 0) => self.random.random_range(0..=1 << 20),
             (WriteMix::Varied, _) => self.random.random_range(0..16 << 10),
         };
-        let value = match self.writes {
-            WriteMix::Small => format!("{key}:{}", "v".repeat(bytes)),
-            WriteMix::Varied => key.bytes().cycle().take(bytes).map(char::from).collect(),
+        let value = match self.mix {
+            WriteMix::Small => format!("{key}:{}", "v".repeat(value_bytes)),
+            WriteMix::Varied => key.bytes().cycle().take(value_bytes).map(char::from).collect(),
         };
         let outcome = self
             .send(Write::Key {
@@ -238,10 +235,10 @@ impl Writer {
     /// Deletes a random key if it is known to exist. Otherwise puts a new key.
     async fn delete_key(&mut self) -> Outcome {
         let keys = &mut self.ledger.keys;
-        let at = self.random.random_range(0..keys.len().max(1));
-        match keys.get_mut(at) {
+        let index = self.random.random_range(0..keys.len().max(1));
+        match keys.get_mut(index) {
             Some(write) if write.outcome == Outcome::Acknowledged && write.deletion.is_none() => {
-                let outcome = self.client.remove_key(&write.key).await;
+                let outcome = self.client.delete_key(&write.key).await;
                 write.deletion = Some(outcome);
                 outcome
             }
@@ -251,32 +248,32 @@ impl Writer {
 
     async fn append_age(&mut self) -> Outcome {
         let (batch, age) = (
-            self.appended / (AGE_MAX as usize + 1),
-            self.appended % (AGE_MAX as usize + 1),
+            self.ages_sent / (AGE_MAX as usize + 1),
+            self.ages_sent % (AGE_MAX as usize + 1),
         );
         let age = u8::try_from(age).unwrap_or(AGE_MAX);
-        let name = format!("{}-w{}-{batch}", self.round, self.number);
+        let name = format!("{}-w{}-{batch}", self.prefix, self.id);
         let outcome = self.send(Write::Age { name: &name, age }).await;
         self.ledger
             .ages
             .entry(name)
             .or_default()
             .push((age, outcome));
-        self.appended += 1;
+        self.ages_sent += 1;
         outcome
     }
 
     /// Returns a key that no other writer uses.
     fn next_key(&mut self) -> String {
         let count = self.ledger.keys.len();
-        let key = format!("{}-w{}/{count}", self.round, self.number);
-        match self.writes {
+        let key = format!("{}-w{}/{count}", self.prefix, self.id);
+        match self.mix {
             WriteMix::Small => key,
-            WriteMix::Varied if self.number + count == 0 => self.round.clone(),
+            WriteMix::Varied if self.id + count == 0 => self.prefix.clone(),
             WriteMix::Varied => {
                 // Use few distinct prefix lengths, so that many keys share the longest prefix.
-                let prefix = [0, 0, 0, 100, 500, KEY_BYTES_MAX][self.random.random_range(0..6)];
-                format!("{}{key}", "p".repeat(prefix.min(KEY_BYTES_MAX - key.len())))
+                let padding_bytes = [0, 0, 0, 100, 500, KEY_BYTES_MAX][self.random.random_range(0..6)];
+                format!("{}{key}", "p".repeat(padding_bytes.min(KEY_BYTES_MAX - key.len())))
             }
         }
     }
@@ -284,22 +281,22 @@ impl Writer {
     /// Sends a write once. Some `Varied` writes instead carry an idempotency key, and are retried
     /// until they are acknowledged or the workload stops.
     async fn send(&mut self, write: Write<'_>) -> Outcome {
-        if self.writes == WriteMix::Small || self.random.random_range(0..4) != 0 {
+        if self.mix == WriteMix::Small || self.random.random_range(0..4) != 0 {
             return match write {
                 Write::Key { key, value } => self.client.put_key(key, value).await,
                 Write::Age { name, age } => self.client.put_age(name, age).await,
             };
         }
-        let number = self.ledger.keys.len() + self.appended;
-        let idempotency_key = format!("{}-w{}-{number}", self.round, self.number);
+        let number = self.ledger.keys.len() + self.ages_sent;
+        let idempotency_key = format!("{}-w{}-{number}", self.prefix, self.id);
         let mut maybe_applied = false;
         loop {
             let outcome = match write {
                 Write::Key { key, value } => {
-                    self.client.put_key_once(key, value, &idempotency_key).await
+                    self.client.put_key_idempotent(key, value, &idempotency_key).await
                 }
                 Write::Age { name, age } => {
-                    self.client.put_age_once(name, age, &idempotency_key).await
+                    self.client.put_age_idempotent(name, age, &idempotency_key).await
                 }
             };
             maybe_applied |= outcome == Outcome::Unknown;
@@ -373,19 +370,19 @@ impl Ledger {
     ///
     /// # Errors
     /// A read fails, or there are violations. The error lists the first few.
-    pub async fn check(&self, client: &Client) -> Result<()> {
+    pub async fn verify(&self, client: &Client) -> Result<()> {
         let mut readers = JoinSet::new();
         let (keys, ages) = (Arc::new(self.keys.clone()), Arc::new(self.ages.clone()));
-        for part in 0..READERS {
+        for reader in 0..READERS {
             let (client, keys, ages) = (client.clone(), keys.clone(), ages.clone());
             readers.spawn(async move {
                 let mut violations = Vec::new();
-                for write in keys.iter().skip(part).step_by(READERS) {
-                    violations.extend(write.violation(client.key(&write.key).await?.as_deref()));
+                for write in keys.iter().skip(reader).step_by(READERS) {
+                    violations.extend(write.violation(client.get_key(&write.key).await?.as_deref()));
                 }
-                for (name, sent) in ages.iter().skip(part).step_by(READERS) {
+                for (name, sent) in ages.iter().skip(reader).step_by(READERS) {
                     violations.extend(
-                        age_list_violation(sent, &client.ages(name).await?)
+                        age_list_violation(sent, &client.get_ages(name).await?)
                             .map(|violation| format!("{name}: {violation}")),
                     );
                 }
@@ -393,8 +390,8 @@ impl Ledger {
             });
         }
         let mut violations = Vec::new();
-        while let Some(part) = readers.join_next().await {
-            violations.extend(part.context("a reader task panicked")??);
+        while let Some(reader) = readers.join_next().await {
+            violations.extend(reader.context("a reader task panicked")??);
         }
         ensure_no_violations(&violations)
     }
@@ -434,7 +431,7 @@ impl KeyWrite {
             ttl: None,
         };
         let read = Response::Found {
-            at: 2,
+            revision: 2,
             value: found.map(|found| (0, i64::from(found == value))),
         };
         let history = [
@@ -470,7 +467,7 @@ fn age_list_violation(sent: &[(u8, Outcome)], found: &[u8]) -> Option<String> {
 /// revision.
 fn operation(position: u64, request: Request, outcome: Outcome) -> Operation {
     let response = match outcome {
-        Outcome::Acknowledged => Response::Applied { at: position },
+        Outcome::Acknowledged => Response::Applied { revision: position },
         Outcome::NotApplied => Response::Rejected,
         Outcome::Unknown => Response::Unknown,
     };

@@ -14,14 +14,14 @@ pub(super) struct DropCounters {
     /// The value of the label `output`: `stdout` or `file`.
     pub(super) output: &'static str,
     /// Lines dropped because the queue was full.
-    pub(super) queue: ErrorCounter,
+    pub(super) queue_full: ErrorCounter,
     /// Lines that could not be written to the output.
-    pub(super) failed: Arc<AtomicU64>,
+    pub(super) write_failed: Arc<AtomicU64>,
 }
 
 impl DropCounters {
     pub(super) fn total(&self) -> u64 {
-        self.queue.dropped_lines() as u64 + self.failed.load(Ordering::Relaxed)
+        self.queue_full.dropped_lines() as u64 + self.write_failed.load(Ordering::Relaxed)
     }
 }
 

@@ -56,29 +56,29 @@ impl Fields {
 
 impl Visit for Fields {
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.set(name(field), value.into());
+        self.set(field_name(field), value.into());
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.set(name(field), value.into());
+        self.set(field_name(field), value.into());
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.set(name(field), value.into());
+        self.set(field_name(field), value.into());
     }
 
     fn record_f64(&mut self, field: &Field, value: f64) {
         // JSON has no NaN and no infinities.
         let number = Number::from_f64(value).map(Value::Number);
         self.set(
-            name(field),
+            field_name(field),
             number.unwrap_or_else(|| value.to_string().into()),
         );
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
         self.set(
-            name(field),
+            field_name(field),
             render_truncated(format_args!("{value}")).into(),
         );
     }
@@ -86,28 +86,28 @@ impl Visit for Fields {
     /// Records an error with its chain of causes: `outer: inner: innermost`.
     fn record_error(&mut self, field: &Field, error: &(dyn Error + 'static)) {
         self.set(
-            name(field),
-            render_truncated(format_args!("{}", Causes(error))).into(),
+            field_name(field),
+            render_truncated(format_args!("{}", ErrorChain(error))).into(),
         );
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.set(
-            name(field),
+            field_name(field),
             render_truncated(format_args!("{value:?}")).into(),
         );
     }
 }
 
 /// Returns the field's name without the raw identifier prefix, so `r#type` becomes `type`.
-fn name(field: &Field) -> &'static str {
+fn field_name(field: &Field) -> &'static str {
     field.name().trim_start_matches("r#")
 }
 
 /// An error and its sources, joined by colons.
-struct Causes<'a>(&'a (dyn Error + 'static));
+struct ErrorChain<'a>(&'a (dyn Error + 'static));
 
-impl fmt::Display for Causes<'_> {
+impl fmt::Display for ErrorChain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)?;
         let mut source = self.0.source();

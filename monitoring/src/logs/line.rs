@@ -18,7 +18,7 @@ use super::fields::Fields;
 
 /// The keys that every JSON line has. A field with one of these names is written as `field_<name>`
 /// to avoid duplicate keys.
-const RESERVED: [&str; 4] = ["timestamp", "level", "target", "node"];
+const RESERVED_KEYS: [&str; 4] = ["timestamp", "level", "target", "node"];
 
 /// The contents of one log line.
 pub(super) struct Line<'a> {
@@ -35,7 +35,7 @@ pub(super) struct Line<'a> {
 
 impl Line<'_> {
     /// Renders the line as a flat JSON object followed by a newline.
-    pub(super) fn json(&self) -> String {
+    pub(super) fn render_json(&self) -> String {
         let mut out = String::with_capacity(256);
         // Writing to a `String` cannot fail, and the `Display` output of a `Value` is JSON.
         let _ = write!(
@@ -43,13 +43,13 @@ impl Line<'_> {
             "{{\"timestamp\":\"{}\",\"level\":\"{}\"",
             self.timestamp, self.level
         );
-        push_member(&mut out, "target", &self.target.into());
-        push_member(&mut out, "node", &self.node.into());
+        push_json_field(&mut out, "target", &self.target.into());
+        push_json_field(&mut out, "node", &self.node.into());
         for (name, value) in self.fields.iter() {
-            if RESERVED.contains(&name) {
-                push_member(&mut out, &format!("field_{name}"), value);
+            if RESERVED_KEYS.contains(&name) {
+                push_json_field(&mut out, &format!("field_{name}"), value);
             } else {
-                push_member(&mut out, name, value);
+                push_json_field(&mut out, name, value);
             }
         }
         out.push_str("}\n");
@@ -58,7 +58,7 @@ impl Line<'_> {
 
     /// Renders the line as `timestamp LEVEL node target: message name=value …` followed by a
     /// newline, with the colours of `style`.
-    pub(super) fn text(&self, style: &Style) -> String {
+    pub(super) fn render_text(&self, style: &Style) -> String {
         let mut out = String::with_capacity(256);
         let Style {
             dim, bold, reset, ..
@@ -68,7 +68,7 @@ impl Line<'_> {
         let _ = write!(
             out,
             "{}{:>5}{reset} ",
-            style.level(self.level),
+            style.level_colour(self.level),
             self.level.as_str()
         );
         let _ = write!(
@@ -119,7 +119,7 @@ impl Style {
         }
     }
 
-    fn level(&self, level: Level) -> &'static str {
+    fn level_colour(&self, level: Level) -> &'static str {
         match level {
             Level::ERROR => self.red,
             Level::WARN => self.yellow,
@@ -131,7 +131,7 @@ impl Style {
 }
 
 /// Appends `,"name":value`.
-fn push_member(out: &mut String, name: &str, value: &Value) {
+fn push_json_field(out: &mut String, name: &str, value: &Value) {
     // Escape the name, which can be any string literal: `info!("my \"key\"" = 1)`.
     let _ = write!(out, ",{}:{value}", Value::from(name));
 }

@@ -27,7 +27,7 @@ pub use fields::FIELD_BYTES_MAX;
 use files::DailyFiles;
 use line::Style;
 use prometheus::Registry;
-use recent::{RecentLimits, RecentLogs};
+use recent::{RecentLogLimits, RecentLogs};
 use subscriber::{LogLayer, Sink};
 use tracing::Dispatch;
 use tracing::level_filters::LevelFilter;
@@ -35,11 +35,11 @@ use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuar
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use writer::Output;
+use writer::BatchWriter;
 
 /// Maximum time that dropping a [`LogGuard`] waits for the outputs. `tracing-appender` itself waits
 /// 1.1 s for each.
-pub const FLUSH_WAIT_MAX: Duration = Duration::from_secs(3);
+pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The logging configuration.
 #[derive(Debug, Clone)]
@@ -58,7 +58,7 @@ pub struct LogConfig {
     /// least 1.
     pub lines_max: usize,
     /// Limits of the in-memory log buffer.
-    pub recent: RecentLimits,
+    pub recent_limits: RecentLogLimits,
     /// The node's name, which is included in every line.
     pub node: String,
     /// Whether the text format uses ANSI colours, for terminals.
@@ -102,7 +102,7 @@ impl fmt::Display for LogFormat {
 pub enum LogError {
     /// `log.level` is invalid, or would silently suppress almost all output.
     #[error("log.level: {level:?}: {reason}")]
-    Level {
+    InvalidLevel {
         /// The configured value.
         level: String,
         /// The reason that the value is invalid.
@@ -110,10 +110,10 @@ pub enum LogError {
     },
     /// `log.files_max` is less than 2.
     #[error("log.files_max: {0} is too low. Set it to at least 2")]
-    FilesMax(usize),
+    FilesMaxTooLow(usize),
     /// `log.lines_max` is zero.
     #[error("log.lines_max: 0 is too low. Set it to at least 1")]
-    LinesMax,
+    LinesMaxTooLow,
     /// `log.dir` cannot be created or written to.
     #[error("log.dir: {path}: {source}", path = path.display())]
     Dir {
@@ -127,7 +127,7 @@ pub enum LogError {
     Stdout(#[source] io::Error),
     /// The log is already set up. [`init`] may be called only once.
     #[error("the log is already set up")]
-    AlreadySet,
+    AlreadyInitialized,
 }
 
 /// Sets up the process log, including the logging of panics. Call it once, before other threads
@@ -143,7 +143,7 @@ pub fn init(config: &LogConfig) -> Result<LogGuard, LogError> {
         .try_clone_to_owned()
         .map_err(LogError::Stdout)?;
     let (dispatch, guard) = build_subscriber(config, File::from(stdout))?;
-    dispatch.try_init().map_err(|_| LogError::AlreadySet)?;
+    dispatch.try_init().map_err(|_| LogError::AlreadyInitialized)?;
     log_panics();
     Ok(guard)
 }
@@ -167,17 +167,17 @@ fn build_subscriber(
     stdout: impl Write + Send + 'static,
 ) -> Result<(Dispatch, LogGuard), LogError> {
     let level = &config.level;
-    let filter = parse_filter(level).map_err(|reason| LogError::Level {
+    let filter = parse_filter(level).map_err(|reason| LogError::InvalidLevel {
         level: level.clone(),
         reason,
     })?;
     if config.lines_max == 0 {
-        return Err(LogError::LinesMax);
+        return Err(LogError::LinesMaxTooLow);
     }
-    let recent = Arc::new(RecentLogs::new(config.recent));
+    let recent = Arc::new(RecentLogs::new(config.recent_limits));
     let mut guard = LogGuard {
         workers: Vec::new(),
-        dropped: Vec::new(),
+        drop_counters: Vec::new(),
         recent: Arc::clone(&recent),
     };
     let queue = guard.add_output("stdout", config.lines_max, stdout);
@@ -188,7 +188,7 @@ fn build_subscriber(
     }];
     if let Some(dir) = &config.dir {
         if config.files_max < 2 {
-            return Err(LogError::FilesMax(config.files_max));
+            return Err(LogError::FilesMaxTooLow(config.files_max));
         }
         let files = DailyFiles::open(dir, config.files_max).map_err(|source| LogError::Dir {
             path: dir.clone(),
@@ -200,8 +200,8 @@ fn build_subscriber(
             files,
         )));
     }
-    let lines = LogLayer::new(config.node.clone(), sinks, recent);
-    let dispatch = Dispatch::new(tracing_subscriber::registry().with(filter).with(lines));
+    let layer = LogLayer::new(config.node.clone(), sinks, recent);
+    let dispatch = Dispatch::new(tracing_subscriber::registry().with(filter).with(layer));
     Ok((dispatch, guard))
 }
 
@@ -245,7 +245,7 @@ pub struct LogGuard {
     /// One worker per output.
     workers: Vec<WorkerGuard>,
     /// One counter per output.
-    dropped: Vec<DropCounters>,
+    drop_counters: Vec<DropCounters>,
     recent: Arc<RecentLogs>,
 }
 
@@ -262,12 +262,12 @@ impl LogGuard {
             .lossy(true)
             .buffered_lines_limit(lines_max)
             .thread_name(&format!("log-{name}"))
-            .finish(Output::new(output, name, failed.clone()));
+            .finish(BatchWriter::new(output, name, failed.clone()));
         self.workers.push(worker);
-        self.dropped.push(DropCounters {
+        self.drop_counters.push(DropCounters {
             output: name,
-            queue: queue.error_counter(),
-            failed,
+            queue_full: queue.error_counter(),
+            write_failed: failed,
         });
         queue
     }
@@ -277,19 +277,19 @@ impl LogGuard {
     /// - `hearth_log_lines_dropped_total{output="stdout"|"file"}` counts lines that did not fit in
     ///   the queue or could not be written. A partially written batch counts in full.
     /// - `hearth_log_recent_dropped_total` counts lines evicted from the in-memory buffer.
-    pub fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
+    pub fn register_metrics(&self, registry: &Registry) -> Result<(), prometheus::Error> {
         self.recent.register(registry)?;
-        registry.register(Box::new(DroppedLinesCollector::new(self.dropped.clone())?))
+        registry.register(Box::new(DroppedLinesCollector::new(self.drop_counters.clone())?))
     }
 
     /// Returns the in-memory buffer of recent lines.
-    pub fn recent(&self) -> Arc<RecentLogs> {
+    pub fn recent_logs(&self) -> Arc<RecentLogs> {
         Arc::clone(&self.recent)
     }
 
     /// Returns the total number of lines dropped so far, across all outputs.
     pub fn dropped_lines(&self) -> u64 {
-        self.dropped.iter().map(DropCounters::total).sum()
+        self.drop_counters.iter().map(DropCounters::total).sum()
     }
 }
 
@@ -309,7 +309,7 @@ impl Drop for LogGuard {
             });
         // If the thread could not be spawned, its closure and the guards have already been dropped.
         if flush.is_ok() {
-            let _ = wait.recv_timeout(FLUSH_WAIT_MAX);
+            let _ = wait.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }

@@ -1,8 +1,6 @@
 //! An in-memory buffer of recent log lines that clients can query.
 //!
-//! It is a ring buffer in which new lines evict the oldest. Lines are numbered, so that a reader
-//! that follows the log can tell how many it missed. The lock is held only to insert a line or to
-//! clone the line pointers. No text is copied or searched under it.
+//! It is a ring buffer in which new lines evict the oldest. Lines are numbered, so that a client that streams the log can detect how many it missed. The lock is held only to insert a line or to clone the line pointers, never to copy or search text.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -20,7 +18,7 @@ const TIMESTAMP_BYTES: usize = 27;
 
 /// Limits of the in-memory log buffer.
 #[derive(Debug, Clone, Copy)]
-pub struct RecentLimits {
+pub struct RecentLogLimits {
     /// `log.recent_lines_max`: maximum number of lines.
     pub lines_max: usize,
     /// `log.recent_bytes_max`: maximum total size of the lines.
@@ -32,14 +30,14 @@ pub struct RecentLimits {
 /// Invariant: the buffer never exceeds its limits on lines or bytes.
 #[derive(Debug)]
 pub struct RecentLogs {
-    limits: RecentLimits,
+    limits: RecentLogLimits,
     /// The time at which this process started logging, in µs since the Unix epoch. Distinguishes
     /// its lines from those of an earlier process.
-    process: u64,
+    process_started_us: u64,
     /// Never held across a blocking operation.
     ring: Mutex<Ring>,
     /// Counter of evicted lines. Counting starts once it is registered.
-    dropped: OnceLock<IntCounter>,
+    evicted_lines: OnceLock<IntCounter>,
 }
 
 #[derive(Debug, Default)]
@@ -47,7 +45,7 @@ struct Ring {
     lines: VecDeque<Arc<Entry>>,
     bytes: usize,
     /// The number of the next line, starting at 0.
-    next: u64,
+    next_line: u64,
 }
 
 #[derive(Debug)]
@@ -60,10 +58,10 @@ struct Entry {
 /// A position between two lines of one process's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogPosition {
-    /// Identifies the process.
-    pub process: u64,
+    /// The time at which the process started logging, in µs since the Unix epoch, which identifies it.
+    pub process_started_us: u64,
     /// The number of the first line after this position.
-    pub next: u64,
+    pub next_line: u64,
 }
 
 /// A query for log lines.
@@ -96,7 +94,7 @@ pub struct LogSelection {
 }
 
 impl RecentLogs {
-    pub(super) fn new(limits: RecentLimits) -> Self {
+    pub(super) fn new(limits: RecentLogLimits) -> Self {
         let process = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default()
@@ -104,9 +102,9 @@ impl RecentLogs {
         let process = u64::try_from(process).unwrap_or(u64::MAX);
         Self {
             limits,
-            process,
+            process_started_us: process,
             ring: Mutex::default(),
-            dropped: OnceLock::new(),
+            evicted_lines: OnceLock::new(),
         }
     }
 
@@ -114,7 +112,7 @@ impl RecentLogs {
     pub(super) fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
         let help = "Number of log lines evicted from the in-memory buffer by newer lines.";
         let dropped = IntCounter::new("hearth_log_recent_dropped_total", help)?;
-        registry.register(Box::new(self.dropped.get_or_init(|| dropped).clone()))
+        registry.register(Box::new(self.evicted_lines.get_or_init(|| dropped).clone()))
     }
 
     fn ring(&self) -> MutexGuard<'_, Ring> {
@@ -131,7 +129,7 @@ impl RecentLogs {
         let mut evicted = Vec::new();
         let mut ring = self.ring();
         ring.bytes += entry.json.len();
-        ring.next += 1;
+        ring.next_line += 1;
         ring.lines.push_back(entry);
         while ring.lines.len() > self.limits.lines_max || ring.bytes > self.limits.bytes_max {
             let Some(oldest) = ring.lines.pop_front() else {
@@ -141,7 +139,7 @@ impl RecentLogs {
             evicted.push(oldest);
         }
         drop(ring);
-        if let Some(dropped) = self.dropped.get() {
+        if let Some(dropped) = self.evicted_lines.get() {
             dropped.inc_by(evicted.len() as u64);
         }
     }
@@ -150,27 +148,27 @@ impl RecentLogs {
     pub fn select(&self, query: &LogQuery<'_>) -> LogSelection {
         let (lines, next) = {
             let ring = self.ring();
-            (ring.lines.iter().cloned().collect::<Vec<_>>(), ring.next)
+            (ring.lines.iter().cloned().collect::<Vec<_>>(), ring.next_line)
         };
         let first = next - lines.len() as u64;
         // If the position is from another process, all lines are new.
         let after = query.after.map(|after| {
-            if after.process == self.process {
-                after.next
+            if after.process_started_us == self.process_started_us {
+                after.next_line
             } else {
                 0
             }
         });
         let begin = after.unwrap_or(first).clamp(first, next);
         let missed = after.map_or(0, |after| begin.saturating_sub(after));
-        let member = query
+        let request_id_field = query
             .request_id
             .map(|id| format!(",\"request_id\":{}", Value::from(id)));
         let is_match = |entry: &Entry| {
             entry.level <= query.level
                 && query.since.is_none_or(|since| timestamp(&entry.json) >= since)
                 // Quotes inside a value are escaped, so this can only match the field itself.
-                && member.as_ref().is_none_or(|member| entry.json.contains(member))
+                && request_id_field.as_ref().is_none_or(|request_id_field| entry.json.contains(request_id_field))
         };
         let numbered = lines
             .iter()
@@ -181,13 +179,13 @@ impl RecentLogs {
             .filter(|(_, entry)| is_match(entry))
             .map(|(number, entry)| (number, &*entry.json));
         let mut position = LogPosition {
-            process: self.process,
-            next,
+            process_started_us: self.process_started_us,
+            next_line: next,
         };
         let lines = if after.is_some() {
             let (lines, rest) = query.take_within_limits(found);
             // The next query returns the rest.
-            position.next = rest.unwrap_or(next);
+            position.next_line = rest.unwrap_or(next);
             lines.concat()
         } else {
             let (mut lines, _) = query.take_within_limits(found.rev());
@@ -234,7 +232,7 @@ mod tests {
     use super::*;
 
     fn recent(lines_max: usize, bytes_max: usize) -> RecentLogs {
-        RecentLogs::new(RecentLimits {
+        RecentLogs::new(RecentLogLimits {
             lines_max,
             bytes_max,
         })
@@ -370,8 +368,8 @@ mod tests {
         assert_eq!((seconds(&late), late.missed), (vec![8, 9, 10, 11], 3));
         let other = resume(
             LogPosition {
-                process: 0,
-                next: 99,
+                process_started_us: 0,
+                next_line: 99,
             },
             9,
         );

@@ -86,13 +86,13 @@ where
             node: &self.node,
             fields: &fields,
         };
-        let json = line.json();
+        let json = line.render_json();
         self.recent.push(level, &json);
         for sink in &self.sinks {
             // This never blocks or fails. If the queue is full, it drops and counts the line.
             let _ = match sink {
                 Sink::Json(queue) => queue.clone().write_all(json.as_bytes()),
-                Sink::Text(queue, style) => queue.clone().write_all(line.text(style).as_bytes()),
+                Sink::Text(queue, style) => queue.clone().write_all(line.render_text(style).as_bytes()),
             };
         }
     }

@@ -34,7 +34,7 @@ fn config(format: LogFormat) -> LogConfig {
         dir: None,
         files_max: 2,
         lines_max: 1000,
-        recent: RecentLimits {
+        recent_limits: RecentLogLimits {
             lines_max: 100,
             bytes_max: 1 << 20,
         },
@@ -292,20 +292,20 @@ fn appends_json_to_daily_files_and_prunes_old_ones() {
     for day in 1..=4 {
         fs::write(logs.join(format!("hearthd.2001-01-0{day}.log")), "").unwrap();
     }
-    let foreign = ["hearthd-crash.log", "hearthd.2001-01-01.copy.log"];
-    foreign
+    let unrelated_files = ["hearthd-crash.log", "hearthd.2001-01-01.copy.log"];
+    unrelated_files
         .iter()
         .for_each(|name| fs::write(logs.join(name), "").unwrap());
     for _restart in 0..2 {
         capture(&config, || info!("third"));
-        let mut left: Vec<_> = fs::read_dir(&logs)
+        let mut remaining: Vec<_> = fs::read_dir(&logs)
             .unwrap()
             .map(|entry| entry.unwrap().file_name())
             .collect();
-        left.sort();
+        remaining.sort();
         assert_eq!(
-            left,
-            [foreign[0], foreign[1], "hearthd.2001-01-04.log", name]
+            remaining,
+            [unrelated_files[0], unrelated_files[1], "hearthd.2001-01-04.log", name]
         );
     }
 }
@@ -333,7 +333,7 @@ fn blocked_output_drops_and_counts_lines() {
     };
     let (dispatch, guard) = build_subscriber(&config, BlockedOutput(stuck)).unwrap();
     let registry = Registry::new();
-    guard.register(&registry).unwrap();
+    guard.register_metrics(&registry).unwrap();
     let metric = || crate::registry::encode(&registry).unwrap();
     assert!(
         metric().contains("hearth_log_lines_dropped_total{output=\"stdout\"} 0\n"),
@@ -368,7 +368,7 @@ fn buffers_recent_lines_verbatim() {
         lines_max: 10,
         bytes_max: 10_000,
     };
-    let buffered = guard.recent().select(&all).lines;
+    let buffered = guard.recent_logs().select(&all).lines;
     drop(guard);
     assert_eq!(buffered, stdout.text());
     assert!(

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A batch is written when it reaches this many bytes or the queue is empty. Large enough to keep
 /// system calls rare under load.
-const BATCH_BYTES: usize = 32 * 1024;
+const BATCH_BYTES_MAX: usize = 32 * 1024;
 
 /// A log output, fed by the queue.
 ///
@@ -16,7 +16,7 @@ const BATCH_BYTES: usize = 32 * 1024;
 ///   it, and `tracing-appender` would discard the error without counting it.
 /// - Every line passed to `write` is either written or counted in `failed`. A partially written
 ///   batch counts in full and is not retried.
-pub(super) struct Output<W: Write> {
+pub(super) struct BatchWriter<W: Write> {
     /// The destination: standard output or the rolling file.
     inner: W,
     /// The value of the `output` label, also used in the message to standard error.
@@ -31,7 +31,7 @@ pub(super) struct Output<W: Write> {
     failing: bool,
 }
 
-impl<W: Write> Output<W> {
+impl<W: Write> BatchWriter<W> {
     pub(super) fn new(inner: W, name: &'static str, failed: Arc<AtomicU64>) -> Self {
         Self {
             inner,
@@ -68,7 +68,7 @@ impl<W: Write> Output<W> {
     }
 }
 
-impl<W: Write> Write for Output<W> {
+impl<W: Write> Write for BatchWriter<W> {
     /// Accepts one complete line.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         debug_assert!(
@@ -77,7 +77,7 @@ impl<W: Write> Write for Output<W> {
         );
         self.batch.extend_from_slice(line);
         self.batch_lines += 1;
-        if self.batch.len() >= BATCH_BYTES {
+        if self.batch.len() >= BATCH_BYTES_MAX {
             self.write_batch();
         }
         Ok(line.len())
@@ -121,7 +121,7 @@ mod tests {
             failures_left: 1,
             written: Vec::new(),
         };
-        let mut output = Output::new(flaky, "test", failed.clone());
+        let mut output = BatchWriter::new(flaky, "test", failed.clone());
         output.write_all(b"one\n").unwrap();
         output.write_all(b"two\n").unwrap();
         output.flush().unwrap();
@@ -138,10 +138,10 @@ mod tests {
             failures_left: 0,
             written: Vec::new(),
         };
-        let mut output = Output::new(flaky, "test", Arc::default());
-        for _ in 0..=BATCH_BYTES / 8 {
+        let mut output = BatchWriter::new(flaky, "test", Arc::default());
+        for _ in 0..=BATCH_BYTES_MAX / 8 {
             output.write_all(b"1234567\n").unwrap();
         }
-        assert!(output.inner.written.len() >= BATCH_BYTES);
+        assert!(output.inner.written.len() >= BATCH_BYTES_MAX);
     }
 }

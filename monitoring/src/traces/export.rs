@@ -20,7 +20,7 @@ use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 use tokio::runtime::Handle;
 
 /// Maximum number of queued spans, about 4 MiB.
-const SPANS_MAX: usize = 8192;
+const QUEUE_SPANS_MAX: usize = 8192;
 /// Maximum number of spans per request to the collector.
 const BATCH_SPANS_MAX: usize = 512;
 /// Maximum time that a span waits for its batch to be sent.
@@ -29,8 +29,8 @@ const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default port and path for OTLP over HTTP:
 /// <https://opentelemetry.io/docs/specs/otlp/#otlphttp-request>.
-const PORT: u16 = 4318;
-const PATH: &str = "/v1/traces";
+const DEFAULT_PORT: u16 = 4318;
+const DEFAULT_PATH: &str = "/v1/traces";
 
 /// The tracing configuration.
 #[derive(Debug, Clone)]
@@ -38,7 +38,7 @@ pub struct TraceOptions {
     /// The collector's URL, as returned by [`parse_collector_url`].
     pub endpoint: String,
     /// Percentage of requests to sample, among those that carry no sampling decision.
-    pub percent: f64,
+    pub sample_percent: f64,
     /// The name of this node.
     pub node: String,
     /// The version of the binary.
@@ -57,7 +57,7 @@ pub enum TraceError {
     Metrics(#[from] prometheus::Error),
 }
 
-/// Parses `http://HOST[:PORT][/PATH]` into a complete collector URL, using the default port and
+/// Parses `http://HOST[:DEFAULT_PORT][/DEFAULT_PATH]` into a complete collector URL, using the default port and
 /// path if omitted.
 ///
 /// # Errors
@@ -65,7 +65,7 @@ pub enum TraceError {
 pub fn parse_collector_url(text: &str) -> Result<String, String> {
     let uri: Uri = text
         .parse()
-        .map_err(|error| format!("{error}. Use a URL such as http://127.0.0.1:{PORT}"))?;
+        .map_err(|error| format!("{error}. Use a URL such as http://127.0.0.1:{DEFAULT_PORT}"))?;
     if uri.scheme() != Some(&Scheme::HTTP) {
         return Err(
             "must begin with http://. For TLS, run a local collector that forwards the spans"
@@ -81,10 +81,10 @@ pub fn parse_collector_url(text: &str) -> Result<String, String> {
     let Some(host) = host else {
         return Err("must have a host and must not include user information".to_owned());
     };
-    let path = if uri.path() == "/" { PATH } else { uri.path() };
+    let path = if uri.path() == "/" { DEFAULT_PATH } else { uri.path() };
     Ok(format!(
         "http://{host}:{}{path}",
-        uri.port_u16().unwrap_or(PORT)
+        uri.port_u16().unwrap_or(DEFAULT_PORT)
     ))
 }
 
@@ -139,7 +139,7 @@ impl SpanQueue {
             .with_retry_policy(RetryPolicy::default().with_max_retries(1))
             .build()?;
         let batch_config = BatchConfigBuilder::default()
-            .with_max_queue_size(SPANS_MAX)
+            .with_max_queue_size(QUEUE_SPANS_MAX)
             .with_max_export_batch_size(BATCH_SPANS_MAX)
             .with_scheduled_delay(BATCH_INTERVAL)
             .build();
@@ -163,7 +163,7 @@ impl SpanQueue {
 
     /// Queues `span` for export, or drops it if the queue is full.
     pub(super) fn push(&self, span: SpanData) {
-        if self.stats.queued.fetch_add(1, Ordering::Relaxed) >= SPANS_MAX {
+        if self.stats.queued.fetch_add(1, Ordering::Relaxed) >= QUEUE_SPANS_MAX {
             self.stats.queued.fetch_sub(1, Ordering::Relaxed);
             self.stats.dropped.inc();
             return;

@@ -1,10 +1,6 @@
 //! Distributed request tracing, exported to an OpenTelemetry collector.
 //!
-//! **Design.** A request is traced if its client requests it (`traceparent`) or if it is sampled at
-//! random. A traced request is handled [`within`] its [`TraceContext`], so that any code on its
-//! path can look up the [`current`] context and start a child span. The context is propagated when
-//! a request is forwarded to another node. A dedicated thread exports finished spans to the
-//! collector in batches.
+//! **Design.** A request is traced if its client asks for it with `traceparent`, or if it is sampled at random. A traced request is handled inside [`with_context`], so that any code on its path can look up the [`current`] [`TraceContext`] and start a child span. The context is propagated when a request is forwarded to another node. A dedicated thread exports finished spans to the collector in batches.
 //!
 //! **Invariants.**
 //! - Ending a span never blocks. If the export queue is full, the span is dropped and counted.
@@ -43,7 +39,7 @@ pub use crate::traces::export::{TraceError, TraceOptions, parse_collector_url};
 const TRACEPARENT: &str = "traceparent";
 
 /// Maximum time to wait for the collector during shutdown.
-pub const CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The identifiers needed to start a child span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +52,7 @@ pub struct TraceContext {
 
 impl TraceContext {
     /// Formats the context as a `traceparent` or `traceresponse` header value.
-    pub fn header(&self) -> String {
+    pub fn to_header_value(&self) -> String {
         format!("00-{:032x}-{:016x}-01", self.trace_id, self.span_id)
     }
 }
@@ -71,15 +67,15 @@ pub fn current() -> Option<TraceContext> {
 }
 
 /// Runs `work` with `context` as the [`current`] context. Spawned tasks do not inherit it.
-pub async fn within<F: Future>(context: TraceContext, work: F) -> F::Output {
+pub async fn with_context<F: Future>(context: TraceContext, work: F) -> F::Output {
     CURRENT.scope(context, work).await
 }
 
 /// Makes sampling decisions, and creates and exports spans.
 #[derive(Debug)]
 pub struct Tracer {
-    exports: SpanQueue,
-    percent: f64,
+    export_queue: SpanQueue,
+    sample_percent: f64,
     propagator: TraceContextPropagator,
     scope: InstrumentationScope,
 }
@@ -93,8 +89,8 @@ impl Tracer {
     /// exported.
     pub fn new(options: &TraceOptions, registry: &Registry) -> Result<Arc<Self>, TraceError> {
         Ok(Arc::new(Self {
-            exports: SpanQueue::new(options, registry)?,
-            percent: options.percent,
+            export_queue: SpanQueue::new(options, registry)?,
+            sample_percent: options.sample_percent,
             propagator: TraceContextPropagator::new(),
             scope: InstrumentationScope::builder("hearth")
                 .with_version(options.version)
@@ -120,7 +116,7 @@ impl Tracer {
                 (remote_context.trace_id(), remote_context.span_id())
             }
             Some(_) => return None,
-            None if rand::random::<f64>() * 100.0 < self.percent => {
+            None if rand::random::<f64>() * 100.0 < self.sample_percent => {
                 (TraceId::from(rand::random::<u128>()), SpanId::INVALID)
             }
             None => return None,
@@ -175,9 +171,9 @@ impl Tracer {
     }
 
     /// Flushes the remaining spans and stops accepting new ones. Blocks for at most
-    /// [`CLOSE_WAIT_MAX`].
+    /// [`SHUTDOWN_TIMEOUT`].
     pub fn close(&self) {
-        self.exports.close(CLOSE_WAIT_MAX);
+        self.export_queue.close(SHUTDOWN_TIMEOUT);
     }
 }
 
@@ -248,7 +244,7 @@ impl Drop for ActiveSpan {
             false,
             TraceState::default(),
         );
-        self.tracer.exports.push(SpanData {
+        self.tracer.export_queue.push(SpanData {
             span_context: context,
             parent_span_id: self.parent_id,
             parent_span_is_remote: self.parent_is_remote,

@@ -12,7 +12,7 @@ fn tracer(percent: f64) -> (Arc<Tracer>, Registry) {
     let endpoint = parse_collector_url("http://127.0.0.1:9").unwrap();
     let options = TraceOptions {
         endpoint,
-        percent,
+        sample_percent: percent,
         node: "n1".to_owned(),
         version: "1.2.3",
     };
@@ -61,7 +61,7 @@ async fn child_span_uses_task_local_context() {
     let request = tracer
         .start_request_span(&HeaderMap::new(), || "GET /".to_owned())
         .unwrap();
-    let child = within(request.context(), async {
+    let child = with_context(request.context(), async {
         tracer.current_child_span("a part").unwrap()
     })
     .await;
@@ -77,7 +77,7 @@ async fn unexported_spans_are_counted_and_do_not_block() {
     for _ in 0..total {
         drop(tracer.start_request_span(&HeaderMap::new(), || "GET /".to_owned()));
     }
-    tokio::task::spawn_blocking(move || tracer.exports.close(Duration::from_secs(60)))
+    tokio::task::spawn_blocking(move || tracer.export_queue.close(Duration::from_secs(60)))
         .await
         .unwrap();
     let text = registry::encode(&registry).unwrap();

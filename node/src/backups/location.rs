@@ -71,8 +71,7 @@ impl BackupLocation {
         })
     }
 
-    /// Opens the backup here or, for a directory or prefix, the newest scheduled backup in it.
-    /// The path `-` is standard input.
+    /// Opens the backup at this location or, for a directory or prefix, the newest scheduled backup in it. The path `-` is standard input.
     pub(crate) async fn open(&self) -> anyhow::Result<(OpenBackup, String)> {
         let (input, source): (Box<dyn Read + Send>, String) = match self {
             Self::Path(path) if path.as_os_str() == "-" => {
@@ -109,7 +108,7 @@ impl BackupDirectory {
         Ok(entries)
     }
 
-    /// Writes `backup` under `name` and verifies it. A local disk keeps `disk_free_min` bytes free.
+    /// Writes `backup` under `name` and verifies it. Fails if this would leave fewer than `disk_free_min` bytes free on a local disk.
     pub(super) async fn save(
         &self,
         name: &str,
@@ -134,7 +133,7 @@ impl BackupDirectory {
         Ok(backup.save(directory.join(name)).await?)
     }
 
-    /// Deletes the backup `name`. Succeeds if another node already has.
+    /// Deletes the backup `name`. Succeeds if another node has already deleted it.
     pub(super) async fn delete(&self, name: &str) -> anyhow::Result<()> {
         match self {
             Self::S3(location) => Ok(location.join(name).delete().await?),

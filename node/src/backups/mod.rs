@@ -92,9 +92,9 @@ impl BackupMetrics {
     }
 
     fn record(&self, newest: &BackupFile) {
-        if let Some(at) = newest.modified {
+        if let Some(modified) = newest.modified {
             self.written_unix_seconds
-                .store(unix_seconds(at), Ordering::Relaxed);
+                .store(unix_seconds(modified), Ordering::Relaxed);
         }
         self.bytes
             .set(i64::try_from(newest.bytes).unwrap_or(i64::MAX));
@@ -142,8 +142,8 @@ pub(crate) async fn run_schedule(
             .as_ref()
             .is_some_and(|newest| newest.name.ends_with(&own_suffix));
         let written_at = newest.and_then(|newest| newest.modified);
-        if written_at.is_some_and(|at| at.elapsed().unwrap_or_default() < schedule.interval) {
-            // This node's own backup may exist although verifying or pruning failed.
+        if written_at.is_some_and(|time| time.elapsed().unwrap_or_default() < schedule.interval) {
+            // This node's own backup may exist even though verification or pruning failed.
             if !is_own {
                 metrics.failing.set(0);
             }
@@ -153,7 +153,7 @@ pub(crate) async fn run_schedule(
             metrics.failing.set(0);
             continue;
         }
-        let written = write(&schedule, &directory, &prefix, &store).await;
+        let written = write_backup(&schedule, &directory, &prefix, &store).await;
         audit::record_internal("scheduled backup", &directory.to_string(), written.is_ok());
         match written {
             Ok(newest) => {
@@ -209,7 +209,7 @@ pub(crate) fn unavailable_reason(store: &Store) -> String {
         .unwrap_or_default()
 }
 
-async fn write(
+async fn write_backup(
     schedule: &BackupSchedule,
     directory: &BackupDirectory,
     prefix: &str,
@@ -229,8 +229,7 @@ async fn write(
 impl BackupSchedule {
     /// Deletes a cluster's oldest backups beyond `keep`, and returns the entry of `verified`.
     ///
-    /// Only backups older than `verified` are deleted. Otherwise two nodes could each delete the
-    /// other's.
+    /// Only backups older than `verified` are deleted. Otherwise two nodes could delete each other's new backup.
     async fn rotate(
         &self,
         directory: &BackupDirectory,
@@ -259,7 +258,7 @@ impl BackupSchedule {
         let entries = directory.list(prefix).await?.into_iter();
         let mut backups: Vec<BackupFile> = entries
             .map(|entry| BackupFile {
-                modified: Some(entry.modified).filter(|at| *at < future),
+                modified: Some(entry.modified).filter(|time| *time < future),
                 name: entry.name,
                 bytes: entry.bytes,
             })
@@ -283,8 +282,8 @@ fn remove_unfinished(directory: &Path, prefix: &str, node: &str) {
     }
 }
 
-fn unix_seconds(at: SystemTime) -> u64 {
-    at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]
@@ -302,10 +301,10 @@ mod tests {
         for (day, hours_ago) in files {
             let age = HOUR * hours_ago.unsigned_abs();
             let now = SystemTime::now();
-            let at = if *hours_ago < 0 { now + age } else { now - age };
+            let modified = if *hours_ago < 0 { now + age } else { now - age };
             File::create(directory.path().join(name(day)))
                 .unwrap()
-                .set_modified(at)
+                .set_modified(modified)
                 .unwrap();
         }
         let path = directory.path().to_owned();

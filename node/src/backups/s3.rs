@@ -11,10 +11,10 @@ use tokio::sync::mpsc;
 
 /// Maximum size of a chunk that a [`ChunkWriter`] sends.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Number of chunks that wait for the receiver before a [`ChunkWriter`] blocks.
+/// Maximum number of queued chunks before a [`ChunkWriter`] blocks.
 const QUEUED_CHUNKS: usize = 2;
 
-/// Sends its input to an async task. Blocks while the task is behind, and fails when it has ended.
+/// A writer that sends its input to an async task. Blocks while the queue is full, and fails once the task has exited.
 pub(crate) struct ChunkWriter(mpsc::Sender<Bytes>);
 
 impl ChunkWriter {
@@ -56,20 +56,20 @@ impl DownloadReader {
 }
 
 impl Read for DownloadReader {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.part.is_empty() {
-            let next = tokio::task::block_in_place(|| self.runtime.block_on(self.download.next()));
+            let next = tokio::task::block_in_place(|| self.runtime.block_on(self.download.next_part()));
             self.part = next.map_err(io::Error::other)?.unwrap_or_default();
         }
-        let length = into.len().min(self.part.len());
-        self.part.copy_to_slice(&mut into[..length]);
+        let length = buffer.len().min(self.part.len());
+        self.part.copy_to_slice(&mut buffer[..length]);
         Ok(length)
     }
 }
 
 /// Uploads `backup`, then downloads and verifies it. An object that fails verification is deleted.
 pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<()> {
-    let (header, mut upload) = (backup.header.clone(), object.upload().await?);
+    let (header, mut upload) = (backup.header.clone(), object.start_upload().await?);
     let uploaded = async {
         let (writer, mut chunks) = ChunkWriter::new();
         let written = backup.write(writer);
@@ -87,7 +87,7 @@ pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<()
     }
     let verified = async {
         let download = object
-            .download()
+            .start_download()
             .await?
             .with_context(|| format!("{object} is missing after its upload"))?;
         let (input, source) = (DownloadReader::new(download), object.to_string());
@@ -97,7 +97,7 @@ pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<()
                 reader.header == header,
                 "{source} is not the backup that was uploaded"
             );
-            Ok(reader.check()?)
+            Ok(reader.verify()?)
         };
         tokio::task::spawn_blocking(verify).await?
     };

@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     };
     let result = match task {
         Task::Print(text) => print(&text),
-        Task::Check(options) => node::check(&options).and_then(|()| {
+        Task::CheckConfig(options) => node::check(&options).and_then(|()| {
             options
                 .warnings()
                 .for_each(|warning| print_error(&format!("warning: {warning}")));
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         Task::Node(options) => run(node::run(*options)),
     };
     result.unwrap_or_else(|error| {
-        print_error(&one_line(&error));
+        print_error(&format_error_chain(&error));
         ExitCode::FAILURE
     })
 }
@@ -83,7 +83,7 @@ fn print_error(message: &impl Display) {
 
 /// Formats the error and its causes on one line, skipping a cause that the message already ends
 /// with.
-fn one_line(error: &anyhow::Error) -> String {
+fn format_error_chain(error: &anyhow::Error) -> String {
     let mut line = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
         if !line.ends_with(&cause) {

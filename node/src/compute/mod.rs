@@ -31,4 +31,4 @@ const NICENESS: i32 = 15;
 const PRODUCER_NICENESS: i32 = 19;
 
 /// Interval at which an idle producer checks whether the pool needs refilling.
-const PRODUCER_TICK: std::time::Duration = std::time::Duration::from_millis(100);
+const PRODUCER_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);

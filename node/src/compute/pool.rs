@@ -8,14 +8,14 @@ use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registr
 
 /// The origin of a result, reported in the `Hearth-Source` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum ResultSource {
     /// Precomputed, and returned only to this request.
     Pool,
     /// Computed for this request.
     Live,
 }
 
-impl Source {
+impl ResultSource {
     /// Returns `pool` or `live`.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -31,7 +31,7 @@ pub struct ComputeResult<T> {
     /// The result.
     pub value: T,
     /// The origin of the value.
-    pub source: Source,
+    pub source: ResultSource,
 }
 
 /// Limits of a pool.
@@ -71,7 +71,7 @@ const LOCK_ATTEMPTS: u32 = 64;
 /// preempted while holding the lock.
 pub(super) struct Pool<T> {
     config: PoolConfig,
-    ready: Mutex<PoolState<T>>,
+    state: Mutex<PoolState<T>>,
     /// Signalled when the pool closes.
     closing: Condvar,
     metrics: EndpointMetrics,
@@ -85,13 +85,13 @@ struct PoolState<T> {
 
 impl<T> Pool<T> {
     pub(super) fn new(config: PoolConfig, metrics: EndpointMetrics) -> Self {
-        let ready = PoolState {
+        let state = PoolState {
             results: VecDeque::with_capacity(config.size),
             closed: false,
         };
         Self {
             config,
-            ready: Mutex::new(ready),
+            state: Mutex::new(state),
             closing: Condvar::new(),
             metrics,
         }
@@ -103,13 +103,13 @@ impl<T> Pool<T> {
 
     fn lock(&self) -> MutexGuard<'_, PoolState<T>> {
         // No code panics while holding the lock.
-        self.ready.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn try_lock(&self) -> Option<MutexGuard<'_, PoolState<T>>> {
         for _ in 0..LOCK_ATTEMPTS {
-            match self.ready.try_lock() {
-                Ok(ready) => return Some(ready),
+            match self.state.try_lock() {
+                Ok(state) => return Some(state),
                 Err(TryLockError::Poisoned(poisoned)) => return Some(poisoned.into_inner()),
                 Err(TryLockError::WouldBlock) => std::hint::spin_loop(),
             }
@@ -121,7 +121,7 @@ impl<T> Pool<T> {
     /// lock is contended.
     pub(super) fn take(&self) -> Option<T> {
         let taken = self.take_unexpired(Instant::now())?;
-        self.metrics.count(Source::Pool);
+        self.metrics.record_source(ResultSource::Pool);
         Some(taken)
     }
 
@@ -129,54 +129,54 @@ impl<T> Pool<T> {
         if self.config.size == 0 {
             return None;
         }
-        let mut ready = self.try_lock()?;
+        let mut state = self.try_lock()?;
         let mut taken = None;
-        while let Some((created, result)) = ready.results.pop_front() {
+        while let Some((created, result)) = state.results.pop_front() {
             if now.saturating_duration_since(created) <= self.config.age_max {
                 taken = Some(result);
                 break;
             }
         }
-        self.metrics.set_ready(ready.results.len());
+        self.metrics.set_ready(state.results.len());
         taken
     }
 
     /// Counts a result that was computed on demand.
-    pub(super) fn count_live(&self) {
-        self.metrics.count(Source::Live);
+    pub(super) fn record_live_result(&self) {
+        self.metrics.record_source(ResultSource::Live);
     }
 
     /// Adds new results, up to the pool's capacity.
     pub(super) fn fill(&self, results: impl IntoIterator<Item = T>) {
         let now = Instant::now();
-        let mut ready = self.lock();
-        let free = self.config.size.saturating_sub(ready.results.len());
-        ready
+        let mut state = self.lock();
+        let free = self.config.size.saturating_sub(state.results.len());
+        state
             .results
             .extend(results.into_iter().take(free).map(|result| (now, result)));
-        self.metrics.set_ready(ready.results.len());
+        self.metrics.set_ready(state.results.len());
     }
 
     /// Discards expired results and returns the number needed to fill the pool.
-    pub(super) fn missing(&self) -> usize {
+    pub(super) fn refill_count(&self) -> usize {
         let now = Instant::now();
-        let mut ready = self.lock();
-        let expired = ready.results.partition_point(|(created, _)| {
+        let mut state = self.lock();
+        let expired = state.results.partition_point(|(created, _)| {
             now.saturating_duration_since(*created) > self.config.age_max
         });
-        ready.results.drain(..expired);
-        self.metrics.set_ready(ready.results.len());
-        self.config.size.saturating_sub(ready.results.len())
+        state.results.drain(..expired);
+        self.metrics.set_ready(state.results.len());
+        self.config.size.saturating_sub(state.results.len())
     }
 
     /// Blocks the producer's thread for `pause`. Returns false if the pool was closed.
     pub(super) fn sleep(&self, pause: Duration) -> bool {
-        let ready = self.lock();
+        let state = self.lock();
         let wait = self
             .closing
-            .wait_timeout_while(ready, pause, |ready| !ready.closed);
-        let (ready, _) = wait.unwrap_or_else(PoisonError::into_inner);
-        !ready.closed
+            .wait_timeout_while(state, pause, |state| !state.closed);
+        let (state, _) = wait.unwrap_or_else(PoisonError::into_inner);
+        !state.closed
     }
 
     /// Stops the producers.
@@ -232,10 +232,10 @@ impl ComputeMetrics {
             ready: self.ready.with_label_values(&[endpoint]),
             from_pool: self
                 .sources
-                .with_label_values(&[endpoint, Source::Pool.as_str()]),
+                .with_label_values(&[endpoint, ResultSource::Pool.as_str()]),
             live: self
                 .sources
-                .with_label_values(&[endpoint, Source::Live.as_str()]),
+                .with_label_values(&[endpoint, ResultSource::Live.as_str()]),
         }
     }
 }
@@ -245,10 +245,10 @@ impl EndpointMetrics {
         self.ready.set(i64::try_from(results).unwrap_or(i64::MAX));
     }
 
-    fn count(&self, source: Source) {
+    fn record_source(&self, source: ResultSource) {
         match source {
-            Source::Pool => self.from_pool.inc(),
-            Source::Live => self.live.inc(),
+            ResultSource::Pool => self.from_pool.inc(),
+            ResultSource::Live => self.live.inc(),
         }
     }
 }
@@ -274,16 +274,16 @@ mod tests {
     #[test]
     fn returns_each_result_once_oldest_first() {
         let pool = pool(3, MINUTE);
-        assert_eq!((pool.take(), pool.missing()), (None, 3));
+        assert_eq!((pool.take(), pool.refill_count()), (None, 3));
         pool.fill([1, 2]);
-        assert_eq!(pool.missing(), 1);
+        assert_eq!(pool.refill_count(), 1);
         pool.fill([3, 4]);
-        assert_eq!(pool.missing(), 0);
+        assert_eq!(pool.refill_count(), 0);
         assert_eq!(
             [pool.take(), pool.take(), pool.take(), pool.take()],
             [Some(1), Some(2), Some(3), None]
         );
-        assert_eq!(pool.missing(), 3);
+        assert_eq!(pool.refill_count(), 3);
     }
 
     #[test]
@@ -294,16 +294,16 @@ mod tests {
         pool.fill([2]);
         assert_eq!(pool.take_unexpired(created + MINUTE / 2), Some(1));
         assert_eq!(pool.take_unexpired(created + MINUTE * 2), None);
-        assert_eq!(pool.missing(), 3);
+        assert_eq!(pool.refill_count(), 3);
     }
 
     #[test]
     fn taking_never_waits_for_a_producer() {
         let pool = pool(3, MINUTE);
         pool.fill([1]);
-        let held = pool.lock();
+        let guard = pool.lock();
         assert_eq!(pool.take(), None);
-        drop(held);
+        drop(guard);
         assert_eq!(pool.take(), Some(1));
     }
 
@@ -311,7 +311,7 @@ mod tests {
     fn zero_size_disables_pool() {
         let pool = pool(0, MINUTE);
         pool.fill([1]);
-        assert_eq!((pool.take(), pool.missing()), (None, 0));
+        assert_eq!((pool.take(), pool.refill_count()), (None, 0));
     }
 
     #[test]

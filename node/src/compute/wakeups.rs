@@ -40,9 +40,9 @@ struct Waiters {
 /// Wakeups that have been sent but not yet delivered.
 struct WakeupBitmap {
     /// One bit per slot.
-    sent: Box<[AtomicU64]>,
+    pending: Box<[AtomicU64]>,
     /// True if a byte is in the pipe or about to be written.
-    woken: AtomicBool,
+    notified: AtomicBool,
 }
 
 /// A wakeup that is sent when dropped, from any thread.
@@ -72,8 +72,8 @@ impl Wakeups {
         };
         Ok(Self {
             bitmap: Arc::new(WakeupBitmap {
-                sent,
-                woken: AtomicBool::new(false),
+                pending: sent,
+                notified: AtomicBool::new(false),
             }),
             writer: Arc::new(writer),
             waiters: Arc::new(Mutex::new(waiters)),
@@ -153,7 +153,7 @@ impl Wakeup {
 
     fn post(&mut self) {
         let bit = 1 << (self.slot % WORD_BITS);
-        self.bitmap.sent[self.slot / WORD_BITS].fetch_or(bit, Ordering::Release);
+        self.bitmap.pending[self.slot / WORD_BITS].fetch_or(bit, Ordering::Release);
         self.posted = true;
     }
 }
@@ -165,7 +165,7 @@ impl Drop for Wakeup {
         }
         self.post();
         // The reader takes the bits only after clearing this flag. See `deliver`.
-        if !self.bitmap.woken.swap(true, Ordering::AcqRel) {
+        if !self.bitmap.notified.swap(true, Ordering::AcqRel) {
             // The write fails only if the reader has exited, in which case no task is waiting.
             let _ = (&*self.writer).write_all(&[0]);
         }
@@ -190,9 +190,9 @@ async fn deliver(reader: pipe::Receiver, bitmap: Arc<WakeupBitmap>, waiters: Arc
                 return;
             }
         }
-        bitmap.woken.swap(false, Ordering::AcqRel);
+        bitmap.notified.swap(false, Ordering::AcqRel);
         let mut waiters = lock(&waiters);
-        for (word, sent) in bitmap.sent.iter().enumerate() {
+        for (word, sent) in bitmap.pending.iter().enumerate() {
             if sent.load(Ordering::Relaxed) == 0 {
                 continue;
             }

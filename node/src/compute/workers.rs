@@ -45,7 +45,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// - If there are several jobs per thread, a thread takes a batch and signals its completion once.
 /// - A job whose caller has been dropped is skipped.
 /// - A panicking job terminates neither its thread nor the process. Its caller gets
-///   [`JobError::Lost`].
+///   [`JobError::Aborted`].
 pub(super) struct Workers<S> {
     queue: Arc<Queue<S>>,
     wakeups: Wakeups,
@@ -53,7 +53,7 @@ pub(super) struct Workers<S> {
 
 struct Queue<S> {
     /// A std mutex, held for a push or pop and never across an await or a job.
-    waiting: Mutex<QueueState<S>>,
+    state: Mutex<QueueState<S>>,
     /// Signalled for each job, and when the queue closes.
     changed: Condvar,
     waiting_max: usize,
@@ -61,7 +61,7 @@ struct Queue<S> {
     batch_max: usize,
     threads: usize,
     /// Number of queued or running jobs, readable without the lock.
-    unfinished: AtomicUsize,
+    unfinished_jobs: AtomicUsize,
 }
 
 struct QueueState<S> {
@@ -76,9 +76,9 @@ struct QueueState<S> {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum JobError {
     /// The queue is full.
-    Full,
+    QueueFull,
     /// The job panicked, or its thread exited before running it.
-    Lost,
+    Aborted,
 }
 
 impl<S: Send + 'static> Workers<S> {
@@ -105,12 +105,12 @@ impl<S: Send + 'static> Workers<S> {
         let unfinished = AtomicUsize::new(0);
         let threads = states.len();
         let queue = Queue {
-            waiting,
+            state: waiting,
             changed: Condvar::new(),
             waiting_max,
             batch_max,
             threads,
-            unfinished,
+            unfinished_jobs: unfinished,
         };
         let workers = Self {
             queue: Arc::new(queue),
@@ -122,7 +122,7 @@ impl<S: Send + 'static> Workers<S> {
                 .name(name.to_owned())
                 .spawn(move || {
                     lower_priority(niceness);
-                    queue.work(state);
+                    queue.run_worker(state);
                 })?;
         }
         Ok(workers)
@@ -130,7 +130,7 @@ impl<S: Send + 'static> Workers<S> {
 
     /// Returns whether no job is queued or running. Never blocks.
     pub(super) fn is_idle(&self) -> bool {
-        self.queue.unfinished.load(Ordering::Relaxed) == 0
+        self.queue.unfinished_jobs.load(Ordering::Relaxed) == 0
     }
 
     /// Runs `work` on a worker thread. It counts as `units` while queued. Dropping the future
@@ -145,8 +145,8 @@ impl<S: Send + 'static> Workers<S> {
     ) -> Result<R, JobError> {
         // This channel is never awaited. It is read after the wakeup arrives.
         let (reply, mut result) = oneshot::channel();
-        let registration = self.wakeups.register().map_err(|_| JobError::Lost)?;
-        let (wakeup, woken) = registration.ok_or(JobError::Full)?;
+        let registration = self.wakeups.register().map_err(|_| JobError::Aborted)?;
+        let (wakeup, woken) = registration.ok_or(JobError::QueueFull)?;
         let job = move |state: &mut S| {
             // On a panic, unwinding drops the wakeup and thereby sends it.
             let wakeup: Wakeup = wakeup;
@@ -167,16 +167,16 @@ impl<S: Send + 'static> Workers<S> {
         }
         // An error means that the runtime is shutting down.
         let _ = woken.await;
-        result.try_recv().map_err(|_| JobError::Lost)
+        result.try_recv().map_err(|_| JobError::Aborted)
     }
 }
 
 impl<S> Drop for Workers<S> {
     fn drop(&mut self) {
-        let mut waiting = self.queue.lock();
-        waiting.closed = true;
-        waiting.jobs.clear();
-        waiting.units = 0;
+        let mut state = self.queue.lock();
+        state.closed = true;
+        state.jobs.clear();
+        state.units = 0;
         self.queue.changed.notify_all();
     }
 }
@@ -184,13 +184,13 @@ impl<S> Drop for Workers<S> {
 impl<S> Queue<S> {
     fn lock(&self) -> MutexGuard<'_, QueueState<S>> {
         // Jobs run without the lock, so a poisoned lock never guards inconsistent state.
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn try_lock(&self) -> Option<MutexGuard<'_, QueueState<S>>> {
         for _ in 0..LOCK_ATTEMPTS {
-            match self.waiting.try_lock() {
-                Ok(waiting) => return Some(waiting),
+            match self.state.try_lock() {
+                Ok(state) => return Some(state),
                 Err(TryLockError::Poisoned(poisoned)) => return Some(poisoned.into_inner()),
                 Err(TryLockError::WouldBlock) => std::hint::spin_loop(),
             }
@@ -200,17 +200,17 @@ impl<S> Queue<S> {
 
     /// Queues a job, or returns it if a worker holds the lock.
     fn try_push(&self, job: QueuedJob<S>) -> Result<Result<(), QueuedJob<S>>, JobError> {
-        let Some(mut waiting) = self.try_lock() else {
+        let Some(mut state) = self.try_lock() else {
             return Ok(Err(job));
         };
-        let total_units = waiting.units.saturating_add(job.units);
-        if total_units > self.waiting_max && !waiting.jobs.is_empty() {
-            return Err(JobError::Full);
+        let total_units = state.units.saturating_add(job.units);
+        if total_units > self.waiting_max && !state.jobs.is_empty() {
+            return Err(JobError::QueueFull);
         }
-        waiting.units = total_units;
-        waiting.jobs.push_back(job);
-        self.unfinished.fetch_add(1, Ordering::Relaxed);
-        drop(waiting);
+        state.units = total_units;
+        state.jobs.push_back(job);
+        self.unfinished_jobs.fetch_add(1, Ordering::Relaxed);
+        drop(state);
         self.changed.notify_one();
         Ok(Ok(()))
     }
@@ -218,34 +218,34 @@ impl<S> Queue<S> {
     /// Moves this thread's share of the jobs, at least one, to `batch`. Returns false if the queue
     /// is closed.
     fn pop(&self, batch: &mut Vec<QueuedJob<S>>) -> bool {
-        let mut waiting = self.lock();
+        let mut state = self.lock();
         loop {
-            if waiting.closed {
+            if state.closed {
                 return false;
             }
-            let share = waiting
+            let share = state
                 .jobs
                 .len()
                 .div_ceil(self.threads)
                 .min(self.batch_max);
             for _ in 0..share {
-                let Some(job) = waiting.jobs.pop_front() else {
+                let Some(job) = state.jobs.pop_front() else {
                     break;
                 };
-                waiting.units -= job.units;
+                state.units -= job.units;
                 batch.push(job);
             }
             if share > 0 {
                 return true;
             }
-            waiting = self
+            state = self
                 .changed
-                .wait(waiting)
+                .wait(state)
                 .unwrap_or_else(PoisonError::into_inner);
         }
     }
 
-    fn work(&self, mut state: S) {
+    fn run_worker(&self, mut state: S) {
         let (mut batch, mut done) = (Vec::new(), Vec::new());
         while self.pop(&mut batch) {
             let mut pause = Duration::ZERO;
@@ -257,7 +257,7 @@ impl<S> Queue<S> {
                 // The panic hook has already reported a panic. The state may be partly updated, but
                 // all state types in use remain valid.
                 done.extend(catch_unwind(AssertUnwindSafe(|| job(&mut state))));
-                self.unfinished.fetch_sub(1, Ordering::Relaxed);
+                self.unfinished_jobs.fetch_sub(1, Ordering::Relaxed);
             }
             Wakeup::send_all(&mut done);
             if !pause.is_zero() {
@@ -318,7 +318,7 @@ mod tests {
         assert!(second.as_mut().poll(&mut no_waker).is_pending());
         assert_eq!(
             workers.run(1, Duration::ZERO, |_| ()).await,
-            Err(JobError::Full)
+            Err(JobError::QueueFull)
         );
         assert!(!workers.is_idle());
         drop(second);
@@ -345,7 +345,7 @@ mod tests {
         assert!(large.as_mut().poll(&mut no_waker).is_pending());
         assert_eq!(
             workers.run(1, Duration::ZERO, |_| ()).await,
-            Err(JobError::Full)
+            Err(JobError::QueueFull)
         );
         release.send(()).unwrap();
         assert_eq!((first.await, large.await), (Ok(()), Ok(8)));
@@ -369,7 +369,7 @@ mod tests {
             workers
                 .run(1, Duration::ZERO, |_| panic!("on purpose"))
                 .await,
-            Err::<(), _>(JobError::Lost)
+            Err::<(), _>(JobError::Aborted)
         );
         assert_eq!(workers.run(1, Duration::ZERO, |_| 7).await, Ok(7));
     }

@@ -25,7 +25,7 @@ impl InvalidSetting {
 }
 
 /// Rejects settings that a node cannot run with.
-pub(super) fn check(s: &Settings) -> Result<(), InvalidSetting> {
+pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
     let durations = [
         ("request_timeout", s.request_timeout),
         ("http.header_timeout", s.http_header_timeout),
@@ -321,9 +321,9 @@ fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
             &s.security_peer_cert,
         ),
     ];
-    for (key, value, other, required) in dependencies {
+    for (key, value, required_key, required) in dependencies {
         if value.is_some() && required.is_none() {
-            return Err(InvalidSetting::new(key, format!("requires {other}")));
+            return Err(InvalidSetting::new(key, format!("requires {required_key}")));
         }
     }
     if s.security_peer_secret.is_some() && s.security_peer_cert.is_some() {
@@ -413,7 +413,7 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
 }
 
 /// Returns warnings about settings that are valid but probably unintended.
-pub(super) fn warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting> {
+pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting> {
     let mut warnings = Vec::new();
     let members = s.initial_members();
     let others = members

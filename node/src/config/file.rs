@@ -20,7 +20,7 @@ pub(super) struct Entry {
 /// Returns the file's keys in order. A parse error starts with its line number.
 pub(super) fn read(path: &Path) -> Result<Vec<Entry>, String> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
-    let line = |at: usize| text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
+    let line = |offset: usize| text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
     let table = DeTable::parse(&text).map_err(|error| {
         // The full error shows the source line with a caret, but one line is enough.
         let line = error.span().map_or(1, |span| line(span.start));
@@ -88,7 +88,7 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Result<String, String> {
 }
 
 /// Returns `; did you mean …?` if a known key is similar, or else an empty string.
-pub(super) fn suggestion(key: &str, keys: &clap::Command) -> String {
+pub(super) fn did_you_mean(key: &str, keys: &clap::Command) -> String {
     let closest = keys
         .get_arguments()
         .map(|arg| {

@@ -6,7 +6,7 @@ use prometheus::{IntGaugeVec, Opts, Registry};
 use crate::config::options::NodeOptions;
 
 /// Registers the limits in `options`, labelled with their setting names.
-pub(crate) fn register(
+pub(crate) fn register_limit_metrics(
     options: &NodeOptions,
     registry: &Registry,
 ) -> Result<(), prometheus::Error> {
@@ -36,7 +36,7 @@ pub(crate) fn register(
         ("idempotency.keys_max", store.idempotency_keys_max),
         ("storage.data_bytes_max", store.data_bytes_max),
         ("storage.disk_free_min", store.disk_free_min),
-        ("watch.streams_max", options.streams.streams_max as u64),
+        ("watch.streams_max", options.stream_limits.streams_max as u64),
     ] {
         limits
             .with_label_values(&[key])

@@ -53,7 +53,7 @@ struct Cli {
     command: Option<Command>,
 
     /// TOML configuration file. Use --print-config to see the format
-    #[arg(long, value_name = "FILE", env = CONFIG)]
+    #[arg(long, value_name = "FILE", env = CONFIG_VARIABLE)]
     config: Option<PathBuf>,
 
     /// Validate the configuration as at startup, report any problems, and exit
@@ -74,7 +74,7 @@ struct Cli {
 enum Command {
     /// Run a multi-node development cluster on this machine
     Dev(DevOptions),
-    /// Permit an empty node with bootstrap = "manual" to create a new cluster, once
+    /// Authorize a one-time bootstrap of a new cluster on an empty node that has bootstrap = "manual"
     Bootstrap(BootstrapOptions),
     /// Restore a backup into an empty data directory as a node of a new cluster
     Restore(RestoreOptions),
@@ -94,10 +94,10 @@ pub enum Task {
     /// Run a node.
     Node(Box<NodeOptions>),
     /// Validate a node's configuration.
-    Check(Box<NodeOptions>),
+    CheckConfig(Box<NodeOptions>),
     /// Run a cluster on this machine.
     Dev(DevOptions),
-    /// Permit one bootstrap.
+    /// Authorize a one-time bootstrap.
     Bootstrap(BootstrapOptions),
     /// Restore a node from a backup.
     Restore(RestoreOptions),
@@ -118,7 +118,7 @@ pub enum Task {
 pub struct ConfigError(String);
 
 /// The environment variable for `--config`.
-const CONFIG: &str = "HEARTH_CONFIG";
+const CONFIG_VARIABLE: &str = "HEARTH_CONFIG";
 
 /// Reads the command line, the environment and the file.
 ///
@@ -157,8 +157,8 @@ fn parse_task(
 
     let env_value = |name: &OsStr| variable(name).filter(|value| !value.is_empty());
     let mut sources = Sources::default();
-    // `words` is the number of leading arguments that name the command.
-    let (flags, words) = match matches.subcommand() {
+    // `command_arg_count` is the number of leading arguments that name the command.
+    let (flags, command_arg_count) = match matches.subcommand() {
         Some((name, matches)) => {
             let keys = Cli::command()
                 .find_subcommand(name)
@@ -172,10 +172,10 @@ fn parse_task(
         None => {
             let cli = Cli::from_arg_matches(&matches)
                 .map_err(|error| ConfigError(format_clap_error(&error, &no_sources)))?;
-            let entries = match (&cli.config, env_value(CONFIG.as_ref())) {
-                (Some(path), _) => read(path, &path.display().to_string())?,
+            let entries = match (&cli.config, env_value(CONFIG_VARIABLE.as_ref())) {
+                (Some(path), _) => read_config_file(path, &path.display().to_string())?,
                 (None, Some(path)) => {
-                    read(path.as_ref(), &format!("{CONFIG}: {}", path.display()))?
+                    read_config_file(path.as_ref(), &format!("{CONFIG_VARIABLE}: {}", path.display()))?
                 }
                 (None, None) => Vec::new(),
             };
@@ -191,7 +191,7 @@ fn parse_task(
             )
         }
     };
-    let (before, rest) = args.split_at(args.len().min(words));
+    let (before, rest) = args.split_at(args.len().min(command_arg_count));
     let all_args = [before, &flags[..], rest].concat();
     let Cli {
         command,
@@ -226,7 +226,7 @@ fn parse_task(
     Ok(if print_config {
         Task::Print(print::to_toml(&settings, Secrets::Include))
     } else if check_config {
-        Task::Check(Box::new(options))
+        Task::CheckConfig(Box::new(options))
     } else {
         Task::Node(Box::new(options))
     })
@@ -235,7 +235,7 @@ fn parse_task(
 /// Lowers the defaults that need more file descriptors than are available. Explicit values are
 /// kept, so that the node can warn about them at startup.
 fn fit_defaults_to_descriptor_limit(settings: &mut Settings, sources: &Sources) {
-    let available = descriptors::available(
+    let available = descriptors::available_budget(
         settings.http_admin_listen.as_deref(),
         settings.http_connections_max,
         settings.compute_local_program_running_max,
@@ -250,8 +250,7 @@ fn fit_defaults_to_descriptor_limit(settings: &mut Settings, sources: &Sources) 
     }
 }
 
-/// Converts to flags the `keys` that are set in the environment or in the file's `entries` but not
-/// on the command line. Records the source of each key.
+/// Generates flags for the `keys` that are set in the environment or in the file's `entries` but not on the command line. Records the source of each key.
 fn collect_flags(
     keys: &clap::Command,
     matches: &ArgMatches,
@@ -266,15 +265,15 @@ fn collect_flags(
             sources.insert(id, Source::Flag);
             continue;
         }
-        let in_variable = key.get_env().and_then(|name| Some((name, variable(name)?)));
-        let values = if let Some((name, value)) = in_variable {
+        let from_env = key.get_env().and_then(|name| Some((name, variable(name)?)));
+        let values = if let Some((name, value)) = from_env {
             let name = name.to_string_lossy().into_owned();
             let values = parse_env_value(key, value)
                 .map_err(|reason| ConfigError(format!("{name}: {reason}")))?;
-            sources.insert(id, Source::Variable(name));
+            sources.insert(id, Source::EnvVariable(name));
             values
         } else if let Some((file, entry)) = entries.iter().find(|(_, entry)| entry.key == id) {
-            sources.insert(id, Source::Line(file.clone(), entry.line));
+            sources.insert(id, Source::FileLine(file.clone(), entry.line));
             entry.values.iter().map(OsString::from).collect()
         } else {
             continue;
@@ -290,14 +289,14 @@ fn collect_flags(
 
 /// Returns the entries of the file, each paired with the file's name. `label` identifies the file
 /// in read errors.
-fn read(path: &Path, label: &str) -> Result<Vec<(String, Entry)>, ConfigError> {
+fn read_config_file(path: &Path, label: &str) -> Result<Vec<(String, Entry)>, ConfigError> {
     let file = path.display();
     let keys = Settings::keys();
     let mut entries: Vec<(String, Entry)> = Vec::new();
     for entry in file::read(path).map_err(|reason| ConfigError(format!("{label}: {reason}")))? {
         let Entry { key, line, .. } = &entry;
         if !keys.get_arguments().any(|arg| arg.get_id() == key.as_str()) {
-            let (unknown, suggestion) = (documented_name(key), file::suggestion(key, &keys));
+            let (unknown, suggestion) = (documented_name(key), file::did_you_mean(key, &keys));
             return Err(ConfigError(format!(
                 "{file}: line {line}: unknown key {unknown}{suggestion}"
             )));

@@ -4,10 +4,10 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hearth_monitoring::logs::recent::RecentLimits;
+use hearth_monitoring::logs::recent::RecentLogLimits;
 use hearth_monitoring::logs::{self, LogConfig};
 use hearth_monitoring::traces::{self, TraceOptions};
-use hearth_raft::{BootstrapPolicy, Member, MemberOptions, StoreOptions, TRANSFER_TIMEOUT};
+use hearth_raft::{BootstrapPolicy, Member, MembershipOptions, StoreOptions, TRANSFER_TIMEOUT};
 
 use crate::addresses::TrustConfig;
 use crate::audit;
@@ -27,16 +27,14 @@ use crate::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
 
 /// Default pool size for the bundled program. With a maximum result age of 10 s, this costs 1.6
 /// runs per second, or 0.2% of a core.
-const BUNDLED_PROGRAM_POOL: usize = 16;
+const BUNDLED_PROGRAM_POOL_SIZE: usize = 16;
 
 /// Minimum backup interval, because backup names have a resolution of one second.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Time that a sole initial member listens for an existing cluster before it bootstraps. A leader
-/// contacts each member at least every 400 ms, and a leaderless member does so every 2 s.
+/// Time that a sole initial member waits to be contacted by an existing cluster before it bootstraps. A leader contacts each member at least every 400 ms, and a leaderless member does so every 2 s.
 const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_millis(2500);
-/// The listen time for a node without `initial_cluster`, which runs on loopback and is usually a
-/// trial.
+/// The equivalent of `BOOTSTRAP_LISTEN_TIME` for a node without `initial_cluster`, which runs on loopback and is usually used for evaluation.
 const LOCAL_BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(1);
 
 /// The options a node is started with. They are fully validated, except for the state of the disk
@@ -52,7 +50,7 @@ pub struct NodeOptions {
     pub(crate) stop_delay: Duration,
     pub(crate) stop_timeout: Duration,
     pub(crate) log: LogConfig,
-    pub(crate) slow_request: Duration,
+    pub(crate) slow_request_threshold: Duration,
     /// `None` if tracing is disabled.
     pub(crate) traces: Option<TraceOptions>,
     /// Maximum number of concurrent log and diagnostics requests.
@@ -60,9 +58,9 @@ pub struct NodeOptions {
     /// The configuration as TOML with secrets redacted, for diagnostics.
     pub(crate) redacted_toml: String,
     pub(crate) connections_max: usize,
-    pub(crate) requests: RequestLimits,
+    pub(crate) request_limits: RequestLimits,
     pub(crate) admission: AdmissionLimits,
-    pub(crate) streams: StreamLimits,
+    pub(crate) stream_limits: StreamLimits,
     pub(crate) trust: TrustConfig,
     /// The address of the admin endpoints. If `None`, they are served on the main listener.
     pub(crate) admin_listen: Option<String>,
@@ -95,13 +93,13 @@ impl NodeOptions {
         let traces = self
             .traces
             .as_ref()
-            .map_or(Duration::ZERO, |_| traces::CLOSE_WAIT_MAX);
+            .map_or(Duration::ZERO, |_| traces::SHUTDOWN_TIMEOUT);
         let parts = [
             self.stop_delay,
             TRANSFER_TIMEOUT,
             self.stop_timeout,
             self.stop_timeout,
-            logs::FLUSH_WAIT_MAX,
+            logs::FLUSH_TIMEOUT,
         ];
         parts
             .into_iter()
@@ -115,48 +113,48 @@ impl NodeOptions {
         s: &Settings,
         name_of: impl Fn(&str) -> String,
     ) -> Result<Self, InvalidSetting> {
-        checks::check(s)?;
+        checks::validate(s)?;
         let http_advertise = s
             .http_advertise
             .clone()
             .or_else(|| derive_http_advertise(s));
-        let warnings = checks::warnings(s, http_advertise.as_ref().unwrap_or(&s.http_listen));
+        let warnings = checks::collect_warnings(s, http_advertise.as_ref().unwrap_or(&s.http_listen));
         let format_warning =
             |InvalidSetting { key, reason }: InvalidSetting| format!("{}: {reason}", name_of(key));
         Ok(Self {
             name: s.name.clone(),
             http_listen: s.http_listen.clone(),
             peer_listen: s.peer_listen.clone(),
-            security: security(s, http_advertise.as_ref().unwrap_or(&s.http_listen)),
+            security: security_files(s, http_advertise.as_ref().unwrap_or(&s.http_listen)),
             http_advertise,
             stop_delay: s.stop_delay,
             stop_timeout: s.stop_timeout,
-            log: log(s)?,
-            slow_request: s.log_slow_request,
-            traces: traces(s),
+            log: log_config(s)?,
+            slow_request_threshold: s.log_slow_request,
+            traces: trace_options(s),
             log_readers_max: s.log_readers_max,
             redacted_toml: print::to_toml(s, Secrets::Redact),
             connections_max: s.http_connections_max,
-            requests: requests(s)?,
-            admission: admission(s)?,
-            streams: StreamLimits {
+            request_limits: request_limits(s)?,
+            admission: admission_limits(s)?,
+            stream_limits: StreamLimits {
                 streams_max: s.watch_streams_max,
                 heartbeat_interval: s.watch_heartbeat_interval,
             },
             trust: TrustConfig {
                 cors_origins: s.http_cors_origins.clone(),
                 hosts: allowed_hosts(s),
-                hosts_everywhere: !s.http_hosts.is_empty(),
+                always_check_host: !s.http_hosts.is_empty(),
                 proxies: s.http_proxies.clone(),
             },
             admin_listen: s.http_admin_listen.clone(),
-            backups: backups(s)?,
+            backups: backup_schedule(s)?,
             bootstrap_backup: s.bootstrap_backup.clone(),
             rejoin: s.rejoin,
-            cpu: cpu(s),
-            local_program: local_program(s)?,
+            cpu: cpu_config(s),
+            local_program: local_program_config(s)?,
             lock_file: lock_file(s),
-            store: store(s),
+            store: store_options(s),
             warnings: warnings.into_iter().map(format_warning).collect(),
         })
     }
@@ -186,16 +184,16 @@ fn allowed_hosts(s: &Settings) -> Vec<String> {
         .collect()
 }
 
-fn bytes(key: &'static str, size: bytesize::ByteSize) -> Result<usize, InvalidSetting> {
+fn to_usize_bytes(key: &'static str, size: bytesize::ByteSize) -> Result<usize, InvalidSetting> {
     usize::try_from(size.as_u64())
         .map_err(|_| InvalidSetting::new(key, "exceeds the address space of this machine"))
 }
 
-fn requests(s: &Settings) -> Result<RequestLimits, InvalidSetting> {
+fn request_limits(s: &Settings) -> Result<RequestLimits, InvalidSetting> {
     Ok(RequestLimits {
-        header_bytes_max: bytes("http.header_bytes_max", s.http_header_bytes_max)?,
+        header_bytes_max: to_usize_bytes("http.header_bytes_max", s.http_header_bytes_max)?,
         headers_max: s.http_headers_max,
-        uri_bytes_max: bytes("http.uri_bytes_max", s.http_uri_bytes_max)?,
+        uri_bytes_max: to_usize_bytes("http.uri_bytes_max", s.http_uri_bytes_max)?,
         header_timeout: s.http_header_timeout,
         body_timeout: s.http_body_timeout,
         write_timeout: s.http_write_timeout,
@@ -203,13 +201,13 @@ fn requests(s: &Settings) -> Result<RequestLimits, InvalidSetting> {
     })
 }
 
-fn admission(s: &Settings) -> Result<AdmissionLimits, InvalidSetting> {
+fn admission_limits(s: &Settings) -> Result<AdmissionLimits, InvalidSetting> {
     Ok(AdmissionLimits {
         writes_max: s.http_writes_max,
         reads_max: s.http_reads_max,
         waiting_max: s.http_waiting_max,
         waiting_timeout: s.http_waiting_timeout,
-        buffer_bytes_max: bytes("http.buffer_bytes_max", s.http_buffer_bytes_max)?,
+        buffer_bytes_max: to_usize_bytes("http.buffer_bytes_max", s.http_buffer_bytes_max)?,
         bulk_share_percent: s.http_bulk_share_percent,
         bulk_timeout: s.request_timeout,
     })
@@ -233,7 +231,7 @@ fn certificate_hosts(s: &Settings, http_address: &str) -> Vec<String> {
     hosts
 }
 
-fn security(s: &Settings, http_address: &str) -> SecurityFiles {
+fn security_files(s: &Settings, http_address: &str) -> SecurityFiles {
     let (hosts, node_name) = (certificate_hosts(s, http_address), s.name.clone());
     let https = s.security_tls_cert.clone().zip(s.security_tls_key.clone());
     let certificate = s
@@ -261,7 +259,7 @@ fn security(s: &Settings, http_address: &str) -> SecurityFiles {
 }
 
 /// Returns the backup schedule, if one is configured.
-fn backups(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSetting> {
+fn backup_schedule(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSetting> {
     let Some(interval) = s.backup_interval else {
         return Ok(None);
     };
@@ -287,7 +285,7 @@ fn backups(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSetting> {
     }))
 }
 
-fn log(s: &Settings) -> Result<LogConfig, InvalidSetting> {
+fn log_config(s: &Settings) -> Result<LogConfig, InvalidSetting> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     Ok(LogConfig {
         level: format!("{},{}=info", log_directives(&s.log_level), audit::TARGET),
@@ -295,21 +293,21 @@ fn log(s: &Settings) -> Result<LogConfig, InvalidSetting> {
         dir: s.log_dir.clone(),
         files_max: s.log_files_max,
         lines_max: s.log_lines_max,
-        recent: RecentLimits {
+        recent_limits: RecentLogLimits {
             lines_max: s.log_recent_lines_max,
-            bytes_max: bytes("log.recent_bytes_max", s.log_recent_bytes_max)?,
+            bytes_max: to_usize_bytes("log.recent_bytes_max", s.log_recent_bytes_max)?,
         },
         node: s.name.clone(),
         colour: std::io::IsTerminal::is_terminal(&std::io::stdout()) && !no_color,
     })
 }
 
-fn traces(s: &Settings) -> Option<TraceOptions> {
+fn trace_options(s: &Settings) -> Option<TraceOptions> {
     let endpoint = s.trace_endpoint.clone()?;
     let (percent, node) = (s.trace_percent, s.name.clone());
     Some(TraceOptions {
         endpoint,
-        percent,
+        sample_percent: percent,
         node,
         version: env!("CARGO_PKG_VERSION"),
     })
@@ -334,7 +332,7 @@ fn log_directives(level: &str) -> String {
     }
 }
 
-fn cpu(s: &Settings) -> CpuConfig {
+fn cpu_config(s: &Settings) -> CpuConfig {
     CpuConfig {
         threads: s.compute_cpu_threads,
         waiting_max: s.compute_cpu_waiting_max,
@@ -346,7 +344,7 @@ fn cpu(s: &Settings) -> CpuConfig {
     }
 }
 
-fn local_program(s: &Settings) -> Result<LocalProgramConfig, InvalidSetting> {
+fn local_program_config(s: &Settings) -> Result<LocalProgramConfig, InvalidSetting> {
     let (program, args) = match &s.compute_local_program_path {
         Some(program) => (program.clone(), s.compute_local_program_args.clone()),
         None => very_important_value::command(&s.compute_local_program_args).map_err(|error| {
@@ -356,7 +354,7 @@ fn local_program(s: &Settings) -> Result<LocalProgramConfig, InvalidSetting> {
         })?,
     };
     let is_bundled = s.compute_local_program_path.is_none();
-    let pool_default = if is_bundled { BUNDLED_PROGRAM_POOL } else { 0 };
+    let pool_default = if is_bundled { BUNDLED_PROGRAM_POOL_SIZE } else { 0 };
     // The default must not make another setting invalid.
     let pool_default = if s.compute_local_program_running_max < 4 {
         0
@@ -376,7 +374,7 @@ fn local_program(s: &Settings) -> Result<LocalProgramConfig, InvalidSetting> {
         timeout: s.compute_local_program_timeout,
         running_max: s.compute_local_program_running_max,
         waiting_max: s.compute_local_program_waiting_max,
-        output_bytes_max: bytes(
+        output_bytes_max: to_usize_bytes(
             "compute.local_program.output_bytes_max",
             s.compute_local_program_output_bytes_max,
         )?,
@@ -390,7 +388,7 @@ fn local_program(s: &Settings) -> Result<LocalProgramConfig, InvalidSetting> {
         },
     };
     config
-        .check()
+        .validate()
         .map_err(|error| InvalidSetting::new(error.key, error.reason))?;
     Ok(config)
 }
@@ -422,16 +420,16 @@ fn bootstrap_members(s: &Settings) -> Vec<Member> {
     }
 }
 
-fn store(s: &Settings) -> StoreOptions {
+fn store_options(s: &Settings) -> StoreOptions {
     StoreOptions {
         name: s.name.clone(),
         data_dir: s.data_dir.clone(),
         initial_cluster: bootstrap_members(s),
         bootstrap: BootstrapPolicy {
-            // With a backup, an empty cluster is never the intended result.
+            // If a backup is configured, bootstrapping an empty cluster is never intended.
             is_manual: s.bootstrap == Bootstrap::Manual || s.bootstrap_backup.is_some(),
             restores_backup: s.bootstrap_backup.is_some(),
-            listen_for: match &s.initial_cluster {
+            discovery_period: match &s.initial_cluster {
                 Some(list) if list.0.len() > 1 => Duration::ZERO,
                 Some(_) => BOOTSTRAP_LISTEN_TIME,
                 None => LOCAL_BOOTSTRAP_LISTEN_TIME,
@@ -442,7 +440,7 @@ fn store(s: &Settings) -> StoreOptions {
         peer_security: None,
         join: s.join.clone(),
         replace: s.replace.clone(),
-        members: MemberOptions {
+        members: MembershipOptions {
             role: s.cluster_role,
             auto_promote: s.cluster_auto_promote,
             promote_lag_entries: s.cluster_promote_lag,
@@ -466,9 +464,9 @@ fn store(s: &Settings) -> StoreOptions {
         idempotency_bytes_max: s.idempotency_bytes_max.as_u64(),
         idempotency_keys_max: s.idempotency_keys_max.unwrap_or(u64::MAX),
         verify_interval: s.cluster_verify_interval,
-        history_events: s.watch_history_events,
-        history_bytes: s.watch_history_bytes.as_u64(),
-        backlog_bytes: s.watch_backlog_bytes.as_u64(),
+        history_events_max: s.watch_history_events,
+        history_bytes_max: s.watch_history_bytes.as_u64(),
+        backlog_bytes_max: s.watch_backlog_bytes.as_u64(),
         // Created at startup.
         tracer: None,
     }

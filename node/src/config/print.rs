@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use toml::Value;
 
-use crate::config::settings::{SECTIONS, Settings, section};
+use crate::config::settings::{SECTIONS, Settings, split_section};
 
 /// Keys whose values may contain passwords for the local program.
 const SECRET_KEYS: [&str; 2] = ["compute_local_program_args", "compute_local_program_env"];
@@ -24,7 +24,7 @@ pub(super) fn to_toml(settings: &Settings, secrets: Secrets) -> String {
     let mut sections = SECTIONS.map(|section| format!("\n[{section}]\n"));
     for arg in Settings::keys().get_arguments() {
         let id = arg.get_id().as_str();
-        let (out, key) = match section(id) {
+        let (out, key) = match split_section(id) {
             Some((index, key)) => (&mut sections[index], key),
             None => (&mut top, id),
         };

@@ -135,9 +135,7 @@ keys! {
             value_parser = parse_bootstrap
         )]
         pub bootstrap: Bootstrap,
-        /// Bootstrap the cluster from this backup: a file or s3:// URL, or a directory or prefix
-        /// whose newest scheduled backup is used. Overrides manual bootstrap, so remove it once the
-        /// cluster runs
+        /// Bootstrap the cluster from this backup: a file or s3:// URL, or a directory or prefix whose newest scheduled backup is used. Overrides manual bootstrap, so remove this setting once the cluster is running
         #[arg(long, env = "HEARTH_BOOTSTRAP_BACKUP", value_name = "PATH|URL")]
         pub bootstrap_backup: Option<BackupLocation>,
         /// Comma-separated peer addresses of an existing cluster for an empty node to join. At
@@ -154,8 +152,7 @@ keys! {
         /// Use it for a member that lost its disk or machine
         #[arg(long, env = "HEARTH_REPLACE", value_name = "MEMBER", value_parser = parse_name)]
         pub replace: Option<String>,
-        /// If the data is damaged or missing, move any remaining files aside and rejoin the cluster
-        /// as this node's own replacement. Use for one start only
+        /// If the data is damaged or missing, move any remaining files aside and rejoin the cluster under the same name, replacing the old member. Use for one start only
         #[arg(long, env = "HEARTH_REJOIN")]
         pub rejoin: bool,
         /// Maximum time a request may wait for the store before it fails
@@ -177,8 +174,7 @@ keys! {
             value_parser = parse_duration
         )]
         pub stop_delay: Duration,
-        /// Maximum time to wait at shutdown for in-flight requests, and then again for the storage
-        /// to close
+        /// Maximum time to wait at shutdown for in-flight requests. The same limit then applies to closing the storage
         #[arg(
             long,
             env = "HEARTH_STOP_TIMEOUT",
@@ -220,9 +216,7 @@ keys! {
             value_parser = parse_duration
         )]
         pub http_write_timeout: Duration,
-        /// Close a connection that is idle for this long. When less than 1/16 of
-        /// http_connections_max is free, the limit drops to at most 5s, or 1s for a connection that
-        /// has never sent a request
+        /// Close a connection that is idle for this long. When less than 1/16 of http_connections_max is free, the timeout drops to at most 5s, or 1s for a connection that has never sent a request
         #[arg(
             long,
             env = "HEARTH_HTTP_IDLE_TIMEOUT",
@@ -301,9 +295,7 @@ keys! {
             value_delimiter = ','
         )]
         pub http_cors_origins: Vec<String>,
-        /// Comma-separated dotted host names to accept in addition to the node's own, or * for all.
-        /// Other names are rejected to prevent DNS rebinding [default: the node's own names on
-        /// loopback, otherwise all]
+        /// Comma-separated host names to accept in addition to the node's own, or * for any. Other names that contain a dot are rejected to prevent DNS rebinding [default: the node's own names if it listens on loopback, otherwise any]
         #[arg(
             long,
             env = "HEARTH_HTTP_HOSTS",
@@ -332,8 +324,7 @@ keys! {
             value_parser = parse_address
         )]
         pub http_admin_listen: Option<String>,
-        /// Allow listening on non-loopback addresses without TLS, and accepting peers there without
-        /// a secret or certificates
+        /// Allow serving clients without TLS, and peers without a secret or certificates, on non-loopback addresses
         #[arg(long, env = "HEARTH_INSECURE")]
         pub insecure: bool,
         /// Allow serving clients on non-loopback addresses without authentication
@@ -410,8 +401,7 @@ keys! {
             value_parser = parse_size
         )]
         pub log_recent_bytes_max: ByteSize,
-        /// Maximum number of concurrent /v1/logs and /v1/diagnose requests, including log
-        /// followers. Further requests get 429
+        /// Maximum number of concurrent /v1/logs and /v1/diagnose requests, including streaming (--follow) requests. Further requests get 429
         #[arg(long, env = "HEARTH_LOG_READERS_MAX", default_value_t = 16, value_name = "N")]
         pub log_readers_max: usize,
         /// Log a warning for requests that take longer than this
@@ -462,8 +452,7 @@ keys! {
             value_parser = parse_duration
         )]
         pub raft_election_timeout_min: Duration,
-        /// Maximum election timeout. Followers also wait this long for a silent leader (leader
-        /// stickiness) before their election timeout starts, so failover takes the sum of both
+        /// Maximum Raft election timeout. Followers also wait this long after the last contact with the leader (leader stickiness) before their election timeout starts, so failover takes the sum of both
         #[arg(
             long,
             env = "HEARTH_RAFT_ELECTION_TIMEOUT_MAX",
@@ -472,8 +461,7 @@ keys! {
             value_parser = parse_duration
         )]
         pub raft_election_timeout_max: Duration,
-        /// Number of log entries to retain before a checkpoint, so that briefly disconnected
-        /// followers can catch up
+        /// Number of log entries to retain behind the latest checkpoint, so that briefly disconnected followers can catch up
         #[arg(
             long, env = "HEARTH_RAFT_LOG_KEEP_ENTRIES", default_value_t = 10_000, value_name = "N"
         )]
@@ -514,7 +502,7 @@ keys! {
             action = clap::ArgAction::Set
         )]
         pub cluster_auto_promote: bool,
-        /// Maximum number of log entries that a learner may lag by to be promoted
+        /// Maximum lag, in log entries, at which a learner can be promoted
         #[arg(long, env = "HEARTH_CLUSTER_PROMOTE_LAG", default_value_t = 1000, value_name = "N")]
         pub cluster_promote_lag: u64,
         /// Permanently remove a voter that is unreachable for this long, provided that the cluster
@@ -527,8 +515,7 @@ keys! {
             value_parser = parse_duration
         )]
         pub cluster_remove_dead_after: Option<Duration>,
-        /// Interval at which the leader compares the state hashes of all members, or 0s to disable.
-        /// A member that differs from the majority takes itself out of service
+        /// Interval at which the leader compares the state hashes of all members, or 0s to disable. A member whose hash differs from the majority's takes itself out of service
         #[arg(
             long,
             env = "HEARTH_CLUSTER_VERIFY_INTERVAL",
@@ -557,9 +544,7 @@ keys! {
             value_parser = parse_size
         )]
         pub storage_disk_free_min: ByteSize,
-        /// Maximum duration of a log fsync. During a longer stall the node reports not ready, and a
-        /// leader transfers leadership. Must be at least raft.election_timeout_max, which is about
-        /// the cost of a transfer
+        /// Maximum duration of a log fsync. During a longer stall the node reports not ready, and a leader transfers leadership. Must be at least raft.election_timeout_max, which is roughly how long a leadership transfer takes
         #[arg(
             long,
             env = "HEARTH_STORAGE_STALL_TIMEOUT",
@@ -604,9 +589,7 @@ keys! {
             value_parser = parse_duration
         )]
         pub idempotency_window: Duration,
-        /// Maximum memory per node for cached responses, about 140 bytes each. When it is full,
-        /// writes with an Idempotency-Key get 429. Size it as keyed writes per second x
-        /// idempotency.window in seconds x 140
+        /// Maximum memory per node for cached responses, about 140 bytes each. When it is full, writes with an Idempotency-Key get 429. Required size: writes with an Idempotency-Key per second x idempotency.window in seconds x 140 bytes
         #[arg(
             long,
             env = "HEARTH_IDEMPOTENCY_BYTES_MAX",
@@ -620,8 +603,7 @@ keys! {
         #[arg(long, env = "HEARTH_IDEMPOTENCY_KEYS_MAX", value_name = "N")]
         pub idempotency_keys_max: Option<u64>,
 
-        /// Maximum number of open watches, election streams and lock waits. Further requests
-        /// get 429. Keep it well below http_connections_max
+        /// Maximum total number of open watches, election streams and requests waiting for a lock. Further requests get 429. Keep it well below http_connections_max
         #[arg(long, env = "HEARTH_WATCH_STREAMS_MAX", default_value_t = 16_384, value_name = "N")]
         pub watch_streams_max: usize,
         /// Maximum number of recent events kept so that watches can resume
@@ -639,8 +621,7 @@ keys! {
             value_parser = parse_size
         )]
         pub watch_history_bytes: ByteSize,
-        /// Maximum additional memory for events that have left the history limits but that an open
-        /// watch has not read yet. The default holds the largest prefix delete
+        /// Maximum additional memory for events evicted from the history that a watcher has not read yet. The default fits the events of the largest allowed prefix delete
         #[arg(
             long,
             env = "HEARTH_WATCH_BACKLOG_BYTES",
@@ -728,9 +709,7 @@ keys! {
             allow_hyphen_values = true
         )]
         pub compute_local_program_args: Vec<String>,
-        /// Environment variable for the local program, whose environment is otherwise empty. Repeat
-        /// the flag for each variable. In the environment variable, use a comma-separated list or a
-        /// TOML array
+        /// Environment variable for the local program, whose environment is otherwise empty. Repeat the flag for each variable. In HEARTH_COMPUTE_LOCAL_PROGRAM_ENV, use a comma-separated list or a TOML array
         #[arg(
             long,
             env = "HEARTH_COMPUTE_LOCAL_PROGRAM_ENV",
@@ -883,7 +862,7 @@ fn default_threads() -> usize {
 }
 
 /// Returns the index of a key's section in [`SECTIONS`] and the key's name within that section.
-pub(super) fn section(key: &str) -> Option<(usize, &str)> {
+pub(super) fn split_section(key: &str) -> Option<(usize, &str)> {
     let in_section = |section: &str| key.strip_prefix(section)?.strip_prefix('_');
     SECTIONS
         .iter()

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::settings::{SECTIONS, section};
+use crate::config::settings::{SECTIONS, split_section};
 
 /// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
     Flag,
     /// An environment variable.
-    Variable(String),
+    EnvVariable(String),
     /// A file name and a line number, starting at 1.
-    Line(String, usize),
+    FileLine(String, usize),
 }
 
 /// The sources of all explicitly set keys. Any other key has its default value.
@@ -35,8 +35,8 @@ impl Sources {
         let id = key.replace('.', "_");
         match self.0.get(&id) {
             Some(Source::Flag) => format!("--{}", id.replace('_', "-")),
-            Some(Source::Variable(name)) => name.clone(),
-            Some(Source::Line(file, line)) => {
+            Some(Source::EnvVariable(name)) => name.clone(),
+            Some(Source::FileLine(file, line)) => {
                 format!("{file}: line {line}: {}", documented_name(&id))
             }
             None => documented_name(&id),
@@ -48,7 +48,7 @@ impl Sources {
     pub(super) fn name_of_flag(&self, flag: &str) -> String {
         let id = flag.trim_start_matches('-').replace('-', "_");
         match self.0.get(&id) {
-            Some(Source::Variable(_) | Source::Line(..)) => self.name_of(&id),
+            Some(Source::EnvVariable(_) | Source::FileLine(..)) => self.name_of(&id),
             Some(Source::Flag) | None => flag.to_owned(),
         }
     }
@@ -69,7 +69,7 @@ pub(super) fn documented_name(id: &str) -> String {
             return format!("{part}.{key}");
         }
     }
-    section(id).map_or_else(
+    split_section(id).map_or_else(
         || id.to_owned(),
         |(index, key)| format!("{}.{key}", SECTIONS[index]),
     )

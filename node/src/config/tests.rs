@@ -680,7 +680,7 @@ fn printed_config_round_trips() {
     for arg in Settings::keys().get_arguments() {
         let id = arg.get_id().as_str();
         if ["security_peer_secret", "bootstrap_backup"].contains(&id) {
-            // These exclude the peer certificate and `join`.
+            // These conflict with the peer certificate and `join`, respectively.
             continue;
         }
         let key = id
@@ -722,7 +722,7 @@ fn configuration_reference_is_current() {
     let mut sections = settings::SECTIONS.map(|name| table(&format!("`[{name}]`")));
     for arg in Settings::keys().get_arguments() {
         let id = arg.get_id().as_str();
-        let (rows, key) = match settings::section(id) {
+        let (rows, key) = match settings::split_section(id) {
             Some((index, key)) => (&mut sections[index], key),
             None => (&mut general, id),
         };
@@ -800,12 +800,12 @@ fn value_of<'a>(text: &'a str, key: &str) -> &'a str {
 
 #[test]
 fn supervisor_grace_period_exceeds_shutdown_time() {
-    let stop_max = |variables: &[(&str, &str)], args: &[&str]| match parse(variables, args) {
+    let shutdown_max = |variables: &[(&str, &str)], args: &[&str]| match parse(variables, args) {
         Ok(Task::Node(options)) => options.shutdown_duration_max(),
         other => panic!("{other:?}"),
     };
     assert_eq!(
-        stop_max(&[], &["--stop-delay=1s", "--stop-timeout=7s"]),
+        shutdown_max(&[], &["--stop-delay=1s", "--stop-timeout=7s"]),
         Duration::from_secs(1 + 2 + 7 + 7 + 3)
     );
 
@@ -829,7 +829,7 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
     for (grace_period, shutdown_time) in [
         (
             value_of(compose, "stop_grace_period: "),
-            stop_max(
+            shutdown_max(
                 &[(
                     "HEARTH_STOP_DELAY",
                     value_of(compose, "HEARTH_STOP_DELAY: "),
@@ -839,7 +839,7 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
         ),
         (
             value_of(kubernetes, "terminationGracePeriodSeconds: "),
-            stop_max(
+            shutdown_max(
                 &[(
                     "HEARTH_STOP_DELAY",
                     value_of(kubernetes, "HEARTH_STOP_DELAY, value: "),
@@ -849,7 +849,7 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
         ),
         (
             value_of(unit, "TimeoutStopSec="),
-            stop_max(&[], &["--config", toml]),
+            shutdown_max(&[], &["--config", toml]),
         ),
     ] {
         assert!(

@@ -47,10 +47,10 @@ impl StopMode {
 /// A handle to the thread that spawns children. The thread exits when the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct Spawner {
-    requests: mpsc::Sender<Request>,
+    requests: mpsc::Sender<SpawnRequest>,
 }
 
-struct Request {
+struct SpawnRequest {
     command: Command,
     reply: oneshot::Sender<io::Result<Child>>,
 }
@@ -65,7 +65,7 @@ impl Spawner {
     /// Starts the thread. Must be called within a Tokio runtime, which reaps the children.
     pub(super) fn start() -> Self {
         let runtime = Handle::current();
-        let (requests, queue) = mpsc::channel::<Request>();
+        let (requests, queue) = mpsc::channel::<SpawnRequest>();
         std::thread::spawn(move || {
             let _context = runtime.enter();
             for mut request in queue {
@@ -82,18 +82,18 @@ impl Spawner {
         let thread_exited = || io::Error::other("the spawner thread exited");
         let (reply, child) = oneshot::channel();
         self.requests
-            .send(Request { command, reply })
+            .send(SpawnRequest { command, reply })
             .map_err(|_| thread_exited())?;
         child.await.map_err(|_| thread_exited())?
     }
 }
 
 impl ChildProcess {
-    /// Starts `command` with its output forwarded to `source` and stdin set to `/dev/null`.
+    /// Starts `command` with its output forwarded to `output` and stdin set to `/dev/null`.
     pub(super) async fn start(
         spawner: &Spawner,
         mut command: Command,
-        source: &LineSender,
+        output: &LineSender,
     ) -> io::Result<Self> {
         command
             .stdin(Stdio::null())
@@ -103,10 +103,10 @@ impl ChildProcess {
         let mut child = spawner.spawn(command).await?;
         let mut output_tasks = JoinSet::new();
         if let Some(stdout) = child.stdout.take() {
-            output_tasks.spawn(source.clone().copy(stdout));
+            output_tasks.spawn(output.clone().forward_lines(stdout));
         }
         if let Some(stderr) = child.stderr.take() {
-            output_tasks.spawn(source.clone().copy(stderr));
+            output_tasks.spawn(output.clone().forward_lines(stderr));
         }
         Ok(Self {
             child,
@@ -135,7 +135,7 @@ impl ChildProcess {
         stop: &mut watch::Receiver<StopMode>,
     ) -> bool {
         // Signalling fails if the child has just exited, which the wait below detects.
-        if let Some(pid) = self.group() {
+        if let Some(pid) = self.group_id() {
             let _ = kill_process(pid, Signal::TERM);
         }
         let in_time = tokio::select! {
@@ -144,7 +144,7 @@ impl ChildProcess {
             () = StopMode::Immediate.wait(stop) => false,
         };
         if !in_time {
-            if let Some(pid) = self.group() {
+            if let Some(pid) = self.group_id() {
                 let _ = kill_process_group(pid, Signal::KILL);
             }
             let _ = self.wait().await;
@@ -154,7 +154,7 @@ impl ChildProcess {
 
     /// Returns the child's PID, which is also its process group ID. It is safe to signal, because
     /// it cannot be reused until the child is reaped.
-    fn group(&self) -> Option<Pid> {
+    fn group_id(&self) -> Option<Pid> {
         Pid::from_raw(i32::try_from(self.child.id()?).ok()?)
     }
 }

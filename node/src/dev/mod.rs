@@ -29,38 +29,36 @@ use anyhow::Context;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::dev::node::{Limits, Program};
+use crate::dev::node::{SupervisorLimits, NodeProgram};
 use crate::dev::options::DevOptions;
-use crate::dev::output::Output;
+use crate::dev::output::MergedOutput;
 use crate::dev::supervise::{Cluster, StopReason};
-use crate::dev::welcome::Welcome;
+use crate::dev::welcome::WelcomeMessage;
 
 /// Runs the cluster until Ctrl-C, SIGTERM or SIGHUP, then stops it and returns success. A second
 /// signal kills any nodes that are still running. Must be called within a Tokio runtime.
 ///
-/// Fails, leaving nothing running, if a port stays in use, the data directory does not match, the
-/// nodes are not all ready within 30 s, or a node exits with code 2 or five times within 10 s. The
-/// error is a single line that the caller must print.
+/// Fails, leaving nothing running, if a port stays in use, the data directory does not match, the nodes are not all ready within 30 s, a node exits with code 2, or a node exits five times within 10 s. The error is a single line that the caller must print.
 pub async fn run(options: DevOptions) -> anyhow::Result<ExitCode> {
     let options = options.validated()?;
     let executable =
         std::env::current_exe().context("cannot determine the path of the current executable")?;
-    let output = Output::to_stdout();
-    ports::await_free(
+    let output = MergedOutput::to_stdout();
+    ports::wait_until_free(
         &options,
         ports::PORT_WAIT_TIMEOUT,
-        &output.source("dev", None),
+        &output.line_sender("dev", None),
     )
     .await?;
     data_dir::prepare(&options)?;
     let stop_requests = stop_signals().context("cannot listen for signals")?;
 
-    let welcome = Welcome::new(&options, &executable);
-    let program = Program {
+    let welcome = WelcomeMessage::new(&options, &executable);
+    let program = NodeProgram {
         path: executable,
         leading_args: Vec::new(),
     };
-    let cluster = Cluster::new(&options, program, Limits::default(), &output);
+    let cluster = Cluster::new(&options, program, SupervisorLimits::default(), &output);
     let outcome = cluster.run(&welcome, stop_requests).await;
     output.finish().await;
     match outcome {

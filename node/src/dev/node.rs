@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::dev::child::{ChildProcess, Spawner, StopMode};
 use crate::dev::data_dir::local_program_lock;
 use crate::dev::options::{DevOptions, node_name};
-use crate::dev::output::{LineSender, Output};
+use crate::dev::output::{LineSender, MergedOutput};
 
 /// A node's exit code for an invalid command line or configuration. A restart would fail again.
 const EXIT_USAGE: i32 = 2;
@@ -38,7 +38,7 @@ const PER_NODE_VARIABLES: [&str; 12] = [
 
 /// The program to run as a node.
 #[derive(Debug, Clone)]
-pub(super) struct Program {
+pub(super) struct NodeProgram {
     /// The executable.
     pub(super) path: PathBuf,
     /// Arguments that precede the node's arguments.
@@ -47,7 +47,7 @@ pub(super) struct Program {
 
 /// The supervisor's timeouts and restart limits.
 #[derive(Debug, Clone)]
-pub(super) struct Limits {
+pub(super) struct SupervisorLimits {
     /// Initial restart delay, which doubles after each failure.
     pub(super) restart_delay_min: Duration,
     /// Maximum restart delay.
@@ -62,10 +62,10 @@ pub(super) struct Limits {
     /// Maximum time for all nodes to become ready.
     pub(super) ready_timeout: Duration,
     /// Interval between readiness probes.
-    pub(super) ready_poll: Duration,
+    pub(super) ready_poll_interval: Duration,
 }
 
-impl Default for Limits {
+impl Default for SupervisorLimits {
     fn default() -> Self {
         Self {
             restart_delay_min: Duration::from_millis(200),
@@ -74,7 +74,7 @@ impl Default for Limits {
             failures_window: Duration::from_secs(10),
             stop_timeout: Duration::from_secs(10),
             ready_timeout: Duration::from_secs(30),
-            ready_poll: Duration::from_millis(20),
+            ready_poll_interval: Duration::from_millis(20),
         }
     }
 }
@@ -83,8 +83,8 @@ impl Default for Limits {
 #[derive(Clone)]
 pub(super) struct Node {
     pub(super) name: String,
-    pub(super) http: SocketAddr,
-    program: Program,
+    pub(super) http_address: SocketAddr,
+    program: NodeProgram,
     args: Vec<String>,
     data_dir: PathBuf,
     /// Data directories of the other nodes.
@@ -103,8 +103,8 @@ impl Node {
     pub(super) fn new(
         options: &DevOptions,
         index: u16,
-        program: Program,
-        output: &Output,
+        program: NodeProgram,
+        output: &MergedOutput,
         supervisor_output: LineSender,
     ) -> Self {
         let name = node_name(index);
@@ -113,13 +113,13 @@ impl Node {
             .map(|other| options.data_dir.join(node_name(other)))
             .collect();
         Self {
-            http: options.http_address(index),
+            http_address: options.http_address(index),
             program,
             args: node_args(options, index),
             data_dir: options.data_dir.join(&name),
             is_bootstrapped: other_dirs.iter().any(|dir| dir.exists()),
             other_dirs,
-            node_output: output.source(&name, Some(index)),
+            node_output: output.line_sender(&name, Some(index)),
             supervisor_output,
             pid: Arc::default(),
             name,
@@ -127,14 +127,14 @@ impl Node {
     }
 
     /// Keeps the node running until `stop` requests a shutdown. Fails if the node keeps exiting.
-    pub(super) async fn keep_running(
+    pub(super) async fn run_with_restarts(
         self,
         spawner: Spawner,
-        limits: Limits,
+        limits: SupervisorLimits,
         mut stop: watch::Receiver<StopMode>,
     ) -> Result<(), String> {
         let name = &self.name;
-        let mut failures = RestartBackoff::new(limits.clone());
+        let mut backoff = RestartBackoff::new(limits.clone());
         let mut is_bootstrapped = self.is_bootstrapped;
         loop {
             let mut command = self.command();
@@ -149,16 +149,16 @@ impl Node {
                 command.arg("--rejoin");
             }
             is_bootstrapped = true;
-            let mut running = ChildProcess::start(&spawner, command, &self.node_output)
+            let mut process = ChildProcess::start(&spawner, command, &self.node_output)
                 .await
                 .map_err(|error| format!("cannot start {name}: {error}"))?;
             self.pid
-                .store(running.pid().unwrap_or(0), Ordering::Relaxed);
+                .store(process.pid().unwrap_or(0), Ordering::Relaxed);
             let started = Instant::now();
             let status = tokio::select! {
-                status = running.wait() => status,
+                status = process.wait() => status,
                 () = StopMode::Graceful.wait(&mut stop) => {
-                    if !running.stop(limits.stop_timeout, &mut stop).await {
+                    if !process.stop(limits.stop_timeout, &mut stop).await {
                         self.supervisor_output
                             .print(&format!("{name} did not stop and was killed"));
                     }
@@ -167,7 +167,7 @@ impl Node {
             };
             self.pid.store(0, Ordering::Relaxed);
             let status = status.map_err(|error| format!("cannot wait for {name}: {error}"))?;
-            let delay = failures
+            let delay = backoff
                 .record_exit(started, status)
                 .map_err(|reason| format!("{name} {reason}"))?;
             self.supervisor_output.print(&format!(
@@ -222,16 +222,16 @@ pub(super) fn node_args(options: &DevOptions, index: u16) -> Vec<String> {
 /// A node's recent failures and its restart backoff.
 struct RestartBackoff {
     /// Times of the failures within the window, oldest first.
-    recent: VecDeque<Instant>,
+    recent_failures: VecDeque<Instant>,
     /// The delay before the next start.
     delay: Duration,
-    limits: Limits,
+    limits: SupervisorLimits,
 }
 
 impl RestartBackoff {
-    fn new(limits: Limits) -> Self {
+    fn new(limits: SupervisorLimits) -> Self {
         Self {
-            recent: VecDeque::new(),
+            recent_failures: VecDeque::new(),
             delay: limits.restart_delay_min,
             limits,
         }
@@ -246,12 +246,12 @@ impl RestartBackoff {
             ));
         }
         let window = self.limits.failures_window;
-        self.recent.retain(|failure| failure.elapsed() < window);
-        self.recent.push_back(Instant::now());
-        if self.recent.len() >= self.limits.failures_max {
+        self.recent_failures.retain(|failure| failure.elapsed() < window);
+        self.recent_failures.push_back(Instant::now());
+        if self.recent_failures.len() >= self.limits.failures_max {
             return Err(format!(
                 "exited {} times within {window:?}, most recently with {status}",
-                self.recent.len()
+                self.recent_failures.len()
             ));
         }
         if started.elapsed() >= window {

@@ -11,10 +11,10 @@ pub struct DevOptions {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
-    /// HTTP port of the first node. The other nodes use the following ports
+    /// HTTP port of the first node. The other nodes use consecutive ports
     #[arg(long, default_value_t = 8080, value_name = "PORT")]
     pub base_port: u16,
-    /// Peer port of the first node. The other nodes use the following ports
+    /// Peer port of the first node. The other nodes use consecutive ports
     #[arg(long, default_value_t = 7080, value_name = "PORT")]
     pub peer_base_port: u16,
     /// Directory for the data of all nodes

@@ -22,7 +22,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 const COLOURS: [u8; 9] = [36, 33, 35, 32, 34, 31, 96, 93, 95];
 
 /// The merged output stream.
-pub(super) struct Output {
+pub(super) struct MergedOutput {
     lines: mpsc::Sender<Vec<u8>>,
     written: oneshot::Receiver<()>,
     coloured: bool,
@@ -36,7 +36,7 @@ pub(super) struct LineSender {
     prefix: String,
 }
 
-impl Output {
+impl MergedOutput {
     /// Writes to stdout, in colour if it is a terminal and `NO_COLOR` is not set.
     pub(super) fn to_stdout() -> Self {
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
@@ -65,7 +65,7 @@ impl Output {
     }
 
     /// Returns a sender whose lines are prefixed with `name`. `index` is `None` for the supervisor.
-    pub(super) fn source(&self, name: &str, index: Option<u16>) -> LineSender {
+    pub(super) fn line_sender(&self, name: &str, index: Option<u16>) -> LineSender {
         let colour = index.and_then(|index| COLOURS.get(usize::from(index) % COLOURS.len()));
         let prefix = match colour {
             Some(colour) if self.coloured => format!("\x1b[{colour}m{name:<3} |\x1b[0m "),
@@ -95,7 +95,7 @@ impl LineSender {
     }
 
     /// Prints every line from `stream` until it ends.
-    pub(super) async fn copy(self, stream: impl AsyncRead + Unpin) {
+    pub(super) async fn forward_lines(self, stream: impl AsyncRead + Unpin) {
         let mut stream = BufReader::new(stream);
         let mut line = Vec::new();
         loop {
@@ -145,9 +145,9 @@ async fn read_line(
         let part = available
             .get(..end.unwrap_or(available.len()))
             .unwrap_or(available);
-        let kept = part.len().min(LINE_BYTES_MAX - line.len());
-        line.extend(part.iter().take(kept));
-        truncated_bytes += part.len() - kept;
+        let retained_bytes = part.len().min(LINE_BYTES_MAX - line.len());
+        line.extend(part.iter().take(retained_bytes));
+        truncated_bytes += part.len() - retained_bytes;
         let used = part.len() + usize::from(end.is_some());
         stream.consume(used);
         if end.is_some() {
@@ -162,18 +162,18 @@ mod tests {
 
     use tokio::io::AsyncWriteExt;
 
-    use super::{LINE_BYTES_MAX, Output};
+    use super::{LINE_BYTES_MAX, MergedOutput};
     use crate::dev::tests::Sink;
 
     #[tokio::test]
     async fn lines_are_never_interleaved() {
         let sink = Sink::default();
-        let output = Output::start(sink.clone(), false);
+        let output = MergedOutput::start(sink.clone(), false);
         let (one, mut into_one) = tokio::io::duplex(64);
         let (two, mut into_two) = tokio::io::duplex(64);
         let tasks = [
-            tokio::spawn(output.source("n1", Some(0)).copy(one)),
-            tokio::spawn(output.source("n2", Some(1)).copy(two)),
+            tokio::spawn(output.line_sender("n1", Some(0)).forward_lines(one)),
+            tokio::spawn(output.line_sender("n2", Some(1)).forward_lines(two)),
         ];
         for part in ["he", "llo\nwor", "ld\r\n", "\nlast"] {
             into_one.write_all(part.as_bytes()).await.unwrap();
@@ -198,9 +198,9 @@ mod tests {
     #[tokio::test]
     async fn truncates_long_line() {
         let sink = Sink::default();
-        let output = Output::start(sink.clone(), false);
+        let output = MergedOutput::start(sink.clone(), false);
         let text = format!("{}\nshort\n", "x".repeat(LINE_BYTES_MAX + 5));
-        output.source("n1", Some(0)).copy(text.as_bytes()).await;
+        output.line_sender("n1", Some(0)).forward_lines(text.as_bytes()).await;
         output.finish().await;
         let expected = format!(
             "n1  | {} … 5 more bytes\nn1  | short\n",
@@ -212,9 +212,9 @@ mod tests {
     #[tokio::test]
     async fn colours_only_the_prefix() {
         let sink = Sink::default();
-        let output = Output::start(sink.clone(), true);
-        output.source("n1", Some(0)).print("one");
-        output.source("dev", None).print("two\nthree");
+        let output = MergedOutput::start(sink.clone(), true);
+        output.line_sender("n1", Some(0)).print("one");
+        output.line_sender("dev", None).print("two\nthree");
         output.finish().await;
         assert_eq!(
             sink.text(),
@@ -233,9 +233,9 @@ mod tests {
                 Ok(())
             }
         }
-        let output = Output::start(Closed, false);
+        let output = MergedOutput::start(Closed, false);
         let many = "line\n".repeat(5000);
-        output.source("n1", Some(0)).copy(many.as_bytes()).await;
+        output.line_sender("n1", Some(0)).forward_lines(many.as_bytes()).await;
         output.finish().await;
     }
 }

@@ -30,14 +30,14 @@ struct BusyPort {
 ///
 /// # Errors
 /// The error names the first port that cannot be bound.
-pub(super) async fn await_free(
+pub(super) async fn wait_until_free(
     options: &DevOptions,
     timeout: Duration,
     output: &LineSender,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + timeout;
     let mut is_reported = false;
-    while let Some(BusyPort { port, flag }) = first_in_use(options)? {
+    while let Some(BusyPort { port, flag }) = find_busy_port(options)? {
         if Instant::now() >= deadline {
             bail!(
                 "{port} is in use. Stop the process that is listening on it, or choose other \
@@ -56,7 +56,7 @@ pub(super) async fn await_free(
     Ok(())
 }
 
-fn first_in_use(options: &DevOptions) -> anyhow::Result<Option<BusyPort>> {
+fn find_busy_port(options: &DevOptions) -> anyhow::Result<Option<BusyPort>> {
     for index in 0..options.nodes {
         for (address, purpose, flag) in [
             (options.http_address(index), "HTTP", "--base-port"),

@@ -19,26 +19,26 @@ const RESPONSE_BYTES_MAX: u64 = 16 * 1024;
 
 /// The prefix of the `/readyz` check that fails permanently once the node has been removed from the
 /// cluster.
-const MEMBER_FAILED: &str = "member failed: ";
+const MEMBER_FAILED_PREFIX: &str = "member failed: ";
 
 /// Waits until all `nodes` (name and HTTP address) are ready, and returns the names of those that
 /// were removed from the cluster. Fails after `ready_timeout`, or if all were removed, with the
 /// reason why each node is not ready.
-pub(super) async fn wait(
+pub(super) async fn wait_until_ready(
     nodes: &[(String, SocketAddr)],
     poll_interval: Duration,
     ready_timeout: Duration,
 ) -> Result<Vec<String>, String> {
     let deadline = Instant::now() + ready_timeout;
     let waiting = nodes.iter().map(|(name, address)| async move {
-        let reason = wait_for(*address, poll_interval, deadline).await.err()?;
+        let reason = wait_for_node(*address, poll_interval, deadline).await.err()?;
         Some((name, reason))
     });
     let failing: Vec<_> = join_all(waiting).await.into_iter().flatten().collect();
     if failing.len() < nodes.len()
         && failing
             .iter()
-            .all(|(_, reason)| reason.starts_with(MEMBER_FAILED))
+            .all(|(_, reason)| reason.starts_with(MEMBER_FAILED_PREFIX))
     {
         return Ok(failing.into_iter().map(|(name, _)| name.clone()).collect());
     }
@@ -50,7 +50,7 @@ pub(super) async fn wait(
 }
 
 /// Waits for one node. After the deadline, returns the reason from its last probe.
-async fn wait_for(
+async fn wait_for_node(
     address: SocketAddr,
     poll_interval: Duration,
     deadline: Instant,
@@ -64,7 +64,7 @@ async fn wait_for(
                 Err(reason) => reason,
             },
         };
-        if Instant::now() >= deadline || reason.starts_with(MEMBER_FAILED) {
+        if Instant::now() >= deadline || reason.starts_with(MEMBER_FAILED_PREFIX) {
             return Err(reason);
         }
         sleep(poll_interval).await;
@@ -111,7 +111,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
-    use super::{parse_readiness, wait};
+    use super::{parse_readiness, wait_until_ready};
     use crate::dev::tests::serve;
 
     const NOT_READY: &str =
@@ -152,7 +152,7 @@ mod tests {
         let quick = serve(|| "HTTP/1.1 200 OK\r\n\r\n").await;
         let nodes = [("n1".to_owned(), slow), ("n2".to_owned(), quick)];
         assert_eq!(
-            wait(&nodes, Duration::from_millis(1), Duration::from_secs(30))
+            wait_until_ready(&nodes, Duration::from_millis(1), Duration::from_secs(30))
                 .await
                 .unwrap(),
             [""; 0]
@@ -171,12 +171,12 @@ mod tests {
         ];
         let ready_timeout = Duration::from_secs(30);
         assert_eq!(
-            wait(&nodes, Duration::from_millis(1), ready_timeout)
+            wait_until_ready(&nodes, Duration::from_millis(1), ready_timeout)
                 .await
                 .unwrap(),
             ["n2"]
         );
-        let reason = wait(&nodes[1..], Duration::from_millis(1), ready_timeout)
+        let reason = wait_until_ready(&nodes[1..], Duration::from_millis(1), ready_timeout)
             .await
             .unwrap_err();
         assert_eq!(reason, "n2: member failed: removed, leader failed: none");
@@ -193,7 +193,7 @@ mod tests {
             ("n2".to_owned(), ready),
             ("n3".to_owned(), closed),
         ];
-        let reason = wait(&nodes, Duration::from_millis(1), Duration::from_millis(20))
+        let reason = wait_until_ready(&nodes, Duration::from_millis(1), Duration::from_millis(20))
             .await
             .unwrap_err();
         assert_eq!(reason, "n1: leader failed: none; n3: connection refused");

@@ -7,11 +7,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::dev::child::{Spawner, StopMode};
-use crate::dev::node::{Limits, Node, Program};
+use crate::dev::node::{SupervisorLimits, Node, NodeProgram};
 use crate::dev::options::DevOptions;
-use crate::dev::output::{LineSender, Output};
+use crate::dev::output::{LineSender, MergedOutput};
 use crate::dev::ready;
-use crate::dev::welcome::Welcome;
+use crate::dev::welcome::WelcomeMessage;
 
 /// The reason why the cluster stopped.
 #[derive(Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) enum StopReason {
 /// A cluster that has not been started yet.
 pub(super) struct Cluster {
     nodes: Vec<Node>,
-    limits: Limits,
+    limits: SupervisorLimits,
     /// The sender for the supervisor's messages.
     supervisor_output: LineSender,
     started: Instant,
@@ -35,11 +35,11 @@ impl Cluster {
     /// Creates the cluster described by `options`, whose nodes run `program`.
     pub(super) fn new(
         options: &DevOptions,
-        program: Program,
-        limits: Limits,
-        output: &Output,
+        program: NodeProgram,
+        limits: SupervisorLimits,
+        output: &MergedOutput,
     ) -> Self {
-        let supervisor_output = output.source("dev", None);
+        let supervisor_output = output.line_sender("dev", None);
         let node = |index| {
             Node::new(
                 options,
@@ -67,14 +67,14 @@ impl Cluster {
     /// when this returns.
     pub(super) async fn run(
         self,
-        welcome: &Welcome,
+        welcome: &WelcomeMessage,
         mut stop_requests: mpsc::Receiver<&'static str>,
     ) -> StopReason {
         let (stop, stopped) = watch::channel(StopMode::KeepRunning);
         let spawner = Spawner::start();
         let mut nodes = JoinSet::new();
         for node in self.nodes.iter().cloned() {
-            nodes.spawn(node.keep_running(spawner.clone(), self.limits.clone(), stopped.clone()));
+            nodes.spawn(node.run_with_restarts(spawner.clone(), self.limits.clone(), stopped.clone()));
         }
         drop(spawner);
 
@@ -98,17 +98,17 @@ impl Cluster {
     async fn supervise(
         &self,
         nodes: &mut JoinSet<Result<(), String>>,
-        welcome: &Welcome,
+        welcome: &WelcomeMessage,
         stop_requests: &mut mpsc::Receiver<&'static str>,
     ) -> StopReason {
         let addresses: Vec<_> = self
             .nodes
             .iter()
-            .map(|node| (node.name.clone(), node.http))
+            .map(|node| (node.name.clone(), node.http_address))
             .collect();
-        let mut readiness = pin!(ready::wait(
+        let mut readiness = pin!(ready::wait_until_ready(
             &addresses,
-            self.limits.ready_poll,
+            self.limits.ready_poll_interval,
             self.limits.ready_timeout
         ));
         let mut starting = true;
@@ -144,7 +144,7 @@ impl Cluster {
                     }
                     let is_member = |node: &&Node| !removed.contains(&node.name);
                     let members: Vec<Node> = self.nodes.iter().filter(is_member).cloned().collect();
-                    self.supervisor_output.print(&welcome.text(self.started.elapsed(), &members));
+                    self.supervisor_output.print(&welcome.render(self.started.elapsed(), &members));
                 }
             }
         }

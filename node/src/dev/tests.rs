@@ -13,11 +13,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::dev::node::{Limits, Program, node_args};
+use crate::dev::node::{SupervisorLimits, NodeProgram, node_args};
 use crate::dev::options::DevOptions;
-use crate::dev::output::Output;
+use crate::dev::output::MergedOutput;
 use crate::dev::supervise::{Cluster, StopReason};
-use crate::dev::welcome::Welcome;
+use crate::dev::welcome::WelcomeMessage;
 use crate::dev::{data_dir, ports};
 
 /// Timeout for conditions, far longer than any should take.
@@ -71,8 +71,8 @@ fn node_args_include_identity_and_peers() {
 
 #[tokio::test]
 async fn per_node_variables_are_not_inherited() {
-    let output = Output::start(io::sink(), false);
-    let mut cluster = Cluster::new(&options(3), fake_node("true"), Limits::default(), &output);
+    let output = MergedOutput::start(io::sink(), false);
+    let mut cluster = Cluster::new(&options(3), fake_node("true"), SupervisorLimits::default(), &output);
     let command = cluster.nodes_mut()[0].command();
     let removed: Vec<_> = command
         .as_std()
@@ -94,7 +94,7 @@ async fn per_node_variables_are_not_inherited() {
 
 #[test]
 fn rejects_inconsistent_options() {
-    let with = |nodes, base_port, peer_base_port| {
+    let validate = |nodes, base_port, peer_base_port| {
         DevOptions {
             nodes,
             base_port,
@@ -103,8 +103,8 @@ fn rejects_inconsistent_options() {
         }
         .validated()
     };
-    assert!(with(3, 8080, 7080).unwrap().data_dir.is_absolute());
-    assert!(with(9, 65527, 65518).is_ok());
+    assert!(validate(3, 8080, 7080).unwrap().data_dir.is_absolute());
+    assert!(validate(9, 65527, 65518).is_ok());
     for (nodes, base_port, peer_base_port, expected) in [
         (0, 8080, 7080, "--nodes must be between 1 and 9"),
         (10, 8080, 7080, "--nodes must be between 1 and 9"),
@@ -129,7 +129,7 @@ fn rejects_inconsistent_options() {
         ),
     ] {
         assert_eq!(
-            with(nodes, base_port, peer_base_port)
+            validate(nodes, base_port, peer_base_port)
                 .unwrap_err()
                 .to_string(),
             expected
@@ -141,14 +141,14 @@ fn rejects_inconsistent_options() {
 async fn error_names_port_in_use() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
-    let output = Output::start(io::sink(), false).source("dev", None);
+    let output = MergedOutput::start(io::sink(), false).line_sender("dev", None);
     let error = async |base_port, peer_base_port| {
         let options = DevOptions {
             base_port,
             peer_base_port,
             ..options(1)
         };
-        ports::await_free(&options, Duration::ZERO, &output)
+        ports::wait_until_free(&options, Duration::ZERO, &output)
             .await
             .unwrap_err()
             .to_string()
@@ -190,12 +190,12 @@ async fn waits_for_ports_to_become_free() {
         ..options(1)
     };
     let printed = Sink::default();
-    let output = Output::start(printed.clone(), false).source("dev", None);
+    let output = MergedOutput::start(printed.clone(), false).line_sender("dev", None);
     let stop = async {
         assert!(eventually(|| printed.text().contains("(HTTP of n1) is in use; waiting")).await);
         drop((http, peers));
     };
-    let (free, ()) = tokio::join!(ports::await_free(&options, TIMEOUT, &output), stop);
+    let (free, ()) = tokio::join!(ports::wait_until_free(&options, TIMEOUT, &output), stop);
     free.unwrap();
     assert_eq!(
         printed.text().matches("waiting").count(),
@@ -247,25 +247,25 @@ impl Fixture {
     async fn start_with(
         nodes: u16,
         script: &str,
-        change: impl FnOnce(&mut Limits),
+        change: impl FnOnce(&mut SupervisorLimits),
         readyz: impl Fn() -> &'static str + Send + Clone + 'static,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut limits = Limits {
+        let mut limits = SupervisorLimits {
             restart_delay_min: Duration::from_millis(1),
-            ready_poll: Duration::from_millis(1),
-            ..Limits::default()
+            ready_poll_interval: Duration::from_millis(1),
+            ..SupervisorLimits::default()
         };
         change(&mut limits);
         let printed = Sink::default();
-        let output = Output::start(printed.clone(), false);
+        let output = MergedOutput::start(printed.clone(), false);
         let options = DevOptions {
             data_dir: dir.path().to_owned(),
             ..options(nodes)
         };
         let mut cluster = Cluster::new(&options, fake_node(script), limits, &output);
         for node in cluster.nodes_mut() {
-            node.http = serve(readyz.clone()).await;
+            node.http_address = serve(readyz.clone()).await;
         }
         let pids = cluster
             .nodes_mut()
@@ -273,7 +273,7 @@ impl Fixture {
             .map(|node| node.pid.clone())
             .collect();
         let (stop, stop_requests) = mpsc::channel(2);
-        let welcome = Welcome::new(&options, Path::new("/bin/hearthd"));
+        let welcome = WelcomeMessage::new(&options, Path::new("/bin/hearthd"));
         let running = tokio::spawn(async move {
             let outcome = cluster.run(&welcome, stop_requests).await;
             output.finish().await;
@@ -316,9 +316,9 @@ impl Fixture {
 
 /// Returns a program that runs `script` with `/bin/sh`. A newly written script file could fail to
 /// execute, because a process forked by another test may still have it open for writing.
-fn fake_node(script: &str) -> Program {
+fn fake_node(script: &str) -> NodeProgram {
     // The node's own arguments follow: $0 is "--name", $1 its value.
-    Program {
+    NodeProgram {
         path: "/bin/sh".into(),
         leading_args: vec!["-c".to_owned(), script.to_owned()],
     }
@@ -421,13 +421,13 @@ async fn crash_loop_stops_cluster() {
 
 #[tokio::test]
 async fn missing_executable_is_an_error() {
-    let output = Output::start(io::sink(), false);
-    let program = Program {
+    let output = MergedOutput::start(io::sink(), false);
+    let program = NodeProgram {
         path: PathBuf::from("/does/not/exist"),
         leading_args: Vec::new(),
     };
-    let cluster = Cluster::new(&options(1), program, Limits::default(), &output);
-    let welcome = Welcome::new(&options(1), Path::new("/bin/hearthd"));
+    let cluster = Cluster::new(&options(1), program, SupervisorLimits::default(), &output);
+    let welcome = WelcomeMessage::new(&options(1), Path::new("/bin/hearthd"));
     let (_stop, stop_requests) = mpsc::channel(1);
     let outcome = tokio::time::timeout(TIMEOUT, cluster.run(&welcome, stop_requests))
         .await
@@ -439,7 +439,7 @@ async fn missing_executable_is_an_error() {
 #[tokio::test]
 async fn readiness_timeout_stops_cluster() {
     let not_ready = || "HTTP/1.1 503 Service Unavailable\r\n\r\n[-]leader failed: none\n";
-    let set_timeout = |limits: &mut Limits| limits.ready_timeout = Duration::from_millis(50);
+    let set_timeout = |limits: &mut SupervisorLimits| limits.ready_timeout = Duration::from_millis(50);
     let (outcome, _) = Fixture::start_with(1, EXITS_ON_SIGTERM, set_timeout, not_ready)
         .await
         .join()
@@ -452,7 +452,7 @@ async fn readiness_timeout_stops_cluster() {
 
 #[tokio::test]
 async fn kills_node_that_ignores_sigterm() {
-    let set_timeout = |limits: &mut Limits| limits.stop_timeout = Duration::from_millis(50);
+    let set_timeout = |limits: &mut SupervisorLimits| limits.stop_timeout = Duration::from_millis(50);
     let ready = || "HTTP/1.1 200 OK\r\n\r\n";
     let cluster = Fixture::start_with(1, IGNORES_SIGTERM, set_timeout, ready).await;
     cluster.wait_for_output("hello from n1").await;
@@ -467,7 +467,7 @@ async fn kills_node_that_ignores_sigterm() {
 
 #[tokio::test]
 async fn second_signal_kills_immediately() {
-    let set_timeout = |limits: &mut Limits| limits.stop_timeout = 100 * TIMEOUT;
+    let set_timeout = |limits: &mut SupervisorLimits| limits.stop_timeout = 100 * TIMEOUT;
     let ready = || "HTTP/1.1 200 OK\r\n\r\n";
     let cluster = Fixture::start_with(2, IGNORES_SIGTERM, set_timeout, ready).await;
     cluster.wait_for_output("hello from n1").await;

@@ -9,13 +9,13 @@ use crate::dev::node::Node;
 use crate::dev::options::DevOptions;
 
 /// The static parts of the welcome message.
-pub(super) struct Welcome {
+pub(super) struct WelcomeMessage {
     data_dir: PathBuf,
     /// The command line for `hearth status` on this cluster.
     status_command: String,
 }
 
-impl Welcome {
+impl WelcomeMessage {
     /// Prepares the message for a cluster whose nodes run `executable`.
     pub(super) fn new(options: &DevOptions, executable: &Path) -> Self {
         let mut status_command = client_command(executable);
@@ -34,7 +34,7 @@ impl Welcome {
     }
 
     /// Returns the message, with the node addresses and example commands.
-    pub(super) fn text(&self, elapsed: Duration, nodes: &[Node]) -> String {
+    pub(super) fn render(&self, elapsed: Duration, nodes: &[Node]) -> String {
         let mut text = String::new();
         let plural = if nodes.len() == 1 {
             "node is"
@@ -50,23 +50,23 @@ impl Welcome {
         );
         for node in nodes {
             let pid = node.pid.load(Ordering::Relaxed);
-            let _ = writeln!(text, "  {}  http://{}  pid {pid}", node.name, node.http);
+            let _ = writeln!(text, "  {}  http://{}  pid {pid}", node.name, node.http_address);
         }
-        let at = |index: usize| {
+        let address_of = |index: usize| {
             nodes
                 .get(index)
                 .or(nodes.last())
-                .map(|node| node.http.to_string())
+                .map(|node| node.http_address.to_string())
                 .unwrap_or_default()
         };
         let _ = writeln!(text, "try:");
         let json = "-H 'Content-Type: application/json' -d '{\"name\":\"Ann\",\"age\":41}'";
-        let _ = writeln!(text, "  curl -X PUT {}/age {json}", at(0));
-        let _ = writeln!(text, "  curl {}/age/Ann", at(1));
-        let _ = writeln!(text, "  curl {}/cpu", at(2));
-        let _ = writeln!(text, "  curl {}/local_program", at(0));
+        let _ = writeln!(text, "  curl -X PUT {}/age {json}", address_of(0));
+        let _ = writeln!(text, "  curl {}/age/Ann", address_of(1));
+        let _ = writeln!(text, "  curl {}/cpu", address_of(2));
+        let _ = writeln!(text, "  curl {}/local_program", address_of(0));
         let _ = writeln!(text, "  {}", self.status_command);
-        let _ = writeln!(text, "  http://{}/docs in a browser", at(0));
+        let _ = writeln!(text, "  http://{}/docs in a browser", address_of(0));
         let _ = writeln!(
             text,
             "data is in {}; Ctrl-C stops all nodes",

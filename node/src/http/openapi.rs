@@ -38,7 +38,7 @@ use crate::http::endpoint::{Endpoint, MUTATING_GET_PATH};
 use crate::http::problem::{self, Code, PROBLEM_JSON};
 
 /// Name of the security scheme in the document.
-const TOKEN: &str = "token";
+const SECURITY_SCHEME: &str = "token";
 /// Tags of operations whose responses reflect stored data.
 const DATA_TAGS: [&str; 4] = ["keys", "ages", "sessions", "locks"];
 /// Errors that any request can return, regardless of its path.
@@ -136,14 +136,14 @@ pub(super) fn problems(codes: &[Code]) -> utoipa::openapi::Responses {
 /// Renders the document as JSON.
 ///
 /// `requires_auth` is whether the node authenticates clients.
-pub(super) fn json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow::Result<Vec<u8>> {
+pub(super) fn render_json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow::Result<Vec<u8>> {
     let mut document = Document::openapi();
     let components = document.components.get_or_insert_default();
     if requires_auth {
         let bearer = Http::builder()
             .scheme(HttpAuthScheme::Bearer)
             .bearer_format("hearth_ID_SECRET");
-        components.add_security_scheme(TOKEN, SecurityScheme::Http(bearer.build()));
+        components.add_security_scheme(SECURITY_SCHEME, SecurityScheme::Http(bearer.build()));
     }
     for endpoint in endpoints {
         let Endpoint {
@@ -155,7 +155,7 @@ pub(super) fn json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow::Resul
         let mut operation = endpoint.operation.clone();
         components.schemas.extend(endpoint.schemas.iter().cloned());
         if let Some(role) = permission.role().filter(|_| requires_auth) {
-            merge(
+            merge_responses(
                 &mut operation,
                 problems(&[
                     Code::Unauthenticated,
@@ -163,15 +163,15 @@ pub(super) fn json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow::Resul
                     Code::TooManyAttempts,
                 ]),
             );
-            operation.security = Some(vec![SecurityRequirement::new(TOKEN, [role.to_string()])]);
+            operation.security = Some(vec![SecurityRequirement::new(SECURITY_SCHEME, [role.to_string()])]);
         }
         if method != Method::GET || path == MUTATING_GET_PATH {
-            merge(&mut operation, problems(&[Code::ForeignOrigin]));
+            merge_responses(&mut operation, problems(&[Code::ForeignOrigin]));
         }
         add_common_parts(&mut operation);
         let item = document.paths.paths.entry(path.clone()).or_default();
         match *method {
-            Method::GET => (item.head, item.get) = (Some(head(&operation)), Some(operation)),
+            Method::GET => (item.head, item.get) = (Some(head_operation(&operation)), Some(operation)),
             Method::PUT => item.put = Some(operation),
             Method::POST => item.post = Some(operation),
             _ => item.delete = Some(operation),
@@ -183,7 +183,7 @@ pub(super) fn json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow::Resul
         .flat_map(|components| components.schemas.values_mut())
         .for_each(deny_additional_properties);
     for (path, item) in &mut document.paths.paths {
-        item.options = Some(options(path));
+        item.options = Some(options_operation(path));
     }
     Ok(document.to_json()?.into_bytes())
 }
@@ -212,14 +212,14 @@ fn add_common_parts(operation: &mut Operation) {
         .description(Some(
             "Used as Hearth-Request-Id if it consists of 1 to 128 visible ASCII characters",
         ))
-        .schema(Some(text()))
+        .schema(Some(string_schema()))
         .build();
     operation
         .parameters
         .get_or_insert_default()
         .push(RefOr::<Parameter>::T(id));
     if operation.request_body.is_some() {
-        merge(
+        merge_responses(
             operation,
             problems(&[
                 Code::ClientTimeout,
@@ -228,9 +228,9 @@ fn add_common_parts(operation: &mut Operation) {
             ]),
         );
     } else {
-        merge(operation, problems(&[Code::InvalidBody]));
+        merge_responses(operation, problems(&[Code::InvalidBody]));
     }
-    merge(operation, problems(&COMMON_ERRORS));
+    merge_responses(operation, problems(&COMMON_ERRORS));
     let is_data = operation
         .tags
         .iter()
@@ -247,7 +247,7 @@ fn add_common_parts(operation: &mut Operation) {
             response,
             "cache-control",
             header(
-                text(),
+                string_schema(),
                 "`no-cache` if the response can be revalidated with its ETag, otherwise `no-store`",
             ),
         );
@@ -255,23 +255,23 @@ fn add_common_parts(operation: &mut Operation) {
             response,
             "hearth-cluster-id",
             header(
-                text(),
+                string_schema(),
                 "The ID of the cluster; absent while the node is starting",
             ),
         );
         add_header(
             response,
             "hearth-node",
-            header(text(), "The node that served the request"),
+            header(string_schema(), "The node that served the request"),
         );
         add_header(
             response,
             "hearth-request-id",
-            header(text(), "Identifies this request in the logs"),
+            header(string_schema(), "Identifies this request in the logs"),
         );
         if has_idempotency_key && status != "400" {
             let replayed = header(
-                text().enum_values(Some(["true"])),
+                string_schema().enum_values(Some(["true"])),
                 "Present if this is the cached response to an earlier request with the same \
                  Idempotency-Key",
             );
@@ -289,7 +289,7 @@ fn add_common_parts(operation: &mut Operation) {
             add_header(
                 response,
                 "hearth-leader",
-                header(text(), "The current leader, if known"),
+                header(string_schema(), "The current leader, if known"),
             );
         }
     }
@@ -297,7 +297,7 @@ fn add_common_parts(operation: &mut Operation) {
 
 /// Adds responses to `operation`. If a status already exists, the new codes are appended to its
 /// description.
-fn merge(operation: &mut Operation, additional: utoipa::openapi::Responses) {
+fn merge_responses(operation: &mut Operation, additional: utoipa::openapi::Responses) {
     for (status, response) in additional.responses {
         match (operation.responses.responses.get_mut(&status), response) {
             (Some(RefOr::T(existing)), RefOr::T(new)) => {
@@ -309,7 +309,7 @@ fn merge(operation: &mut Operation, additional: utoipa::openapi::Responses) {
 }
 
 /// Derives the HEAD operation from a GET operation by removing the response bodies.
-fn head(get: &Operation) -> Operation {
+fn head_operation(get: &Operation) -> Operation {
     let mut head = get.clone();
     head.operation_id = head.operation_id.map(|id| format!("{id}_head"));
     for response in head.responses.responses.values_mut() {
@@ -321,8 +321,8 @@ fn head(get: &Operation) -> Operation {
 }
 
 /// Returns the OPTIONS operation for `path`.
-fn options(path: &str) -> Operation {
-    let allow = header(text(), "The methods that this path supports");
+fn options_operation(path: &str) -> Operation {
+    let allow = header(string_schema(), "The methods that this path supports");
     let mut operation = Operation::new();
     operation.operation_id = Some(format!(
         "options{}",
@@ -357,7 +357,7 @@ fn options(path: &str) -> Operation {
     operation
 }
 
-fn text() -> ObjectBuilder {
+fn string_schema() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::String)
 }
 
@@ -382,7 +382,7 @@ mod tests {
     use crate::http::routes;
 
     fn document() -> Value {
-        serde_json::from_slice(&json(&routes::all().unwrap(), true).unwrap()).unwrap()
+        serde_json::from_slice(&render_json(&routes::all().unwrap(), true).unwrap()).unwrap()
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::http::app::access::{AccessControl, ClientIdentity};
 use crate::http::problem::Problem;
 use crate::http::request::parameters::first_value;
 use crate::http::request::path;
-use crate::http::request::preconditions::fences;
+use crate::http::request::preconditions::parse_fences;
 use crate::security::grant::Role;
 
 /// Permission that a route requires.
@@ -28,7 +28,7 @@ pub(crate) enum Permission {
 pub(crate) enum KeySource {
     /// The rest of the path is a key.
     Key,
-    /// The rest of the path is a name.
+    /// The rest of the path is the name of an age list.
     Name,
     /// The rest of the path is a lock name.
     Lock,
@@ -55,33 +55,33 @@ impl Permission {
         )
     }
 
-    /// Checks that `credentials` permit the request, as far as `uri` and `headers` determine it.
+    /// Checks that `identity` permit the request, as far as `uri` and `headers` determine it.
     ///
     /// # Errors
     /// Returns 403 if permission is denied, or 400 if the request cannot be parsed.
     pub(crate) fn check(
         self,
         access: &AccessControl,
-        credentials: &ClientIdentity,
+        identity: &ClientIdentity,
         uri: &Uri,
         headers: &HeaderMap,
     ) -> Result<(), Problem> {
         if let Some(role) = self.role() {
-            access.check_role(credentials, role)?;
+            access.check_role(identity, role)?;
         }
-        if !credentials.grant.prefixes.is_empty() {
+        if !identity.grant.prefixes.is_empty() {
             // The result of a fenced write reveals whether the lock is held, and with which token.
-            fences(headers)?
+            parse_fences(headers)?
                 .iter()
-                .try_for_each(|fence| access.check_prefix(credentials, "If-Fence", &fence.lock))?;
+                .try_for_each(|fence| access.check_prefix(identity, "If-Fence", &fence.lock))?;
         }
         match self {
-            Self::Keys(_, source) if !credentials.grant.prefixes.is_empty() => match source {
-                KeySource::Key => access.check_prefix(credentials, "key", &path::key(uri)?),
-                KeySource::Name => access.check_prefix(credentials, "name", &path::name(uri)?),
-                KeySource::Lock => access.check_prefix(credentials, "name", &path::lock(uri)?),
+            Self::Keys(_, source) if !identity.grant.prefixes.is_empty() => match source {
+                KeySource::Key => access.check_prefix(identity, "key", &path::key(uri)?),
+                KeySource::Name => access.check_prefix(identity, "name", &path::name(uri)?),
+                KeySource::Lock => access.check_prefix(identity, "name", &path::lock(uri)?),
                 KeySource::Prefix => access.check_prefix(
-                    credentials,
+                    identity,
                     "prefix",
                     &first_value(uri, "prefix")?.unwrap_or_default(),
                 ),

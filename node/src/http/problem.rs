@@ -32,8 +32,8 @@ pub(crate) struct Problem {
     headers: Option<Box<HeaderMap>>,
     /// The limit that the request exceeded, if any.
     limit: Option<Limit>,
-    /// Time spent in a wait that the client requested.
-    waited: RequestedWait,
+    /// Time spent waiting at the client's request, such as for a lock.
+    requested_wait: RequestedWait,
 }
 
 impl Problem {
@@ -53,7 +53,7 @@ impl Problem {
             retry_after: code.retry_after(),
             headers: None,
             limit: None,
-            waited: RequestedWait::default(),
+            requested_wait: RequestedWait::default(),
         }
     }
 
@@ -98,9 +98,9 @@ impl Problem {
         self
     }
 
-    /// Records the time spent in a wait that the client requested.
+    /// Records the time spent waiting at the client's request.
     pub(crate) fn with_wait_time(mut self, waited: RequestedWait) -> Self {
-        self.waited = waited;
+        self.requested_wait = waited;
         self
     }
 
@@ -147,8 +147,8 @@ impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = self.code.status();
-        if self.waited != RequestedWait::default() {
-            response.extensions_mut().insert(self.waited);
+        if self.requested_wait != RequestedWait::default() {
+            response.extensions_mut().insert(self.requested_wait);
         }
         response.extensions_mut().insert(self);
         response
@@ -181,7 +181,7 @@ impl From<WriteError> for Problem {
             WriteError::NoLeader { .. } | WriteError::Removed(_) => (Code::NoLeader, None),
             WriteError::Overloaded => (Code::Overloaded, Some(Limit::Proposals)),
             WriteError::Rejected(rejection) => return (*rejection).into(),
-            WriteError::DiskLow { .. } => (Code::StorageFull, Some(Limit::DiskFree)),
+            WriteError::LowDiskSpace { .. } => (Code::StorageFull, Some(Limit::DiskFree)),
             WriteError::IdempotencyTableFull { .. } => {
                 (Code::IdempotencyFull, Some(Limit::IdempotencyBytes))
             }
@@ -283,14 +283,14 @@ impl From<LocalProgramError> for Problem {
     fn from(error: LocalProgramError) -> Self {
         let code = match &error {
             LocalProgramError::Overloaded { .. } => Code::Overloaded,
-            LocalProgramError::Missing { .. }
+            LocalProgramError::ExecutableNotFound { .. }
             | LocalProgramError::NotExecutable { .. }
-            | LocalProgramError::WorkingDir { .. }
+            | LocalProgramError::WorkingDirInaccessible { .. }
             | LocalProgramError::Spawn(_) => Code::ProgramNotStarted,
             LocalProgramError::Timeout { .. } => Code::ProgramTimeout,
             LocalProgramError::Signal { .. }
             | LocalProgramError::OutputLimit { .. }
-            | LocalProgramError::Lost(_) => Code::ProgramFailed,
+            | LocalProgramError::ExitStatusLost(_) => Code::ProgramFailed,
         };
         let mut problem = Self::new(code, error.to_string());
         if let LocalProgramError::Overloaded { retry_after } = error {
@@ -343,7 +343,7 @@ mod tests {
                 Problem::from(ChangeError::InProgress("add n4".to_owned())),
                 409,
                 "change_underway",
-                "Another change is in progress",
+                "Membership change in progress",
                 "another membership change is in progress: add n4",
                 true,
             ),

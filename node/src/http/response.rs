@@ -48,12 +48,12 @@ pub(crate) fn take_page<T>(
     limit: usize,
     size_bytes: impl Fn(&T) -> usize,
 ) -> (Vec<T>, usize) {
-    const PAGE_BYTES: usize = 4 * 1024 * 1024;
+    const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
     let (mut page, mut bytes) = (Vec::new(), 0);
     for item in items.take(limit) {
         bytes += size_bytes(&item);
         page.push(item);
-        if bytes >= PAGE_BYTES {
+        if bytes >= PAGE_BYTES_MAX {
             break;
         }
     }

@@ -27,7 +27,7 @@ pub(crate) fn expires_at(certificate: &CertificateDer<'_>) -> anyhow::Result<Sys
 
 /// The purpose of a node certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum CertificatePurpose {
     /// Accepting HTTPS connections.
     Server,
     /// Accepting and opening peer connections.
@@ -38,7 +38,7 @@ pub(super) enum Purpose {
 /// certificate must also be valid for one of `names`, if there are any.
 pub(super) fn validate_chain(
     chain: &[CertificateDer<'_>],
-    purpose: Purpose,
+    purpose: CertificatePurpose,
     names: &[String],
 ) -> anyhow::Result<()> {
     let parsed = chain
@@ -48,7 +48,7 @@ pub(super) fn validate_chain(
     let (Some(leaf_der), Some(leaf)) = (chain.first(), parsed.first()) else {
         bail!("the file has no certificate")
     };
-    check_period(leaf)?;
+    check_validity_period(leaf)?;
     ensure!(
         !leaf.is_ca(),
         "{} is a CA certificate. List the node's own certificate, with CA:FALSE, first",
@@ -56,12 +56,12 @@ pub(super) fn validate_chain(
     );
     check_issuers(leaf, &parsed)?;
     let allows_purpose = leaf.extended_key_usage()?.is_none_or(|usage| {
-        usage.value.server_auth && (usage.value.client_auth || purpose == Purpose::Server)
+        usage.value.server_auth && (usage.value.client_auth || purpose == CertificatePurpose::Server)
     });
     let allows_signing = leaf
         .key_usage()?
         .is_none_or(|usage| usage.value.digital_signature());
-    let required = if purpose == Purpose::Server {
+    let required = if purpose == CertificatePurpose::Server {
         "serverAuth"
     } else {
         "serverAuth and clientAuth"
@@ -140,7 +140,7 @@ pub(super) fn validate_roots(roots: &[CertificateDer<'_>]) -> anyhow::Result<()>
     let authorities = parsed
         .iter()
         .filter(|root| root.is_ca() || root.subject() == root.issuer());
-    let checked = authorities.map(check_period).reduce(Result::or);
+    let checked = authorities.map(check_validity_period).reduce(Result::or);
     checked.context("the file has no CA certificate. Use the certificate of the issuer")?
 }
 
@@ -148,7 +148,7 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> anyhow::Result<X509Certificate<'a>>
     Ok(parse_x509_certificate(der).context("not a certificate")?.1)
 }
 
-fn check_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()> {
+fn check_validity_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()> {
     let validity = certificate.validity();
     ensure!(
         validity.is_valid(),
@@ -248,26 +248,26 @@ mod tests {
                 expired.der().clone(),
                 ca.der().clone(),
             ],
-            Purpose::Server,
+            CertificatePurpose::Server,
             "n1",
         )
         .unwrap();
         for (chain, purpose, name, expected) in [
             (
                 vec![leaf(|params| params.not_after = date_time_ymd(2001, 1, 1))],
-                Purpose::Server,
+                CertificatePurpose::Server,
                 "n1",
                 "valid only from",
             ),
             (
                 vec![leaf(|params| params.not_before = date_time_ymd(3000, 1, 1))],
-                Purpose::Server,
+                CertificatePurpose::Server,
                 "n1",
                 "valid only from",
             ),
             (
                 vec![leaf(|params| params.extended_key_usages = vec![ClientAuth])],
-                Purpose::Server,
+                CertificatePurpose::Server,
                 "n1",
                 "key usage",
             ),
@@ -275,31 +275,31 @@ mod tests {
                 vec![leaf(|params| {
                     params.key_usages = vec![KeyUsagePurpose::CrlSign]
                 })],
-                Purpose::Server,
+                CertificatePurpose::Server,
                 "n1",
                 "key usage",
             ),
             (
                 vec![good.clone()],
-                Purpose::Peer,
+                CertificatePurpose::Peer,
                 "n1",
                 "serverAuth and clientAuth",
             ),
             (
                 vec![good.clone()],
-                Purpose::Server,
+                CertificatePurpose::Server,
                 "n2",
                 "not valid for n2",
             ),
             (
                 vec![good.clone(), other.der().clone()],
-                Purpose::Server,
+                CertificatePurpose::Server,
                 "n1",
                 "no valid CA certificate",
             ),
             (
                 vec![ca.der().clone()],
-                Purpose::Server,
+                CertificatePurpose::Server,
                 "n1",
                 "is a CA certificate",
             ),

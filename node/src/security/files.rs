@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 
-use crate::security::certificates::{self, Purpose, validate_chain, validate_roots};
+use crate::security::certificates::{self, CertificatePurpose, validate_chain, validate_roots};
 use crate::security::tokens::TokenList;
 
 /// ALPN protocols, in order of preference.
@@ -56,12 +56,12 @@ pub(crate) enum PeerFiles {
 
 /// Earliest expiry time among the certificates in a file.
 pub(crate) struct CertificateExpiry {
-    pub(crate) key: &'static str,
-    pub(crate) at: SystemTime,
+    pub(crate) setting: &'static str,
+    pub(crate) expires_at: SystemTime,
 }
 
 /// Modification time, size and inode of a file, used to detect that it was changed or replaced.
-type FileState = Option<(SystemTime, u64, u64)>;
+type FileFingerprint = Option<(SystemTime, u64, u64)>;
 
 impl SecurityFiles {
     /// Returns whether clients can authenticate with certificates.
@@ -80,8 +80,8 @@ impl SecurityFiles {
     }
 
     /// Returns each file's setting name and path, and whether it contains certificates.
-    fn all(&self) -> Vec<(&'static str, &Path, bool)> {
-        let mut all = Vec::new();
+    fn configured_files(&self) -> Vec<(&'static str, &Path, bool)> {
+        let mut files = Vec::new();
         if let Some(HttpsFiles {
             cert,
             key,
@@ -89,42 +89,42 @@ impl SecurityFiles {
             ..
         }) = &self.https
         {
-            all.extend([
+            files.extend([
                 ("security.tls_cert", cert.as_path(), true),
                 ("security.tls_key", key, false),
             ]);
-            all.extend(
+            files.extend(
                 client_ca
                     .iter()
                     .map(|path| ("security.client_ca", path.as_path(), true)),
             );
         }
-        all.extend(
+        files.extend(
             self.tokens
                 .iter()
                 .map(|path| ("security.tokens", path.as_path(), false)),
         );
         match &self.peers {
-            Some(PeerFiles::Secret(path)) => all.push(("security.peer_secret", path, false)),
-            Some(PeerFiles::Certificate { cert, key, ca, .. }) => all.extend([
+            Some(PeerFiles::Secret(path)) => files.push(("security.peer_secret", path, false)),
+            Some(PeerFiles::Certificate { cert, key, ca, .. }) => files.extend([
                 ("security.peer_cert", cert.as_path(), true),
                 ("security.peer_key", key, false),
                 ("security.peer_ca", ca, true),
             ]),
             None => {}
         }
-        all
+        files
     }
 
-    /// Returns the current state of each file.
-    pub(super) fn states(&self) -> Vec<FileState> {
-        let state = |path: &Path| {
+    /// Returns the current fingerprint of each file.
+    pub(super) fn fingerprints(&self) -> Vec<FileFingerprint> {
+        let fingerprint = |path: &Path| {
             let metadata = std::fs::metadata(path).ok()?;
             Some((metadata.modified().ok()?, metadata.len(), metadata.ino()))
         };
-        self.all()
+        self.configured_files()
             .into_iter()
-            .map(|(_, path, _)| state(path))
+            .map(|(_, path, _)| fingerprint(path))
             .collect()
     }
 
@@ -132,7 +132,7 @@ impl SecurityFiles {
     /// reports the error.
     pub(super) fn expiries(&self) -> Vec<CertificateExpiry> {
         let certificate_files = self
-            .all()
+            .configured_files()
             .into_iter()
             .filter(|(_, _, has_certificates)| *has_certificates);
         let expiry = |(key, path, _): (&'static str, &Path, bool)| {
@@ -141,12 +141,12 @@ impl SecurityFiles {
                 .iter()
                 .filter_map(|certificate| certificates::expires_at(certificate).ok())
                 .min();
-            earliest.map(|at| CertificateExpiry { key, at })
+            earliest.map(|at| CertificateExpiry { setting: key, expires_at: at })
         };
         certificate_files.filter_map(expiry).collect()
     }
 
-    pub(super) fn read_https(&self) -> anyhow::Result<Option<Arc<ServerConfig>>> {
+    pub(super) fn read_tls_config(&self) -> anyhow::Result<Option<Arc<ServerConfig>>> {
         let Some(HttpsFiles {
             cert,
             key,
@@ -157,9 +157,9 @@ impl SecurityFiles {
             return Ok(None);
         };
         let chain = read_certificates("security.tls_cert", cert)?;
-        validate_chain(&chain, Purpose::Server, hosts)
+        validate_chain(&chain, CertificatePurpose::Server, hosts)
             .with_context(|| format!("security.tls_cert {}", cert.display()))?;
-        let private = read_private_key("security.tls_key", key)?;
+        let private_key = read_private_key("security.tls_key", key)?;
         #[allow(
             deprecated,
             reason = "deprecated only because it has no ML-KEM; see \
@@ -178,7 +178,7 @@ impl SecurityFiles {
                 builder.with_client_cert_verifier(clients.allow_unauthenticated().build()?)
             }
         };
-        let mut config = builder.with_single_cert(chain, private).with_context(|| {
+        let mut config = builder.with_single_cert(chain, private_key).with_context(|| {
             format!(
                 "security.tls_cert {} and security.tls_key {}",
                 cert.display(),
@@ -198,7 +198,7 @@ impl SecurityFiles {
             .with_context(|| format!("security.tokens {}", path.display()))
     }
 
-    pub(super) fn read_peers(&self) -> anyhow::Result<Option<PeerCredentials>> {
+    pub(super) fn read_peer_credentials(&self) -> anyhow::Result<Option<PeerCredentials>> {
         Ok(Some(match &self.peers {
             None => return Ok(None),
             Some(PeerFiles::Secret(path)) => {
@@ -227,9 +227,9 @@ impl SecurityFiles {
                     read_roots("security.peer_ca", ca)?,
                 );
                 let cert_context = || format!("security.peer_cert {}", cert.display());
-                validate_chain(&chain, Purpose::Peer, std::slice::from_ref(node_name))
+                validate_chain(&chain, CertificatePurpose::Peer, std::slice::from_ref(node_name))
                     .with_context(cert_context)?;
-                #[allow(deprecated, reason = "see read_https")]
+                #[allow(deprecated, reason = "see read_tls_config")]
                 let provider = Arc::new(rustls::crypto::ring::default_provider());
                 // Run the same check as the other nodes will. `read_certificates` returns at least
                 // one certificate.
@@ -253,13 +253,13 @@ impl SecurityFiles {
     }
 }
 
-fn read_text(key: &str, path: &Path) -> anyhow::Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("{key} {}", path.display()))
+fn read_text(setting: &str, path: &Path) -> anyhow::Result<String> {
+    std::fs::read_to_string(path).with_context(|| format!("{setting} {}", path.display()))
 }
 
-fn read_certificates(key: &str, path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let context = || format!("{key} {}", path.display());
-    let found: Vec<_> = CertificateDer::pem_slice_iter(read_text(key, path)?.as_bytes())
+fn read_certificates(setting: &str, path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let context = || format!("{setting} {}", path.display());
+    let found: Vec<_> = CertificateDer::pem_slice_iter(read_text(setting, path)?.as_bytes())
         .collect::<Result<_, _>>()
         .with_context(context)?;
     ensure!(
@@ -271,24 +271,24 @@ fn read_certificates(key: &str, path: &Path) -> anyhow::Result<Vec<CertificateDe
 }
 
 fn read_roots(
-    key: &str,
+    setting: &str,
     path: &Path,
 ) -> anyhow::Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>)> {
-    let (roots, mut store) = (read_certificates(key, path)?, RootCertStore::empty());
+    let (roots, mut store) = (read_certificates(setting, path)?, RootCertStore::empty());
     validate_roots(&roots)
         .and_then(|()| {
             roots
                 .iter()
                 .try_for_each(|root| Ok(store.add(root.clone())?))
         })
-        .with_context(|| format!("{key} {}", path.display()))?;
+        .with_context(|| format!("{setting} {}", path.display()))?;
     Ok((roots, Arc::new(store)))
 }
 
-fn read_private_key(key: &str, path: &Path) -> anyhow::Result<PrivateKeyDer<'static>> {
-    PrivateKeyDer::from_pem_slice(read_text(key, path)?.as_bytes()).with_context(|| {
+fn read_private_key(setting: &str, path: &Path) -> anyhow::Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_slice(read_text(setting, path)?.as_bytes()).with_context(|| {
         format!(
-            "{key} {}: the file has no private key (-----BEGIN PRIVATE KEY-----)",
+            "{setting} {}: the file has no private key (-----BEGIN PRIVATE KEY-----)",
             path.display()
         )
     })

@@ -14,13 +14,13 @@ use crate::security::certificates;
 use crate::security::grant::Grant;
 
 /// First byte of a TLS connection. No HTTP request starts with it.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// TLS configuration for client connections. Replacing it does not affect open connections.
 ///
 /// TLS sessions can be resumed only under the same configuration, so a client whose CA has been
 /// removed is verified again.
-pub(crate) struct Https(ArcSwap<ServerConfig>);
+pub(crate) struct HttpsAcceptor(ArcSwap<ServerConfig>);
 
 /// Result of client certificate authentication: `None` without a certificate, otherwise the grant
 /// and expiry time, or the reason why the certificate is unusable.
@@ -29,7 +29,7 @@ pub(crate) struct Https(ArcSwap<ServerConfig>);
 /// certificate.
 pub(crate) type ClientCertIdentity = Option<Result<(Arc<Grant>, SystemTime), String>>;
 
-impl Https {
+impl HttpsAcceptor {
     pub(crate) fn new(config: Arc<ServerConfig>) -> Self {
         Self(ArcSwap::new(config))
     }
@@ -46,7 +46,7 @@ impl Https {
         let mut first = [0];
         let read = stream.peek(&mut first).await?;
         // Treat a client that disconnects immediately as a TLS client.
-        Ok(read == 0 || first == [HANDSHAKE])
+        Ok(read == 0 || first == [TLS_HANDSHAKE_BYTE])
     }
 
     /// Performs the TLS handshake.

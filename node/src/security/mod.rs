@@ -25,7 +25,7 @@ use tokio::signal::unix::Signal;
 
 use crate::audit;
 use crate::security::files::{CertificateExpiry, SecurityFiles};
-use crate::security::https::Https;
+use crate::security::https::HttpsAcceptor;
 use crate::security::tokens::TokenList;
 
 /// Interval at which the files are checked for changes.
@@ -39,7 +39,7 @@ const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 pub(crate) struct Security {
     files: SecurityFiles,
     /// `None` if HTTP is served in plaintext.
-    pub(crate) https: Option<Arc<Https>>,
+    pub(crate) https: Option<Arc<HttpsAcceptor>>,
     /// `None` if no token file is configured.
     pub(crate) tokens: Option<Arc<ArcSwap<TokenList>>>,
     /// `None` if peers are not authenticated: anyone who can reach the peer port is trusted as a
@@ -50,7 +50,7 @@ pub(crate) struct Security {
 /// Metrics for certificate expiry and reload failures.
 pub(crate) struct SecurityMetrics {
     expires_at: IntGaugeVec,
-    failures: IntCounter,
+    reload_failures: IntCounter,
 }
 
 impl SecurityMetrics {
@@ -62,21 +62,21 @@ impl SecurityMetrics {
             ),
             &["key"],
         )?;
-        let failures = IntCounter::new(
+        let reload_failures = IntCounter::new(
             "hearth_security_reload_failures_total",
             "Number of failed reloads of certificate, token or secret files. The previous \
              versions stay in use.",
         )?;
         registry.register(Box::new(expires_at.clone()))?;
-        registry.register(Box::new(failures.clone()))?;
+        registry.register(Box::new(reload_failures.clone()))?;
         Ok(Self {
             expires_at,
-            failures,
+            reload_failures,
         })
     }
 
-    fn observe(&self, expiries: &[CertificateExpiry]) {
-        for CertificateExpiry { key, at } in expiries {
+    fn record_expiries(&self, expiries: &[CertificateExpiry]) {
+        for CertificateExpiry { setting: key, expires_at: at } in expiries {
             let seconds = at
                 .duration_since(SystemTime::UNIX_EPOCH)
                 .map_or(0, |since| since.as_secs());
@@ -94,12 +94,12 @@ impl Security {
     /// Returns an error that names the setting and describes the problem with its file.
     pub(crate) fn load(files: &SecurityFiles) -> anyhow::Result<Self> {
         let https = files
-            .read_https()?
-            .map(|config| Arc::new(Https::new(config)));
+            .read_tls_config()?
+            .map(|config| Arc::new(HttpsAcceptor::new(config)));
         let tokens = files
             .read_tokens()?
             .map(|list| Arc::new(ArcSwap::from_pointee(list)));
-        let peers = match files.read_peers()? {
+        let peers = match files.read_peer_credentials()? {
             Some(credentials) => {
                 let peers = PeerSecurity::new(credentials, files.peer_allow_plaintext)
                     .map_err(anyhow::Error::msg);
@@ -137,7 +137,7 @@ impl Security {
                     .into_iter()
                     .for_each(|(tokens, list)| tokens.store(Arc::new(list)));
             }),
-            files.read_https().map(|config| {
+            files.read_tls_config().map(|config| {
                 https
                     .as_ref()
                     .zip(config)
@@ -145,7 +145,7 @@ impl Security {
                     .for_each(|(https, config)| https.replace(config));
             }),
             files
-                .read_peers()
+                .read_peer_credentials()
                 .and_then(|credentials| match (peers, credentials) {
                     (Some(peers), Some(credentials)) => peers
                         .replace(credentials)
@@ -164,12 +164,12 @@ impl Security {
         metrics: SecurityMetrics,
         mut hangup: Signal,
     ) {
-        let mut last_states = self.files.states();
+        let mut last_fingerprints = self.files.fingerprints();
         let mut last_reload_ok = true;
         let mut warned_at = None;
         let mut expiries = self.files.expiries();
         loop {
-            metrics.observe(&expiries);
+            metrics.record_expiries(&expiries);
             if warned_at.is_none_or(|at: SystemTime| {
                 at.elapsed()
                     .is_ok_and(|since| since >= EXPIRY_WARNING_INTERVAL)
@@ -182,12 +182,12 @@ impl Security {
                 _ = hangup.recv() => true,
                 () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
-            let states = self.files.states();
-            if !is_signalled && states == last_states && last_reload_ok {
+            let fingerprints = self.files.fingerprints();
+            if !is_signalled && fingerprints == last_fingerprints && last_reload_ok {
                 continue;
             }
-            let (has_changed, this) = (is_signalled || states != last_states, Arc::clone(&self));
-            last_states = states;
+            let (has_changed, this) = (is_signalled || fingerprints != last_fingerprints, Arc::clone(&self));
+            last_fingerprints = fingerprints;
             // Reloading derives keys, which is slow enough to need a blocking thread.
             let reload_task =
                 tokio::task::spawn_blocking(move || (this.reload(), this.files.expiries()));
@@ -210,7 +210,7 @@ impl Security {
                 Err(error) => {
                     last_reload_ok = false;
                     if has_changed {
-                        metrics.failures.inc();
+                        metrics.reload_failures.inc();
                         tracing::warn!("{error:#}; the previous version stays in use");
                     }
                 }
@@ -219,7 +219,7 @@ impl Security {
     }
 }
 
-fn warn_if_expiring(CertificateExpiry { key, at }: &CertificateExpiry) {
+fn warn_if_expiring(CertificateExpiry { setting: key, expires_at: at }: &CertificateExpiry) {
     match at.duration_since(SystemTime::now()) {
         Err(_) => tracing::error!(key, "a certificate has expired. Renew it"),
         Ok(remaining) if remaining < EXPIRY_WARNING_THRESHOLD => {

@@ -87,7 +87,7 @@ impl TokenRecord {
         Self {
             grant,
             salt,
-            hash: hex(tag.as_ref()),
+            hash: encode_hex(tag.as_ref()),
         }
     }
 
@@ -98,7 +98,7 @@ impl TokenRecord {
 
     /// Returns whether the secret of `token` matches this record.
     pub(crate) fn verify(&self, token: &Token) -> bool {
-        let Some(hash) = unhex(&self.hash) else {
+        let Some(hash) = decode_hex(&self.hash) else {
             return false;
         };
         hmac::verify(&hmac_key(&self.salt), token.secret.as_bytes(), &hash).is_ok()
@@ -107,7 +107,7 @@ impl TokenRecord {
 
 fn hmac_key(salt: &str) -> hmac::Key {
     // A malformed salt yields an empty key, under which no secret verifies.
-    hmac::Key::new(hmac::HMAC_SHA256, &unhex(salt).unwrap_or_default())
+    hmac::Key::new(hmac::HMAC_SHA256, &decode_hex(salt).unwrap_or_default())
 }
 
 /// A token from the `security.tokens` file.
@@ -151,15 +151,15 @@ impl fmt::Debug for TokenList {
 /// Serialized form of the token file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
-    token: Option<Vec<Entry>>,
+struct TokenFile {
+    token: Option<Vec<TokenEntry>>,
     #[serde(default)]
     certificate: Vec<CertificateEntry>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Entry {
+struct TokenEntry {
     id: String,
     name: String,
     role: Role,
@@ -178,7 +178,7 @@ impl TokenList {
     /// Returns an error that names the token and the field. It never quotes the input, which could
     /// be the wrong file and contain a secret.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
-        let file: File = toml::from_str(text).map_err(|error| {
+        let file: TokenFile = toml::from_str(text).map_err(|error| {
             let before = error
                 .span()
                 .and_then(|span| text.get(..span.start))
@@ -205,14 +205,14 @@ impl TokenList {
     }
 
     /// Returns whether the client certificates with this common name are revoked.
-    pub(crate) fn revokes(&self, name: &str) -> bool {
+    pub(crate) fn is_certificate_revoked(&self, name: &str) -> bool {
         self.certificates
             .iter()
             .any(|entry| entry.revoked && entry.name == name)
     }
 }
 
-impl Entry {
+impl TokenEntry {
     fn validate(self) -> anyhow::Result<(String, FileToken)> {
         anyhow::ensure!(
             is_hex(&self.id, ID_DIGITS),
@@ -262,14 +262,14 @@ fn random_hex(bytes: usize) -> String {
     let mut random = vec![0; bytes];
     // This generator is periodically reseeded from the operating system's.
     rand::rng().fill_bytes(&mut random);
-    hex(&random)
+    encode_hex(&random)
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn encode_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn unhex(digits: &str) -> Option<Vec<u8>> {
+fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let digits = digits.as_bytes();
     let pairs = digits
         .chunks(2)

@@ -11,7 +11,7 @@ use crate::test_node::TestNode;
 /// Roles in order of increasing privilege. A route without a role is public.
 const ROLES: [&str; 3] = ["read", "write", "admin"];
 
-/// Whether a request accesses keys or names, all of which start with `app/`.
+/// Whether a request accesses keys, age lists, locks or elections. All their names start with `app/`.
 #[derive(Clone, Copy, PartialEq)]
 enum KeyAccess {
     Nothing,
@@ -342,7 +342,7 @@ const ROUTE_RULES: &[RouteRule] = &[
     ),
 ];
 
-/// A token in the token file: the digit that its secret repeats, its role and its key prefix.
+/// A token in the token file. Its secret consists of `digit`, repeated.
 struct TestToken {
     name: &'static str,
     digit: char,
@@ -408,7 +408,7 @@ impl TestToken {
         crate::test_node::token(self.digit)
     }
 
-    fn entry(&self) -> String {
+    fn token_file_entry(&self) -> String {
         let prefixes = self
             .prefix
             .map(|prefix| format!("prefixes = ['{prefix}']\n"))
@@ -428,11 +428,11 @@ impl TestToken {
 }
 
 /// Starts a node that accepts all of [`TOKENS`] and trusts the client address in `X-Forwarded-For`.
-fn node(flags: &[&str]) -> (TestNode, tempfile::NamedTempFile) {
+fn start_node(flags: &[&str]) -> (TestNode, tempfile::NamedTempFile) {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     TOKENS
         .iter()
-        .for_each(|token| file.write_all(token.entry().as_bytes()).unwrap());
+        .for_each(|token| file.write_all(token.token_file_entry().as_bytes()).unwrap());
     let path = file.path().to_str().unwrap().to_owned();
     let base_flags = [
         "--security-tokens",
@@ -442,7 +442,7 @@ fn node(flags: &[&str]) -> (TestNode, tempfile::NamedTempFile) {
         "--compute-local-program-path",
         "/bin/sh",
     ];
-    (TestNode::ready(&[&base_flags[..], flags].concat()), file)
+    (TestNode::start_ready(&[&base_flags[..], flags].concat()), file)
 }
 
 /// Sends a request that appears to come from `client` and returns the status line and headers of
@@ -462,7 +462,7 @@ fn response_headers(
         .chain([forwarded.as_str()])
         .collect();
     raw::read_until(
-        &mut node.send(raw::request(request, &headers, body)),
+        &mut node.send(raw::format_request(request, &headers, body)),
         "\r\n\r\n",
     )
     .unwrap()
@@ -473,12 +473,12 @@ fn bearer(token: &str) -> String {
 }
 
 fn status(head: &str) -> u16 {
-    raw::status(head).unwrap()
+    raw::parse_status(head).unwrap()
 }
 
 /// Returns the state hash and the Raft term. The log index is omitted because the node also appends
 /// internal entries.
-fn state(node: &TestNode, admin: &str) -> Vec<String> {
+fn state_fingerprint(node: &TestNode, admin: &str) -> Vec<String> {
     let response = node.request("GET /metrics", &[&bearer(admin)], "");
     let names = ["hearth_store_state_hash", "hearth_raft_term"];
     let samples = response
@@ -493,9 +493,9 @@ fn state(node: &TestNode, admin: &str) -> Vec<String> {
 /// route needs a rule here.
 #[test]
 fn every_route_enforces_its_access_rule() {
-    let (node, _file) = node(&[]);
+    let (node, _file) = start_node(&[]);
     let response = node.get("/openapi.json");
-    let document = raw::json(&response).unwrap();
+    let document = raw::parse_json_body(&response).unwrap();
     let served = document["paths"]
         .as_object()
         .unwrap()
@@ -529,19 +529,19 @@ fn every_route_enforces_its_access_rule() {
         )),
         201
     );
-    let good = TOKENS[2].token();
+    let valid_token = TOKENS[2].token();
     let unknown = format!("hearth_{}_{}", "f".repeat(16), "f".repeat(64));
-    let wrong_secret = format!("{}0", &good[..good.len() - 1]);
-    let wrong = [unknown.as_str(), &wrong_secret, "hearth_1_2", "admin"];
+    let wrong_secret = format!("{}0", &valid_token[..valid_token.len() - 1]);
+    let invalid_tokens = [unknown.as_str(), &wrong_secret, "hearth_1_2", "admin"];
     let mut client = 0;
-    // Consecutive rejected requests are compared with the same state, which halves the scrapes.
-    let mut before = None;
+    // Consecutive rejected requests share one baseline state, which halves the number of metrics scrapes.
+    let mut state_before = None;
     for &(method, template, target, body, role, key_access, authorized_status) in ROUTE_RULES {
         let request = format!("{} {target}", method.to_ascii_uppercase());
         let mut check = |principal: &str, token: Option<&str>, expected: u16| {
             client += 1;
-            before = (expected == 401 || expected == 403)
-                .then(|| before.take().unwrap_or_else(|| state(&node, &admin)));
+            state_before = (expected == 401 || expected == 403)
+                .then(|| state_before.take().unwrap_or_else(|| state_fingerprint(&node, &admin)));
             let head = response_headers(&node, &request, body, token, client);
             assert_eq!(
                 status(&head),
@@ -553,10 +553,10 @@ fn every_route_enforces_its_access_rule() {
                 expected == 401,
                 "{head}"
             );
-            if let Some(before) = &before {
+            if let Some(state_before) = &state_before {
                 assert_eq!(
-                    state(&node, &admin),
-                    *before,
+                    state_fingerprint(&node, &admin),
+                    *state_before,
                     "{method} {template} as {principal} was rejected but changed the state"
                 );
             }
@@ -570,7 +570,7 @@ fn every_route_enforces_its_access_rule() {
                 401
             },
         );
-        for token in wrong {
+        for token in invalid_tokens {
             check(
                 token,
                 Some(token),
@@ -595,11 +595,11 @@ fn every_route_enforces_its_access_rule() {
     }
 }
 
-/// A request that reaches beyond a token's prefix is rejected, however it is encoded.
+/// A request for keys outside a token's prefix is rejected, regardless of its encoding.
 #[test]
 fn token_prefix_is_enforced_on_every_key_route() {
-    let (node, _file) = node(&[]);
-    let inside = TOKENS[3].token();
+    let (node, _file) = start_node(&[]);
+    let scoped_token = TOKENS[3].token();
     let txn = |key: &str, condition: &str| {
         format!(
             r#"{{"if":[{{"key":"{condition}","exists":false}}],"then":[{{"op":"get","key":"app/a"}}],"else":[{{"op":"get","key":"{key}"}}]}}"#
@@ -644,7 +644,7 @@ fn token_prefix_is_enforced_on_every_key_route() {
             403,
         ),
     ] {
-        let head = response_headers(&node, request, &body, Some(&inside), 1);
+        let head = response_headers(&node, request, &body, Some(&scoped_token), 1);
         assert_eq!(status(&head), expected, "{request} {body}: {head}");
     }
     // The internal keys that store tokens are inaccessible even to administrators.
@@ -671,7 +671,7 @@ fn create_token(node: &TestNode, body: &str) -> String {
         body,
     );
     assert!(response.starts_with("HTTP/1.1 201"), "{response}");
-    let body = raw::json(&response).unwrap();
+    let body = raw::parse_json_body(&response).unwrap();
     body["token"].as_str().unwrap().to_owned()
 }
 
@@ -679,17 +679,17 @@ fn create_token(node: &TestNode, body: &str) -> String {
 /// probe locks outside its prefix.
 #[test]
 fn revocation_aborts_in_flight_requests() {
-    let (node, _file) = node(&[]);
+    let (node, _file) = start_node(&[]);
     let admin = TOKENS[2].token();
     let send = |token: &str, request: &str| node.request(request, &[&bearer(token)], "");
-    let session = |token: &str| {
+    let open_session = |token: &str| {
         let opened = send(token, "POST /v1/sessions?ttl=1m");
-        let body = raw::json(&opened).unwrap();
+        let body = raw::parse_json_body(&opened).unwrap();
         body["session"].as_u64().unwrap()
     };
-    let holder = session(&admin);
-    let held = send(&admin, &format!("PUT /v1/locks/jobs?session={holder}"));
-    assert!(held.starts_with("HTTP/1.1 200"), "{held}");
+    let holder = open_session(&admin);
+    let acquire_response = send(&admin, &format!("PUT /v1/locks/jobs?session={holder}"));
+    assert!(acquire_response.starts_with("HTTP/1.1 200"), "{acquire_response}");
     let fenced = node.request(
         "DELETE /v1/kv/app/k",
         &[&bearer(&TOKENS[3].token()), "if-fence: jobs/1"],
@@ -698,30 +698,30 @@ fn revocation_aborts_in_flight_requests() {
     assert_eq!(status(&fenced), 403, "{fenced}");
 
     let token = create_token(&node, r#"{"name":"ci","role":"write"}"#);
-    let waiting = session(&token);
-    let mut slow = node.connect();
+    let waiting_session = open_session(&token);
+    let mut slow_writer = node.connect();
     let mut waiter = node.connect();
     let credentials = format!("host: x\r\nconnection: close\r\nauthorization: Bearer {token}\r\n");
     write!(
-        slow,
+        slow_writer,
         "PUT /v1/kv/late HTTP/1.1\r\n{credentials}expect: 100-continue\r\ncontent-length: 2\r\n\r\n"
     )
     .unwrap();
-    raw::read_until(&mut slow, "100 Continue\r\n\r\n").unwrap();
-    write!(slow, "v").unwrap();
+    raw::read_until(&mut slow_writer, "100 Continue\r\n\r\n").unwrap();
+    write!(slow_writer, "v").unwrap();
     write!(
         waiter,
-        "PUT /v1/locks/jobs?session={waiting}&wait=1m HTTP/1.1\r\n{credentials}\r\n"
+        "PUT /v1/locks/jobs?session={waiting_session}&wait=1m HTTP/1.1\r\n{credentials}\r\n"
     )
     .unwrap();
     let is_queued = || {
         send(&admin, "GET /v1/locks/jobs")
-            .contains(&format!(r#""waiting":[{{"session":{waiting},"#))
+            .contains(&format!(r#""waiting":[{{"session":{waiting_session},"#))
     };
-    node.until("the session waits for the lock", is_queued);
+    node.wait_until("the session waits for the lock", is_queued);
     assert_eq!(status(&send(&admin, "DELETE /v1/tokens/ci")), 204);
-    write!(slow, "v").unwrap();
-    let response = raw::read_to_end(&mut slow).unwrap();
+    write!(slow_writer, "v").unwrap();
+    let response = raw::read_to_end(&mut slow_writer).unwrap();
     assert!(
         response.contains("HTTP/1.1 401") && response.contains("www-authenticate: "),
         "{response}"
@@ -742,7 +742,7 @@ fn revocation_aborts_in_flight_requests() {
 
 #[test]
 fn revocation_rejects_token_and_closes_its_watches() {
-    let (node, _file) = node(&["--watch-heartbeat-interval", "50ms"]);
+    let (node, _file) = start_node(&["--watch-heartbeat-interval", "50ms"]);
     let admin = TOKENS[2].token();
     let token = create_token(&node, r#"{"name":"ci","role":"write"}"#);
     assert_eq!(
@@ -797,7 +797,7 @@ fn revocation_rejects_token_and_closes_its_watches() {
     );
 
     // Lists and watches omit the internal keys that store tokens.
-    let mut watch = node.send(raw::request("GET /v1/watch", &[&bearer(&token)], ""));
+    let mut watch = node.send(raw::format_request("GET /v1/watch", &[&bearer(&token)], ""));
     raw::read_until(&mut watch, ": watching\n").unwrap();
     create_token(&node, r#"{"name":"short","role":"read","ttl":"1ms"}"#);
     let listed = node.request("GET /v1/kv", &[&bearer(&token)], "");
@@ -837,21 +837,21 @@ fn revocation_rejects_token_and_closes_its_watches() {
 
 #[test]
 fn throttles_only_repeated_invalid_tokens_from_one_client() {
-    let (node, _file) = node(&[]);
-    let wrong = format!("hearth_{}_{}", "f".repeat(16), "f".repeat(64));
+    let (node, _file) = start_node(&[]);
+    let invalid_token = format!("hearth_{}_{}", "f".repeat(16), "f".repeat(64));
     for _ in 0..20 {
         assert_eq!(
-            status(&response_headers(&node, "GET /cpu", "", Some(&wrong), 7)),
+            status(&response_headers(&node, "GET /cpu", "", Some(&invalid_token), 7)),
             401
         );
     }
-    let throttled = response_headers(&node, "GET /cpu", "", Some(&wrong), 7);
+    let throttled = response_headers(&node, "GET /cpu", "", Some(&invalid_token), 7);
     assert!(
         status(&throttled) == 429 && throttled.contains("\r\nretry-after: "),
         "{throttled}"
     );
     assert_eq!(
-        status(&response_headers(&node, "GET /cpu", "", Some(&wrong), 8)),
+        status(&response_headers(&node, "GET /cpu", "", Some(&invalid_token), 8)),
         401
     );
     assert_eq!(
@@ -870,7 +870,7 @@ fn throttles_only_repeated_invalid_tokens_from_one_client() {
 #[test]
 fn admin_routes_are_served_only_on_admin_listener() {
     let admin_address = free_address().unwrap();
-    let (node, _file) = node(&["--http-admin-listen", &admin_address.to_string()]);
+    let (node, _file) = start_node(&["--http-admin-listen", &admin_address.to_string()]);
     let admin = TOKENS[2].token();
     for (path, public_status) in [
         ("/metrics", 404),
@@ -890,7 +890,7 @@ fn admin_routes_are_served_only_on_admin_listener() {
             public_status,
             "{path}"
         );
-        let request = raw::request(&format!("GET {path}"), &[&bearer(&admin)], "");
+        let request = raw::format_request(&format!("GET {path}"), &[&bearer(&admin)], "");
         assert_eq!(
             status(&raw::exchange(admin_address, request).unwrap()),
             200,
@@ -905,7 +905,7 @@ fn admin_routes_are_served_only_on_admin_listener() {
 
 #[test]
 fn reloads_token_file() {
-    let (node, file) = node(&[]);
+    let (node, file) = start_node(&[]);
     let reader = TOKENS[0].token();
     assert_eq!(
         status(&response_headers(&node, "GET /cpu", "", Some(&reader), 1)),
@@ -924,8 +924,8 @@ fn reloads_token_file() {
         status(&response_headers(&node, "GET /cpu", "", Some(&reader), 1)),
         200
     );
-    replace(&TOKENS[2].entry());
-    node.until("the removed token is rejected", || {
+    replace(&TOKENS[2].token_file_entry());
+    node.wait_until("the removed token is rejected", || {
         status(&response_headers(&node, "GET /cpu", "", Some(&reader), 1)) == 401
     });
 }

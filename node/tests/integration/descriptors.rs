@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use hearth_testing::http::raw;
 
-use crate::test_node::{TIMEOUT, TestNode, without_node};
+use crate::test_node::{TIMEOUT, TestNode, strip_node_label};
 
 /// File descriptor limit of the node. Without a connection limit, the idle clients would exhaust
 /// it.
@@ -27,7 +27,7 @@ fn exchange(stream: &mut TcpStream, request: &str, terminator: &str) -> String {
     ignore = "needs Linux: a listen backlog above 128"
 )]
 fn idle_clients_do_not_block_checkpoints() {
-    let node = TestNode::with_fd_limit(
+    let node = TestNode::start_with_fd_limit(
         FD_LIMIT,
         &[
             "--storage-checkpoint-interval",
@@ -35,33 +35,33 @@ fn idle_clients_do_not_block_checkpoints() {
             "--http-connections-max=20000",
         ],
     );
-    let mut first = node.connect();
-    let checkpoints = |stream: &mut TcpStream| {
+    let mut connection = node.connect();
+    let checkpoint_count = |stream: &mut TcpStream| {
         let text = exchange(
             stream,
             "GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n",
             "process_start_time_seconds ",
         );
-        let text = without_node(&text);
-        let count = "hearth_store_checkpoint_duration_seconds_count ";
+        let text = strip_node_label(&text);
+        let metric_prefix = "hearth_store_checkpoint_duration_seconds_count ";
         let line = text
             .lines()
-            .find_map(|line| line.strip_prefix(count))
+            .find_map(|line| line.strip_prefix(metric_prefix))
             .unwrap();
         line.trim().parse::<u64>().unwrap()
     };
-    let before = checkpoints(&mut first);
-    let address = first.peer_addr().unwrap();
+    let before = checkpoint_count(&mut connection);
+    let address = connection.peer_addr().unwrap();
     // Connections over the limit wait in the listen backlog, where they use none of the node's
     // descriptors.
     let idle_clients: Vec<TcpStream> = (0..IDLE_CLIENTS)
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
     let deadline = Instant::now() + TIMEOUT;
-    while checkpoints(&mut first) < before + 5 {
+    while checkpoint_count(&mut connection) < before + 5 {
         assert!(Instant::now() < deadline, "no checkpoints:\n{}", node.log());
         let put = "PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nv";
-        exchange(&mut first, put, "\"created\":");
+        exchange(&mut connection, put, "\"created\":");
     }
     node.await_log("http.connections_max");
     node.await_log("client connection limit reached");
@@ -70,8 +70,8 @@ fn idle_clients_do_not_block_checkpoints() {
 
 /// Starts a node under a descriptor limit, stops it, and returns the warnings and errors that it
 /// logged.
-fn warnings(limit: u32, flags: &[&str]) -> Vec<String> {
-    let mut node = TestNode::with_fd_limit(limit, &[flags, &["--log-slow-request=1h"]].concat());
+fn startup_warnings(limit: u32, flags: &[&str]) -> Vec<String> {
+    let mut node = TestNode::start_with_fd_limit(limit, &[flags, &["--log-slow-request=1h"]].concat());
     assert!(node.terminate().success());
     let log = node.log();
     let warnings = log
@@ -86,8 +86,8 @@ fn warnings(limit: u32, flags: &[&str]) -> Vec<String> {
 
 #[test]
 fn first_start_with_default_limits_logs_no_warning() {
-    assert_eq!(warnings(1024, &[]), [""; 0]);
-    assert_eq!(warnings(512, &["--http-admin-listen=127.0.0.1:0"]), [""; 0]);
+    assert_eq!(startup_warnings(1024, &[]), [""; 0]);
+    assert_eq!(startup_warnings(512, &["--http-admin-listen=127.0.0.1:0"]), [""; 0]);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn warns_only_about_configured_values_over_budget() {
             "local_program.running_max",
         ),
     ] {
-        let warnings = warnings(1024, &flags);
+        let warnings = startup_warnings(1024, &flags);
         assert!(
             matches!(&warnings[..], [only] if only.contains(key)),
             "{warnings:?}"
@@ -124,10 +124,10 @@ fn print_config_shows_the_derived_defaults() {
         .env_clear()
         .output();
     let printed = String::from_utf8(output.unwrap().stdout).unwrap();
-    let programs = if cfg!(target_os = "linux") { 192 } else { 128 };
+    let running_max = if cfg!(target_os = "linux") { 192 } else { 128 };
     assert!(printed.contains("\nconnections_max = 384\n"), "{printed}");
     assert!(
-        printed.contains(&format!("\nlocal_program_running_max = {programs}\n")),
+        printed.contains(&format!("\nlocal_program_running_max = {running_max}\n")),
         "{printed}"
     );
 }

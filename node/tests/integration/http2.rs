@@ -13,11 +13,11 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::test_node::{TIMEOUT, TestNode, with_blocked_program};
+use crate::test_node::{TIMEOUT, TestNode, start_with_blocked_program};
 
 /// An HTTP/2 client connection.
 struct Client {
-    requests: SendRequest<Bytes>,
+    sender: SendRequest<Bytes>,
     /// Task that drives the connection and returns its result.
     task: JoinHandle<Result<(), h2::Error>>,
 }
@@ -27,7 +27,7 @@ impl Client {
         let stream = TcpStream::connect(node.http).await.unwrap();
         let (requests, connection) = h2::client::handshake(stream).await.unwrap();
         Self {
-            requests,
+            sender: requests,
             task: tokio::spawn(connection),
         }
     }
@@ -39,7 +39,7 @@ impl Client {
             .uri(format!("http://x{path}"))
             .body(())
             .unwrap();
-        let mut ready = self.requests.clone().ready().await.unwrap();
+        let mut ready = self.sender.clone().ready().await.unwrap();
         let (response, mut send_stream) = ready.send_request(request, body.is_empty()).unwrap();
         if !body.is_empty() {
             send_stream
@@ -61,18 +61,18 @@ impl Client {
 }
 
 async fn read_body(mut body: RecvStream) -> String {
-    let mut all = Vec::new();
+    let mut bytes = Vec::new();
     while let Some(data) = timeout(TIMEOUT, body.data()).await.unwrap() {
         let data = data.unwrap();
         body.flow_control().release_capacity(data.len()).unwrap();
-        all.extend_from_slice(&data);
+        bytes.extend_from_slice(&data);
     }
-    String::from_utf8(all).unwrap()
+    String::from_utf8(bytes).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn responses_match_http_1() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let mut client = Client::connect(&node).await;
     // Larger than both flow-control windows.
     let value = "v".repeat(1_000_000);
@@ -110,7 +110,7 @@ async fn responses_match_http_1() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn slow_response_does_not_block_other_streams() {
-    let (node, blocker) = with_blocked_program(&[]);
+    let (node, blocker) = start_with_blocked_program(&[]);
     let mut client = Client::connect(&node).await;
     let slow = client.start_request("GET", "/local_program", "").await;
     node.await_metric("hearth_http_in_flight 2");
@@ -121,7 +121,7 @@ async fn slow_response_does_not_block_other_streams() {
 
 #[test]
 fn header_timeout_applies_to_preface() {
-    let node = TestNode::ready(&["--http-header-timeout", "1s"]);
+    let node = TestNode::start_ready(&["--http-header-timeout", "1s"]);
     for mut stream in ["P", "PRI * HTTP/2.0\r\n"].map(|start| node.send(start)) {
         let response = raw::read_to_end(&mut stream).unwrap();
         assert!(
@@ -131,7 +131,7 @@ fn header_timeout_applies_to_preface() {
     }
     // A fragmented HTTP/1 request that initially looks like the preface. This node has a longer
     // header timeout than the one above.
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let mut stream = node.connect();
     for chunk in [
         "P",
@@ -148,7 +148,7 @@ fn header_timeout_applies_to_preface() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn closes_idle_connection_and_keeps_busy_one() {
-    let node = TestNode::ready(&["--http-idle-timeout", "2s"]);
+    let node = TestNode::start_ready(&["--http-idle-timeout", "2s"]);
     let started = Instant::now();
     let (idle, mut busy) = (Client::connect(&node).await, Client::connect(&node).await);
     let mut last_request = Instant::now();
@@ -170,7 +170,7 @@ async fn closes_idle_connection_and_keeps_busy_one() {
 /// indefinitely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn disconnects_client_that_does_not_read() {
-    let node = TestNode::ready(&["--http-write-timeout", "300ms"]);
+    let node = TestNode::start_ready(&["--http-write-timeout", "300ms"]);
     let mut client = Client::connect(&node).await;
     assert_eq!(
         client
@@ -203,7 +203,7 @@ async fn disconnects_client_on_rapid_reset() {
         "--compute-local-program-args",
         "1",
     ];
-    let node = tokio::task::spawn_blocking(move || TestNode::ready(&flags))
+    let node = tokio::task::spawn_blocking(move || TestNode::start_ready(&flags))
         .await
         .unwrap();
     let client = Client::connect(&node).await;
@@ -215,7 +215,7 @@ async fn disconnects_client_on_rapid_reset() {
             "the connection is still open after {resets} resets"
         );
         let request = Request::get("http://x/local_program").body(()).unwrap();
-        let Ok(mut ready) = client.requests.clone().ready().await else {
+        let Ok(mut ready) = client.sender.clone().ready().await else {
             break;
         };
         let Ok((response, mut send_stream)) = ready.send_request(request, false) else {
@@ -226,14 +226,14 @@ async fn disconnects_client_on_rapid_reset() {
         drop(response);
         resets += 1;
     }
-    // Up to this many reset streams may be pending acceptance.
+    // The server tolerates this many reset streams that it has not yet accepted.
     assert!(resets > 20, "disconnected after only {resets} resets");
     assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn shutdown_drains_requests_and_sends_goaway() {
-    let (mut node, blocker) = with_blocked_program(&["--stop-timeout=2m"]);
+    let (mut node, blocker) = start_with_blocked_program(&["--stop-timeout=2m"]);
     let mut client = Client::connect(&node).await;
     let mut idle = Client::connect(&node).await;
     // Completes the handshake before the shutdown begins.
@@ -244,7 +244,7 @@ async fn shutdown_drains_requests_and_sends_goaway() {
     timeout(TIMEOUT, idle.task).await.unwrap().unwrap().unwrap();
     drop(blocker);
     assert_eq!(timeout(TIMEOUT, slow).await.unwrap().unwrap().status(), 200);
-    drop(client.requests);
+    drop(client.sender);
     client.task.await.unwrap().unwrap();
     assert!(shutdown.await.unwrap().success());
 }

@@ -8,8 +8,8 @@ use crate::test_node::TestNode;
 fn call(node: &TestNode, line: &str, headers: &[&str], body: &str) -> (u16, Value) {
     let response = node.request(line, headers, body);
     (
-        raw::status(&response).unwrap(),
-        raw::json(&response).unwrap_or_default(),
+        raw::parse_status(&response).unwrap(),
+        raw::parse_json_body(&response).unwrap_or_default(),
     )
 }
 
@@ -20,7 +20,7 @@ fn open_session(node: &TestNode) -> Value {
 /// The routes come from the OpenAPI document, so a new route is covered automatically.
 #[test]
 fn every_route_rejects_input_that_it_does_not_declare() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let document = call(&node, "GET /openapi.json", &[], "").1;
     let parameter = regex::Regex::new(r"\{\w+}").unwrap();
     let mut routes = 0;
@@ -73,7 +73,7 @@ fn every_route_rejects_input_that_it_does_not_declare() {
 
 #[test]
 fn every_write_honours_its_fence() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let (session, other) = (open_session(&node), open_session(&node));
     let token = call(
         &node,
@@ -124,7 +124,7 @@ fn every_write_honours_its_fence() {
 
 #[test]
 fn transactions_and_batches_attach_keys_to_sessions() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     for (line, field) in [("POST /v1/txn", "then"), ("POST /v1/batch", "operations")] {
         let session = open_session(&node);
         let put = |ttl: Option<&str>| {
@@ -150,7 +150,7 @@ fn transactions_and_batches_attach_keys_to_sessions() {
 
 #[test]
 fn delayed_idempotent_duplicate_does_not_revive_cancelled_wait() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let (holder, waiter) = (open_session(&node), open_session(&node));
     call(
         &node,
@@ -183,7 +183,7 @@ fn delayed_idempotent_duplicate_does_not_revive_cancelled_wait() {
 
 #[test]
 fn closing_the_connection_cancels_a_wait() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let (holder, waiter) = (open_session(&node), open_session(&node));
     call(
         &node,
@@ -192,24 +192,24 @@ fn closing_the_connection_cancels_a_wait() {
         "",
     );
     let is_queued = || call(&node, "GET /v1/locks/job", &[], "").1["waiting"] != json!([]);
-    let connection = node.send(raw::request(
+    let connection = node.send(raw::format_request(
         &format!("PUT /v1/elections/job?session={waiter}&wait=1h"),
         &[],
         "value",
     ));
-    node.until("the queue entry", is_queued);
+    node.wait_until("the session is queued for the lock", is_queued);
     drop(connection);
-    node.until("the cancellation", || !is_queued());
+    node.wait_until("the wait is cancelled", || !is_queued());
 }
 
 #[test]
 fn reads_succeed_on_an_idle_node_with_a_small_buffer_budget() {
-    let node = TestNode::ready(&["--http-buffer-bytes-max=2MiB"]);
+    let node = TestNode::start_ready(&["--http-buffer-bytes-max=2MiB"]);
     let (put, get) = (
         json!({"op": "put", "key": "k", "text": "v".repeat(20_000)}),
         json!({"op": "get", "key": "k"}),
     );
-    // The transaction reads more than the node could predict.
+    // The transaction reads a value that it has just written, so the node cannot estimate the response size in advance.
     let (_, txn) = call(
         &node,
         "POST /v1/txn",
@@ -234,9 +234,9 @@ fn reads_succeed_on_an_idle_node_with_a_small_buffer_budget() {
 
 #[test]
 fn lists_skip_internal_keys_in_both_directions() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     open_session(&node);
-    // Internal keys sort between the first two.
+    // Internal keys sort between the first two of these keys.
     for key in ["%00a", "%00z", "a"] {
         node.put_key(key, "");
     }

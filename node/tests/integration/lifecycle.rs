@@ -29,7 +29,7 @@ fn walk(path: &Path) -> Vec<PathBuf> {
 fn data_and_logs_are_accessible_only_to_owner() {
     let logs = tempfile::tempdir().unwrap();
     let logs = logs.path().join("logs");
-    let node = TestNode::ready_with_setup(&["--log-dir", logs.to_str().unwrap()], || {
+    let node = TestNode::start_with_setup(&["--log-dir", logs.to_str().unwrap()], || {
         umask(Mode::empty());
         Ok(())
     });
@@ -69,12 +69,12 @@ fn can_be_stopped_while_waiting_for_data_dir_lock() {
     let (mut node, _lock) = spawn_with_locked_data_dir();
     node.await_log("is still in use by another process");
     node.signal(Signal::TERM);
-    assert_eq!(node.exit_code(), Some(0));
+    assert_eq!(node.wait_exit_code(), Some(0));
 }
 
 #[test]
 fn shutdown_does_not_wait_for_state_to_load() {
-    let mut node = TestNode::ready(&[]);
+    let mut node = TestNode::start_ready(&[]);
     assert!(node.terminate().success());
     let manifest = node.data_dir().join("state/manifest");
     fs::remove_file(&manifest).unwrap();
@@ -89,19 +89,19 @@ fn shutdown_does_not_wait_for_state_to_load() {
     );
     node.spawn();
     // Fails until the FIFO has a reader.
-    let write = || {
+    let open_for_writing = || {
         File::options()
             .write(true)
             .custom_flags(libc::O_NONBLOCK)
             .open(&manifest)
     };
     let mut writer = None;
-    node.until("the node opens the manifest", || {
-        writer = write().ok();
+    node.wait_until("the node opens the manifest", || {
+        writer = open_for_writing().ok();
         writer.is_some()
     });
     node.signal(Signal::TERM);
-    assert_eq!(node.exit_code(), Some(0));
+    assert_eq!(node.wait_exit_code(), Some(0));
 }
 
 #[test]
@@ -117,12 +117,12 @@ fn survives_non_terminating_signals() {
     node.signal(Signal::INT);
     node.await_log("stopping");
     node.signal(Signal::HUP);
-    assert_eq!(node.exit_code(), Some(0));
+    assert_eq!(node.wait_exit_code(), Some(0));
 }
 
 #[test]
 fn second_interrupt_exits_immediately() {
-    let mut node = TestNode::ready(&["--stop-timeout=1h"]);
+    let mut node = TestNode::start_ready(&["--stop-timeout=1h"]);
     // The node waits for this request, which never completes.
     let mut client = node.connect();
     client
@@ -132,7 +132,7 @@ fn second_interrupt_exits_immediately() {
     node.signal(Signal::INT);
     node.await_log("stopping");
     node.signal(Signal::INT);
-    assert_eq!(node.exit_code(), Some(130));
+    assert_eq!(node.wait_exit_code(), Some(130));
 }
 
 #[test]
@@ -155,12 +155,12 @@ fn reaps_orphans_without_stealing_exit_statuses() {
         "--compute-local-program-args=-c",
         &format!("--compute-local-program-args={script}"),
     ];
-    let node = TestNode::ready_with_setup(&flags, || set_child_subreaper(Some(getpid())));
+    let node = TestNode::start_with_setup(&flags, || set_child_subreaper(Some(getpid())));
     assert!(node.get("/local_program").ends_with("\r\n\r\n42"));
     let orphan: i32 = fs::read_to_string(&file).unwrap().trim().parse().unwrap();
     kill_process(Pid::from_raw(orphan).unwrap(), Signal::KILL).unwrap();
     // A zombie would still be listed in /proc.
-    node.until("the orphan is reaped", || {
+    node.wait_until("the orphan is reaped", || {
         !Path::new(&format!("/proc/{orphan}")).exists()
     });
     // Reaping orphans must not consume the exit statuses of local programs.
@@ -226,16 +226,16 @@ fn check_config_reports_same_errors_as_startup() {
             fs::create_dir(&data_dir).unwrap();
             fs::write(path("owned/identity.json"), identity).unwrap();
         }
-        let mut all = vec!["--insecure", "--no-auth", "--peer-listen", "127.0.0.1:0"];
+        let mut all_args = vec!["--insecure", "--no-auth", "--peer-listen", "127.0.0.1:0"];
         if args[0] != "--data-dir" {
-            all.extend(["--data-dir", &data_dir]);
+            all_args.extend(["--data-dir", &data_dir]);
         }
         if args[0] != "--http-listen" {
-            all.extend(["--http-listen", "127.0.0.1:0"]);
+            all_args.extend(["--http-listen", "127.0.0.1:0"]);
         }
-        all.extend(args);
-        let start = hearthd(&all).stdout(Stdio::null()).output().unwrap();
-        let check = hearthd(&[&all[..], &["--check-config"]].concat())
+        all_args.extend(args);
+        let start = hearthd(&all_args).stdout(Stdio::null()).output().unwrap();
+        let check = hearthd(&[&all_args[..], &["--check-config"]].concat())
             .output()
             .unwrap();
         let stderr_text = String::from_utf8(start.stderr).unwrap();

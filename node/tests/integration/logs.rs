@@ -8,11 +8,11 @@ use hearth_testing::http::raw;
 use crate::test_node::{TIMEOUT, TestNode};
 
 /// Flag that logs one line per request.
-const ALL_REQUESTS: &str = "--log-level=info,hearth_node::http=debug";
+const LOG_ALL_REQUESTS_FLAG: &str = "--log-level=info,hearth_node::http=debug";
 
-/// Opens a log stream on a connection that closes with it, and reads up to `text`.
-fn follow(node: &TestNode, query: &str, text: &str) -> (TcpStream, String) {
-    let mut stream = node.send(raw::request(
+/// Opens a streaming log request on a dedicated connection and reads up to `text`.
+fn follow_logs(node: &TestNode, query: &str, text: &str) -> (TcpStream, String) {
+    let mut stream = node.send(raw::format_request(
         &format!("GET /v1/logs?follow=true&{query}"),
         &[],
         "",
@@ -29,13 +29,13 @@ fn send_request(node: &TestNode, id: &str) {
 
 #[test]
 fn followed_log_streams_until_shutdown() {
-    let mut node = TestNode::ready(&[
-        ALL_REQUESTS,
+    let mut node = TestNode::start_ready(&[
+        LOG_ALL_REQUESTS_FLAG,
         "--watch-heartbeat-interval=700ms",
         "--stop-timeout=30s",
     ]);
     send_request(&node, "before");
-    let (mut stream, initial) = follow(&node, "request_id=before", "\"request_id\":\"before\"");
+    let (mut stream, initial) = follow_logs(&node, "request_id=before", "\"request_id\":\"before\"");
     assert!(
         initial.contains("content-type: application/x-ndjson\r\n"),
         "{initial}"
@@ -65,8 +65,8 @@ fn followed_log_streams_until_shutdown() {
 
 #[test]
 fn slow_reader_is_notified_of_dropped_lines() {
-    let node = TestNode::ready(&[ALL_REQUESTS, "--log-recent-lines-max=10"]);
-    let (mut stream, _) = follow(&node, "level=debug", "\r\n\r\n");
+    let node = TestNode::start_ready(&[LOG_ALL_REQUESTS_FLAG, "--log-recent-lines-max=10"]);
+    let (mut stream, _) = follow_logs(&node, "level=debug", "\r\n\r\n");
     let reader = std::thread::spawn(move || raw::read_until(&mut stream, "\"missed\":").unwrap());
     let started = Instant::now();
     while !reader.is_finished() {
@@ -83,22 +83,22 @@ fn slow_reader_is_notified_of_dropped_lines() {
 
 #[test]
 fn stalled_reader_is_disconnected_and_releases_its_permit() {
-    let node = TestNode::ready(&[
-        ALL_REQUESTS,
+    let node = TestNode::start_ready(&[
+        LOG_ALL_REQUESTS_FLAG,
         "--http-write-timeout=300ms",
         "--log-readers-max=1",
     ]);
-    let (_blocked, _) = follow(&node, "", "\r\n\r\n");
+    let (_blocked, _) = follow_logs(&node, "", "\r\n\r\n");
     let rejected = node.get("/v1/logs");
     assert!(
         rejected.starts_with("HTTP/1.1 429") && rejected.contains("log.readers_max"),
         "{rejected}"
     );
     // The method is logged in full, so few requests fill the socket buffers.
-    let long = format!("{} /livez", "X".repeat(8000));
-    node.until("the blocked reader is disconnected", || {
+    let long_request_line = format!("{} /livez", "X".repeat(8000));
+    node.wait_until("the blocked reader is disconnected", || {
         for _ in 0..10 {
-            assert_eq!(raw::status(&node.request(&long, &[], "")).unwrap(), 405);
+            assert_eq!(raw::parse_status(&node.request(&long_request_line, &[], "")).unwrap(), 405);
         }
         node.get("/v1/logs?limit=1").starts_with("HTTP/1.1 200")
     });
@@ -108,12 +108,12 @@ fn stalled_reader_is_disconnected_and_releases_its_permit() {
 fn serves_logs_and_diagnostics_before_bootstrap() {
     // The other bootstrap node never starts.
     let flags = ["--initial-cluster=n1={peer},n2=127.0.0.1:1"];
-    let node = TestNode::start(&flags, "/livez");
+    let node = TestNode::start_until_ok(&flags, "/livez");
     let response = node.get("/v1/logs?limit=1");
     let (_, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(body.contains("\"node\":\"n1\""), "{response}");
     let response = node.get("/v1/diagnose");
-    let diagnosis = raw::json(&response).unwrap();
+    let diagnosis = raw::parse_json_body(&response).unwrap();
     let files = &diagnosis["files"];
     assert!(
         files["ready.txt"]

@@ -11,7 +11,7 @@ use hearth_testing::golden;
 use hearth_testing::http::raw;
 use regex::Regex;
 
-use crate::test_node::{TestNode, without_node};
+use crate::test_node::{TestNode, strip_node_label};
 
 const REFERENCE_HEADER: &str = "\
 # Metrics reference
@@ -27,7 +27,7 @@ come from requests, so cardinality is bounded. On Linux, a node also exports the
 ";
 
 /// The description of a metric family.
-struct Family {
+struct MetricFamily {
     kind: String,
     help: String,
     /// Label names, excluding those common to all families.
@@ -35,7 +35,7 @@ struct Family {
 }
 
 /// Parses the metric families, by name.
-fn families(metrics: &str) -> BTreeMap<String, Family> {
+fn parse_families(metrics: &str) -> BTreeMap<String, MetricFamily> {
     let label = Regex::new(r#"(\w+)=""#).unwrap();
     let mut all = BTreeMap::new();
     for family in metrics.split("# HELP ").skip(1) {
@@ -48,17 +48,17 @@ fn families(metrics: &str) -> BTreeMap<String, Family> {
             .filter(|label| !["le", "node"].contains(&label.as_str()))
             .collect();
         let (kind, help) = (kind.to_owned(), help.to_owned());
-        all.insert(name.to_owned(), Family { kind, help, labels });
+        all.insert(name.to_owned(), MetricFamily { kind, help, labels });
     }
     all
 }
 
 fn scrape(node: SocketAddr, headers: &[&str]) -> String {
-    without_node(&raw::exchange(node, raw::request("GET /metrics", headers, "")).unwrap())
+    strip_node_label(&raw::exchange(node, raw::format_request("GET /metrics", headers, "")).unwrap())
 }
 
 /// Returns the current value of a series.
-fn value(node: SocketAddr, series: &str) -> f64 {
+fn metric_value(node: SocketAddr, series: &str) -> f64 {
     let metrics = scrape(node, &[]);
     let value = metrics
         .lines()
@@ -80,7 +80,7 @@ fn secured_node() -> (TestNode, tempfile::TempDir) {
     let key = rcgen::KeyPair::generate().unwrap();
     let params = rcgen::CertificateParams::new(vec!["n1".to_owned()]).unwrap();
     let certificate = write("cert", &params.self_signed(&key).unwrap().pem());
-    let node = TestNode::ready(&[
+    let node = TestNode::start_ready(&[
         "--security-tokens",
         &write(
             "tokens",
@@ -109,24 +109,24 @@ fn metrics_reference_is_current() {
         &STABLE_LEADER_FLAGS[..],
         &["--trace-endpoint=http://127.0.0.1:9"],
     ];
-    let leader = TestNode::leader_of(2, &flags.concat());
+    let leader = TestNode::start_cluster(2, &flags.concat());
     let mut nodes = [0, 1].map(|i| leader.cluster.node(i).http);
     nodes.sort_by_key(|node| *node != leader.http);
     let mut served = BTreeMap::new();
     for node in nodes {
-        let request = |line, body| raw::exchange(node, raw::request(line, &[], body)).unwrap();
+        let request = |line, body| raw::exchange(node, raw::format_request(line, &[], body)).unwrap();
         // Some series appear only after their first observation.
         assert!(request("PUT /v1/kv/a", "x").starts_with("HTTP/1.1 20"));
         assert!(request("GET /v1/kv/a", "").starts_with("HTTP/1.1 200"));
-        served.extend(families(&scrape(node, &[])));
+        served.extend(parse_families(&scrape(node, &[])));
     }
     let (node, _files) = secured_node();
     let authorization = format!("authorization: Bearer {}", crate::test_node::token('1'));
-    served.extend(families(&scrape(node.http, &[&authorization])));
+    served.extend(parse_families(&scrape(node.http, &[&authorization])));
     served.retain(|name, _| name.starts_with("hearth_"));
 
     let mut page = REFERENCE_HEADER.to_owned();
-    for (name, Family { kind, help, labels }) in &served {
+    for (name, MetricFamily { kind, help, labels }) in &served {
         assert_eq!(
             name.ends_with("_total"),
             kind == "counter",
@@ -139,7 +139,7 @@ fn metrics_reference_is_current() {
     golden::compare("docs/reference/metrics.md", &page).unwrap();
 
     // Bootstrapping the cluster and serving the requests must have updated these metrics.
-    let total = |series: &str| nodes.iter().map(|node| value(*node, series)).sum::<f64>();
+    let total = |series: &str| nodes.iter().map(|node| metric_value(*node, series)).sum::<f64>();
     assert!(total("hearth_raft_elections_total") >= 1.0);
     assert!(total("hearth_raft_peer_connections{channel=\"append\"}") >= 1.0);
     assert!(total("hearth_raft_read_index_duration_seconds_count") >= 2.0);
@@ -151,21 +151,21 @@ fn metrics_reference_is_current() {
 #[test]
 fn rejection_is_counted_per_limit_and_includes_throttling_delay() {
     const REJECTIONS_MAX: u32 = 20;
-    let node = TestNode::ready(&["--watch-streams-max", "1"]);
+    let node = TestNode::start_ready(&["--watch-streams-max", "1"]);
     let mut stream = node.connect();
     stream
         .write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n")
         .unwrap();
     raw::read_until(&mut stream, ": watching\n").unwrap();
 
-    let rejected = "hearth_http_rejected_total{key=\"watch.streams_max\"}";
-    let seconds = "hearth_http_request_duration_seconds_sum{method=\"GET\",route=\"/v1/watch\"}";
-    let initial = value(node.http, seconds);
+    let rejected_series = "hearth_http_rejected_total{key=\"watch.streams_max\"}";
+    let duration_series = "hearth_http_request_duration_seconds_sum{method=\"GET\",route=\"/v1/watch\"}";
+    let initial = metric_value(node.http, duration_series);
     let mut client = node.connect();
     let mut rejections = 0;
     // A client that retries late, as on a busy machine, is not throttled. Each throttled request
     // takes almost a second.
-    while value(node.http, seconds) - initial < 0.5 {
+    while metric_value(node.http, duration_series) - initial < 0.5 {
         assert!(
             rejections < REJECTIONS_MAX,
             "the request duration does not include the delay of {rejections} rejections"
@@ -180,5 +180,5 @@ fn rejection_is_counted_per_limit_and_includes_throttling_delay() {
             rejections += 1;
         }
     }
-    assert!((value(node.http, rejected) - f64::from(rejections)).abs() < 0.5);
+    assert!((metric_value(node.http, rejected_series) - f64::from(rejections)).abs() < 0.5);
 }

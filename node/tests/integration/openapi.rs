@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::test_node::TestNode;
 
 /// Typical valid and mistyped inputs.
-const TEXTS: [&str; 49] = [
+const SAMPLE_INPUTS: [&str; 49] = [
     "",
     "0",
     "1",
@@ -54,7 +54,7 @@ const TEXTS: [&str; 49] = [
     "disk,leader",
     "cluster",
     "warn",
-    // Base64 that is canonical, has a nonzero trailing bit, and lacks padding.
+    // Base64 inputs: canonical, with a nonzero trailing bit, and without padding.
     "AP8=",
     "AP9=",
     "AP8",
@@ -68,9 +68,9 @@ const TEXTS: [&str; 49] = [
 
 /// Returns whether the input is subject to a constraint that a schema cannot express, such as
 /// mutually exclusive parameters or a name that must identify a member.
-fn is_beyond_schemas(name: &str, input: &str) -> bool {
+fn has_non_schema_constraint(name: &str, input: &str) -> bool {
     match name {
-        // Must be a member name, or an absolute or relative time, respectively.
+        // `node` must be a member name. `since` must be an absolute or relative time.
         "node" | "since" => true,
         // An empty value also means `true`, which a boolean schema cannot express.
         "verbose" => input.is_empty(),
@@ -89,15 +89,15 @@ fn is_beyond_schemas(name: &str, input: &str) -> bool {
 }
 
 /// A condition or a put requires exactly one of these fields.
-const ONE_OF: [&str; 4] = ["exists", "revision", "value", "text"];
+const ONE_OF_FIELDS: [&str; 4] = ["exists", "revision", "value", "text"];
 
-struct Document {
+struct OpenApiDocument {
     json: Value,
     /// Cache of compiled patterns, because compiling one takes longer than a request.
     patterns: RefCell<HashMap<String, Regex>>,
 }
 
-impl Document {
+impl OpenApiDocument {
     fn matches(&self, pattern: &str, text: &str) -> bool {
         let mut patterns = self.patterns.borrow_mut();
         patterns
@@ -201,7 +201,7 @@ impl Document {
 
 /// Returns the response status without reading the body, which may be an endless stream.
 fn status(node: &TestNode, request: &str) -> u16 {
-    raw::status(&raw::read_until(&mut node.send(request), "\r\n").unwrap()).unwrap()
+    raw::parse_status(&raw::read_until(&mut node.send(request), "\r\n").unwrap()).unwrap()
 }
 
 /// Returns whether the status indicates an invalid request.
@@ -209,9 +209,9 @@ fn is_rejected(status: u16) -> bool {
     matches!(status, 400 | 413 | 414 | 415)
 }
 
-fn document(node: &TestNode) -> Document {
-    Document {
-        json: raw::json(&node.get("/openapi.json")).unwrap(),
+fn fetch_document(node: &TestNode) -> OpenApiDocument {
+    OpenApiDocument {
+        json: raw::parse_json_body(&node.get("/openapi.json")).unwrap(),
         patterns: RefCell::default(),
     }
 }
@@ -224,8 +224,8 @@ fn parameter_validation_matches_schema() {
         "--request-timeout",
         "20ms",
     ];
-    let node = TestNode::ready(&flags);
-    let document = document(&node);
+    let node = TestNode::start_ready(&flags);
+    let document = fetch_document(&node);
     let (mut failures, mut cases) = (String::new(), 0);
     for (path, item) in document.json["paths"].as_object().unwrap() {
         for (method, operation) in item.as_object().unwrap() {
@@ -250,13 +250,13 @@ fn parameter_validation_matches_schema() {
                 let boundary_values = bounds
                     .flat_map(|bound| [bound.saturating_sub(1), bound, bound + 1])
                     .map(|bound| bound.to_string());
-                let longest = schema["maxLength"]
+                let length_max = schema["maxLength"]
                     .as_u64()
                     .map(|max| usize::try_from(max).unwrap());
-                let lengths = longest
+                let lengths = length_max
                     .into_iter()
                     .flat_map(|max| ["x".repeat(max), "x".repeat(max + 1)]);
-                for text in TEXTS
+                for text in SAMPLE_INPUTS
                     .map(str::to_owned)
                     .into_iter()
                     .chain(boundary_values)
@@ -264,9 +264,9 @@ fn parameter_validation_matches_schema() {
                 {
                     let is_header = parameter["in"] == "header";
                     // Header values are ASCII, and an empty header may be treated as absent.
-                    let is_short = path == "/v1/sessions" && text == "500ms";
-                    if is_short
-                        || is_beyond_schemas(name, &text)
+                    let is_ttl_too_short = path == "/v1/sessions" && text == "500ms";
+                    if is_ttl_too_short
+                        || has_non_schema_constraint(name, &text)
                         || is_header && (text.is_empty() || !text.is_ascii())
                     {
                         continue;
@@ -288,9 +288,9 @@ fn parameter_validation_matches_schema() {
                         } else {
                             "9999999"
                         };
-                        let join = if query.is_empty() { '?' } else { '&' };
+                        let separator = if query.is_empty() { '?' } else { '&' };
                         format!(
-                            "{query}{join}{}={value}",
+                            "{query}{separator}{}={value}",
                             required["name"].as_str().unwrap()
                         )
                     });
@@ -337,7 +337,7 @@ fn parameter_validation_matches_schema() {
 /// Covers newly added readiness checks automatically.
 #[test]
 fn every_readiness_check_can_be_excluded() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let response = node.get("/readyz?verbose");
     let checks: Vec<&str> = response
         .lines()
@@ -356,9 +356,9 @@ fn every_readiness_check_can_be_excluded() {
 #[test]
 fn body_validation_matches_schema() {
     let tokens = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tokens.toml");
-    let node = TestNode::ready(&["--security-tokens", tokens]);
+    let node = TestNode::start_ready(&["--security-tokens", tokens]);
     let admin = format!("Authorization: Bearer {}\r\n", crate::test_node::token('3'));
-    let document = document(&node);
+    let document = fetch_document(&node);
     let txn_body = |field: &str, item: Value| json!({ field: [item] });
     let batch_case = |operation: Value| {
         (
@@ -368,7 +368,7 @@ fn body_validation_matches_schema() {
             json!({ "operations": [operation] }),
         )
     };
-    let bases = [
+    let base_cases = [
         batch_case(
             json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b",
                    "exists": true}),
@@ -475,7 +475,7 @@ fn body_validation_matches_schema() {
         ),
     ];
     let long = |length: usize| Value::from("x".repeat(length));
-    let mut values: Vec<Value> = TEXTS.map(Value::from).to_vec();
+    let mut values: Vec<Value> = SAMPLE_INPUTS.map(Value::from).to_vec();
     values.extend([
         json!(null),
         json!(true),
@@ -490,7 +490,7 @@ fn body_validation_matches_schema() {
     ]);
     values.extend([256, 257, 1024, 1025].map(long));
     let (mut failures, mut cases) = (String::new(), 0);
-    for (method, path, schema, base) in bases {
+    for (method, path, schema, base) in base_cases {
         let schema = json!({"$ref": format!("#/components/schemas/{schema}")});
         let mut bodies = Vec::new();
         for pointer in json_pointers(&base, String::new()) {
@@ -499,8 +499,8 @@ fn body_validation_matches_schema() {
                 let mut body = base.clone();
                 *body.pointer_mut(&pointer).unwrap() = value.clone();
                 // Exactly one of these fields must be present.
-                let is_one_of = ONE_OF.contains(&name.as_str()) && value.is_null();
-                if !is_one_of && !is_beyond_schemas(&name, value.as_str().unwrap_or_default()) {
+                let is_one_of = ONE_OF_FIELDS.contains(&name.as_str()) && value.is_null();
+                if !is_one_of && !has_non_schema_constraint(&name, value.as_str().unwrap_or_default()) {
                     bodies.push(body);
                 }
             }
@@ -512,7 +512,7 @@ fn body_validation_matches_schema() {
                 };
                 match value {
                     Some(value) => _ = fields.insert(name.to_owned(), value),
-                    None if ONE_OF.contains(&name) => continue,
+                    None if ONE_OF_FIELDS.contains(&name) => continue,
                     None => _ = fields.remove(name),
                 }
                 bodies.push(body);

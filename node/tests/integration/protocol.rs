@@ -5,7 +5,7 @@ use std::net::Shutdown;
 
 use hearth_testing::http::raw;
 
-use crate::test_node::{TestNode, with_blocked_program};
+use crate::test_node::{TestNode, start_with_blocked_program};
 
 /// Connections that arrive faster than they are accepted wait in the listen backlog. If it is full,
 /// the client gets no response and retries after a second. Here that retry would fail too, because
@@ -17,7 +17,7 @@ use crate::test_node::{TestNode, with_blocked_program};
 )]
 fn backlog_holds_a_thousand_connections() {
     const CLIENTS: usize = 1000;
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     node.process().pause().unwrap();
     for address in [node.http, node.cluster.node(0).peer] {
         for queued in 0..CLIENTS {
@@ -32,7 +32,7 @@ fn backlog_holds_a_thousand_connections() {
 
 /// Sends a request that is rejected before its body has been read in full. Returns whether the
 /// connection is reusable, and checks that the `Connection` header agrees.
-fn is_kept_after_rejection(node: &TestNode, path: &str, bytes: usize) -> bool {
+fn is_reusable_after_rejection(node: &TestNode, path: &str, bytes: usize) -> bool {
     let mut stream = node.connect();
     let head = format!("PUT {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {bytes}\r\n\r\n");
     // The entire write must succeed, because a connection reset would lose the response.
@@ -48,8 +48,8 @@ fn is_kept_after_rejection(node: &TestNode, path: &str, bytes: usize) -> bool {
     stream
         .write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
         .unwrap();
-    let next = raw::read_to_end(&mut stream).unwrap();
-    assert!(next.contains("HTTP/1.1 200 OK\r\n"), "{next}");
+    let next_response = raw::read_to_end(&mut stream).unwrap();
+    assert!(next_response.contains("HTTP/1.1 200 OK\r\n"), "{next_response}");
     true
 }
 
@@ -57,21 +57,21 @@ fn is_kept_after_rejection(node: &TestNode, path: &str, bytes: usize) -> bool {
 /// close.
 #[test]
 fn early_rejection_is_readable_and_announces_close() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     for (path, bytes) in [
         ("/v1/kv/k?ttl=30", 1_000_000),
         ("/v1/kv/k", 1_048_577),
         ("/nowhere", 1_000_000),
     ] {
         for _ in 0..5 {
-            assert!(!is_kept_after_rejection(&node, path, bytes), "{path}");
+            assert!(!is_reusable_after_rejection(&node, path, bytes), "{path}");
         }
     }
     for (path, bytes) in [("/v1/kv/k?ttl=30", 10), ("/nowhere", 60_000)] {
         // The connection is kept only if the rest of the body arrives promptly, which a busy
         // machine may prevent.
         let kept = (0..20)
-            .filter(|_| is_kept_after_rejection(&node, path, bytes))
+            .filter(|_| is_reusable_after_rejection(&node, path, bytes))
             .take(5);
         assert_eq!(kept.count(), 5, "{path}");
     }
@@ -85,7 +85,7 @@ fn responds_after_client_half_close() {
         "--compute-local-program-args",
         "0.2",
     ];
-    let node = TestNode::ready(&flags);
+    let node = TestNode::start_ready(&flags);
     for request in [
         "GET /local_program HTTP/1.1\r\nhost: x\r\n\r\n",
         "PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nv",
@@ -118,10 +118,10 @@ fn logs_forwarded_client_only_from_trusted_proxy() {
             .to_owned()
     };
     let debug = ["--log-level", "debug", "--log-format", "json"];
-    let node = TestNode::ready(&[&debug[..], &["--http-proxies", "127.0.0.0/8"]].concat());
+    let node = TestNode::start_ready(&[&debug[..], &["--http-proxies", "127.0.0.0/8"]].concat());
     let line = logged_line(&node, "by-a-proxy");
     assert!(line.contains(r#""client":"198.51.100.7""#), "{line}");
-    let node = TestNode::ready(&debug);
+    let node = TestNode::start_ready(&debug);
     let line = logged_line(&node, "by-anybody");
     assert!(
         line.contains(r#""client":"127."#) && !line.contains("198.51"),
@@ -138,7 +138,7 @@ fn request_duration_includes_throttling_delay() {
         "--compute-local-program-waiting-max",
         "0",
     ];
-    let (node, _blocker) = with_blocked_program(&limits);
+    let (node, _blocker) = start_with_blocked_program(&limits);
     let mut busy = node.connect();
     let request = b"GET /local_program HTTP/1.1\r\nhost: x\r\n\r\n";
     busy.write_all(request).unwrap();
@@ -150,10 +150,10 @@ fn request_duration_includes_throttling_delay() {
         assert!(response.starts_with("HTTP/1.1 429"), "{response}");
     }
     let metrics = node.metrics();
-    let line = r#"hearth_http_request_duration_seconds_sum{method="GET",route="/local_program"} "#;
+    let series_prefix = r#"hearth_http_request_duration_seconds_sum{method="GET",route="/local_program"} "#;
     let sum = metrics
         .lines()
-        .find_map(|found| found.strip_prefix(line))
+        .find_map(|found| found.strip_prefix(series_prefix))
         .unwrap();
     // Each delay is one second, minus the time that this test takes to send the next request.
     assert!(

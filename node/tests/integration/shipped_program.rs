@@ -17,11 +17,10 @@ fn run(command: &mut Command) -> (ExitStatus, Duration) {
     (command.status().unwrap(), started.elapsed())
 }
 
-/// Longer than a run that does not wait, but shorter than the program's first wait.
-const PROMPT_RUN_MAX: Duration = Duration::from_millis(900);
+/// Time limit for a run that does not sleep. Shorter than the program's first sleep.
+const FAST_RUN_DURATION_MAX: Duration = Duration::from_millis(900);
 
-/// Maximum number of attempts to observe a prompt run. A busy machine delays some runs, but a
-/// program that waits is slow every time.
+/// Maximum number of attempts to observe a fast run. A busy machine delays some runs, but a program that sleeps is slow every time.
 const ATTEMPTS_MAX: usize = 20;
 
 fn assert_exits_promptly(command: &mut Command) {
@@ -31,7 +30,7 @@ fn assert_exits_promptly(command: &mut Command) {
             status.code().is_some_and(|code| (0..100).contains(&code)),
             "{status}"
         );
-        elapsed < PROMPT_RUN_MAX
+        elapsed < FAST_RUN_DURATION_MAX
     });
     assert!(is_prompt, "{command:?} did not exit promptly");
 }
@@ -70,7 +69,7 @@ fn waits_three_seconds_for_missing_lock_file() {
 
 #[test]
 fn stops_waiting_when_lock_file_appears() {
-    let is_shorter = (0..ATTEMPTS_MAX).any(|_| {
+    let exited_early = (0..ATTEMPTS_MAX).any(|_| {
         let directory = tempfile::tempdir().unwrap();
         let lock = directory.path().join("lock");
         let started = Instant::now();
@@ -86,7 +85,7 @@ fn stops_waiting_when_lock_file_appears() {
         started.elapsed() < Duration::from_millis(2900)
     });
     assert!(
-        is_shorter,
+        exited_early,
         "the program waited three seconds although the lock file existed"
     );
 }

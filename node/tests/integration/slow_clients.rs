@@ -16,7 +16,7 @@ fn read_until_closed(mut stream: TcpStream) -> String {
 
 #[test]
 fn slow_headers_time_out_without_blocking_other_clients() {
-    let node = TestNode::ready(&[
+    let node = TestNode::start_ready(&[
         "--http-header-timeout",
         "500ms",
         "--http-connections-max",
@@ -24,12 +24,12 @@ fn slow_headers_time_out_without_blocking_other_clients() {
     ]);
     let started = Instant::now();
     let mut slow: Vec<TcpStream> = (0..30).map(|_| node.connect()).collect();
-    let mut open = slow.len();
+    let mut open_count = slow.len();
     // Send one byte at a time, often enough that no individual read times out.
-    while open > 0 {
+    while open_count > 0 {
         assert!(
             started.elapsed() < TIMEOUT,
-            "{open} connections are still open"
+            "{open_count} connections are still open"
         );
         assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
         for stream in &mut slow {
@@ -42,7 +42,7 @@ fn slow_headers_time_out_without_blocking_other_clients() {
                 .unwrap();
             let has_response = matches!(stream.read(&mut [0; 512]), Ok(length) if length > 0);
             if has_response {
-                open -= 1;
+                open_count -= 1;
             }
             !has_response
         });
@@ -55,12 +55,12 @@ fn slow_headers_time_out_without_blocking_other_clients() {
 
 #[test]
 fn closes_idle_connections_and_keeps_busy_ones() {
-    let node = TestNode::ready(&["--http-idle-timeout", "2s"]);
+    let node = TestNode::start_ready(&["--http-idle-timeout", "2s"]);
     let started = Instant::now();
     let (silent, mut busy) = (node.connect(), node.connect());
-    let watcher = std::thread::spawn(move || read_until_closed(silent));
+    let idle_reader = std::thread::spawn(move || read_until_closed(silent));
     let mut last_request = Instant::now();
-    while !watcher.is_finished() {
+    while !idle_reader.is_finished() {
         if last_request.elapsed() > Duration::from_secs(1) {
             // The test itself was delayed, so this connection may also have become idle.
             busy = node.connect();
@@ -72,7 +72,7 @@ fn closes_idle_connections_and_keeps_busy_ones() {
         assert!(started.elapsed() < TIMEOUT);
         std::thread::sleep(Duration::from_millis(30));
     }
-    assert_eq!(watcher.join().unwrap(), "");
+    assert_eq!(idle_reader.join().unwrap(), "");
     assert!(started.elapsed() >= Duration::from_secs(2));
     assert_eq!(
         read_until_closed(busy),
@@ -84,7 +84,7 @@ fn closes_idle_connections_and_keeps_busy_ones() {
 #[test]
 fn evicts_idle_connections_at_connection_limit() {
     // The default idle timeout is longer than this test may take.
-    let node = TestNode::ready(&["--http-connections-max", "32"]);
+    let node = TestNode::start_ready(&["--http-connections-max", "32"]);
     let idle: Vec<TcpStream> = (0..32).map(|_| node.connect()).collect();
     let started = Instant::now();
     assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
@@ -98,7 +98,7 @@ fn evicts_idle_connections_at_connection_limit() {
 
 #[test]
 fn disconnects_client_that_does_not_read() {
-    let node = TestNode::ready(&["--http-write-timeout", "300ms"]);
+    let node = TestNode::start_ready(&["--http-write-timeout", "300ms"]);
     let value = "v".repeat(1024 * 1024);
     assert!(node.put_key("big", &value).starts_with("HTTP/1.1 201"));
     let mut greedy = node.connect();
@@ -113,7 +113,7 @@ fn disconnects_client_that_does_not_read() {
 
 #[test]
 fn oversized_body_is_rejected_without_connection_reset() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let mut stream = node.connect();
     let head = "PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ncontent-length: 4000000\r\n\r\n";
     stream.write_all(head.as_bytes()).unwrap();
@@ -131,7 +131,7 @@ fn oversized_body_is_rejected_without_connection_reset() {
 
 #[test]
 fn pipelined_requests_and_trailing_garbage_get_ordered_responses() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let mut stream = node.connect();
     let request =
         |id: u32| format!("GET /livez HTTP/1.1\r\nhost: x\r\nx-request-id: ahead-{id}\r\n\r\n");
@@ -154,7 +154,7 @@ fn pipelined_requests_and_trailing_garbage_get_ordered_responses() {
 /// The contents of a value are never mistaken for a protocol-level error response.
 #[test]
 fn values_resembling_error_responses_are_returned_unchanged() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let line = "HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n";
     let value = line.repeat(1024 * 1024 / line.len());
     assert!(node.put_key("sly", &value).starts_with("HTTP/1.1 201"));
@@ -183,7 +183,7 @@ fn overloaded_node_rejects_write_before_reading_body() {
         "--request-timeout",
         "1m",
     ];
-    let leader = TestNode::leader_of(3, &flags);
+    let leader = TestNode::start_cluster(3, &flags);
     leader.peers().for_each(|peer| peer.pause().unwrap());
     // This write is proposed but cannot commit, so it holds the only write permit.
     let mut stuck = leader.connect();
@@ -223,15 +223,15 @@ fn overloaded_node_rejects_write_before_reading_body() {
     );
     // Other clients are rejected immediately. A busy machine delays some responses, but throttling
     // would delay all of them.
-    let prompt_max = Duration::from_millis(900);
-    let is_prompt = (0..10).any(|_| send_rejected(&mut leader.connect()) < prompt_max);
+    let unthrottled_latency_max = Duration::from_millis(900);
+    let is_prompt = (0..10).any(|_| send_rejected(&mut leader.connect()) < unthrottled_latency_max);
     assert!(
         is_prompt,
         "the first rejection on a connection was throttled"
     );
     let is_unthrottled = (0..10).any(|_| {
         std::thread::sleep(Duration::from_millis(1001));
-        send_rejected(&mut stream) < prompt_max
+        send_rejected(&mut stream) < unthrottled_latency_max
     });
     assert!(
         is_unthrottled,
@@ -244,7 +244,7 @@ fn overloaded_node_rejects_write_before_reading_body() {
 /// clients disconnect.
 #[test]
 fn memory_for_bodies_is_bounded() {
-    let node = TestNode::ready(&[
+    let node = TestNode::start_ready(&[
         "--http-buffer-bytes-max",
         "4MiB",
         "--http-waiting-timeout",
@@ -252,7 +252,7 @@ fn memory_for_bodies_is_bounded() {
     ]);
     let value = "v".repeat(1_000_000);
     assert!(node.put_key("a", &value).starts_with("HTTP/1.1 201"));
-    let mut greedy: VecDeque<TcpStream> = VecDeque::new();
+    let mut stalled_uploads: VecDeque<TcpStream> = VecDeque::new();
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let mut stream = node.connect();
@@ -261,9 +261,9 @@ fn memory_for_bodies_is_bounded() {
         let _ = stream
             .write_all(b"PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n");
         let _ = stream.write_all(&value.as_bytes()[..999_000]);
-        greedy.push_back(stream);
-        if greedy.len() > 8 {
-            greedy.pop_front();
+        stalled_uploads.push_back(stream);
+        if stalled_uploads.len() > 8 {
+            stalled_uploads.pop_front();
         }
         let response = node.put_key("b", &value);
         if response.starts_with("HTTP/1.1 429") {
@@ -278,7 +278,7 @@ fn memory_for_bodies_is_bounded() {
             .starts_with("HTTP/1.1 201")
     );
     assert!(node.get("/v1/kv/small").starts_with("HTTP/1.1 200"));
-    drop(greedy);
+    drop(stalled_uploads);
     while !node.put_key("b", &value).starts_with("HTTP/1.1 20") {
         assert!(
             Instant::now() < deadline,
@@ -295,7 +295,7 @@ fn memory_for_bodies_is_bounded() {
 
 #[test]
 fn backups_have_concurrency_limit_and_write_timeout() {
-    let node = TestNode::ready(&["--http-write-timeout", "2s"]);
+    let node = TestNode::start_ready(&["--http-write-timeout", "2s"]);
     let value = "v".repeat(1024 * 1024);
     // More data than the socket buffers hold.
     for key in 0..24 {

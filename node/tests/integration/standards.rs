@@ -518,16 +518,16 @@ fn statuses(responses: &str) -> Vec<u16> {
 
 #[test]
 fn responses_conform_to_rfcs() {
-    let node = TestNode::ready(&["--http-cors-origins", "https://app.example"]);
+    let node = TestNode::start_ready(&["--http-cors-origins", "https://app.example"]);
     let mut failures = String::new();
-    for (section, rule, sent, expected, required, forbidden) in CASES {
+    for (section, rule, request, expected, required, forbidden) in CASES {
         let revision = node.get("/v1/kv/p");
         let revision = revision
             .split("etag: \"")
             .nth(1)
             .and_then(|rest| rest.split('"').next());
-        let sent = sent.replace("$REVISION", revision.unwrap_or("0"));
-        let mut stream = node.send(&sent);
+        let request = request.replace("$REVISION", revision.unwrap_or("0"));
+        let mut stream = node.send(&request);
         let is_incomplete =
             |received: &[u8]| statuses(&String::from_utf8_lossy(received)).len() < expected.len();
         let mut responses = raw::read_while(&mut stream, is_incomplete).unwrap();
@@ -542,7 +542,7 @@ fn responses_conform_to_rfcs() {
             && !forbidden.iter().any(|text| responses.contains(text));
         if !is_correct {
             failures.push_str(&format!(
-                "RFC {section}: {rule}: expected {expected:?} {required:?}\n> {sent:?}\n< \
+                "RFC {section}: {rule}: expected {expected:?} {required:?}\n> {request:?}\n< \
                  {responses:?}\n"
             ));
         }
@@ -553,7 +553,7 @@ fn responses_conform_to_rfcs() {
 /// RFC 9112, section 3: a request target that is longer than the server will parse.
 #[test]
 fn overlong_target_returns_414() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let long = "x".repeat(9000);
     assert!(
         node.get(&format!("/v1/kv/{long}"))
@@ -564,7 +564,7 @@ fn overlong_target_returns_414() {
 /// RFC 9112, section 6.3: a body that lacks its final bytes or its last chunk is incomplete.
 #[test]
 fn truncated_body_is_not_stored() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     for (key, body) in [
         ("counted", "Content-Length: 5\r\n\r\nabc"),
         ("chunked", "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n"),
@@ -585,7 +585,7 @@ fn truncated_body_is_not_stored() {
 /// RFC 9110, section 10.1.1: the client may wait for `100 Continue` before sending the body.
 #[test]
 fn sends_100_continue_before_reading_body() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let mut stream = node.connect();
     let head = "PUT /v1/kv/a HTTP/1.1\r\n\
         Host: x\r\n\

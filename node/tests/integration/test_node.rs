@@ -1,4 +1,4 @@
-//! A blocking view of the test kit's [`Cluster`], for tests that use raw sockets. Failures panic.
+//! A blocking wrapper around the test harness's [`Cluster`], for tests that use raw sockets. Panics on failure.
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
@@ -16,7 +16,7 @@ use tempfile::TempPath;
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Removes the `node` label, which is the same on every line, from the output of `/metrics`.
-pub fn without_node(metrics: &str) -> String {
+pub fn strip_node_label(metrics: &str) -> String {
     let (_, rest) = metrics
         .split_once("node=\"")
         .expect("every line has a node label");
@@ -37,7 +37,7 @@ impl TestNode {
     /// Prepares a single node without starting it. In `flags`, `{peer}` stands for its peer
     /// address.
     pub fn new(flags: &[&str]) -> Self {
-        let mut cluster = prepare(1, &[]);
+        let mut cluster = prepare_cluster(1, &[]);
         let (http, peer) = (cluster.node(0).http, cluster.node(0).peer.to_string());
         // A single node has defaults for these flags, and some tests set their own values.
         for argument in ["--name", "n1", "--initial-cluster", &format!("n1={peer}")] {
@@ -54,21 +54,21 @@ impl TestNode {
     }
 
     /// Starts a single node and waits until it is ready.
-    pub fn ready(flags: &[&str]) -> Self {
-        Self::start(flags, "/readyz")
+    pub fn start_ready(flags: &[&str]) -> Self {
+        Self::start_until_ok(flags, "/readyz")
     }
 
     /// Starts a single node and waits until `GET path` returns 200.
-    pub fn start(flags: &[&str], path: &str) -> Self {
+    pub fn start_until_ok(flags: &[&str], path: &str) -> Self {
         let mut node = Self::new(flags);
         node.spawn();
         node.await_ok(path);
         node
     }
 
-    /// Like [`TestNode::ready`], but calls `setup` between fork and exec. `setup` must not allocate
+    /// Like [`TestNode::start_ready`], but calls `setup` between fork and exec. `setup` must not allocate
     /// or lock.
-    pub fn ready_with_setup(
+    pub fn start_with_setup(
         flags: &[&str],
         mut setup: impl FnMut() -> rustix::io::Result<()> + Send + Sync + 'static,
     ) -> Self {
@@ -86,10 +86,10 @@ impl TestNode {
         node
     }
 
-    /// Like [`TestNode::ready`], with a hard limit on file descriptors.
-    pub fn with_fd_limit(limit: u32, flags: &[&str]) -> Self {
+    /// Like [`TestNode::start_ready`], with a hard limit on file descriptors.
+    pub fn start_with_fd_limit(limit: u32, flags: &[&str]) -> Self {
         let limit = Some(limit.into());
-        Self::ready_with_setup(flags, move || {
+        Self::start_with_setup(flags, move || {
             setrlimit(
                 Resource::Nofile,
                 Rlimit {
@@ -101,10 +101,10 @@ impl TestNode {
     }
 
     /// Starts a cluster and waits until it is ready. Requests go to the leader.
-    pub fn leader_of(nodes: usize, flags: &[&str]) -> Self {
-        let mut cluster = prepare(nodes, flags);
+    pub fn start_cluster(nodes: usize, flags: &[&str]) -> Self {
+        let mut cluster = prepare_cluster(nodes, flags);
         block_on(cluster.restart_all()).unwrap();
-        block_on(cluster.wait_addresses()).unwrap();
+        block_on(cluster.wait_addresses_committed()).unwrap();
         let index = block_on(cluster.leader()).unwrap();
         Self {
             http: cluster.node(index).http,
@@ -141,7 +141,7 @@ impl TestNode {
     }
 
     /// Waits for the process to exit.
-    pub fn exit_code(&mut self) -> Option<i32> {
+    pub fn wait_exit_code(&mut self) -> Option<i32> {
         block_on(self.cluster.wait_stopped(self.index))
             .unwrap()
             .code()
@@ -162,18 +162,18 @@ impl TestNode {
     }
 
     /// Waits until `condition` holds. On timeout, the panic message includes the log.
-    pub fn until(&self, description: &str, mut condition: impl FnMut() -> bool) {
+    pub fn wait_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
         let poll = async || if condition() { Ok(()) } else { Err(self.log()) };
         block_on(wait::until(TIMEOUT, description, poll)).unwrap();
     }
 
     pub fn await_log(&self, text: &str) {
-        self.until(text, || self.log().contains(text));
+        self.wait_until(text, || self.log().contains(text));
     }
 
     /// Waits until [`TestNode::metrics`] contains exactly this line.
     pub fn await_metric(&self, line: &str) {
-        self.until(line, || self.metrics().lines().any(|found| found == line));
+        self.wait_until(line, || self.metrics().lines().any(|found| found == line));
     }
 
     pub fn connect(&self) -> TcpStream {
@@ -187,7 +187,7 @@ impl TestNode {
 
     /// Sends a [`raw::request`] and returns the whole response.
     pub fn request(&self, line: &str, headers: &[&str], body: &str) -> String {
-        raw::exchange(self.http, raw::request(line, headers, body)).unwrap()
+        raw::exchange(self.http, raw::format_request(line, headers, body)).unwrap()
     }
 
     pub fn get(&self, path: &str) -> String {
@@ -200,11 +200,11 @@ impl TestNode {
 
     /// Returns the response to `GET /metrics` without the `node` label.
     pub fn metrics(&self) -> String {
-        without_node(&self.get("/metrics"))
+        strip_node_label(&self.get("/metrics"))
     }
 }
 
-fn prepare(nodes: usize, flags: &[&str]) -> Cluster {
+fn prepare_cluster(nodes: usize, flags: &[&str]) -> Cluster {
     binary::use_hearthd(Path::new(env!("CARGO_BIN_EXE_hearthd"))).unwrap();
     let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     Cluster::prepare(Options {
@@ -215,9 +215,7 @@ fn prepare(nodes: usize, flags: &[&str]) -> Cluster {
     .unwrap()
 }
 
-/// Runs `future` on a temporary runtime. Dropping the runtime closes the kit's pooled connections,
-/// which would otherwise count towards the node's limits. An async caller needs a multi-threaded
-/// runtime.
+/// Runs `future` on a temporary runtime. Dropping the runtime closes the harness's pooled connections, which would otherwise count towards the node's limits. An async caller needs a multi-threaded runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::task::block_in_place(|| {
         tokio::runtime::Builder::new_current_thread()
@@ -229,7 +227,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Starts a node on which `GET /local_program` stays in flight until the returned path is dropped.
-pub fn with_blocked_program(flags: &[&str]) -> (TestNode, TempPath) {
+pub fn start_with_blocked_program(flags: &[&str]) -> (TestNode, TempPath) {
     let blocker = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     let script = format!(
         "while [ -e '{}' ]; do /bin/sleep 0.05; done",
@@ -241,7 +239,7 @@ pub fn with_blocked_program(flags: &[&str]) -> (TestNode, TempPath) {
         &format!("--compute-local-program-args={script}"),
         "--compute-local-program-timeout=2m",
     ];
-    (TestNode::ready(&[&program, flags].concat()), blocker)
+    (TestNode::start_ready(&[&program, flags].concat()), blocker)
 }
 
 /// Returns a token whose ID and secret consist entirely of `digit`.

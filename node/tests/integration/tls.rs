@@ -15,7 +15,7 @@ use crate::test_node::TestNode;
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
-fn ca(name: &str) -> Ca {
+fn new_ca(name: &str) -> Ca {
     let mut params = CertificateParams::new(vec![]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -23,7 +23,7 @@ fn ca(name: &str) -> Ca {
 }
 
 /// Returns a PEM certificate signed by `ca`, and its key.
-fn certificate(
+fn issue_certificate(
     ca: &Ca,
     names: &[&str],
     subject: &[(DnType, &str)],
@@ -45,9 +45,9 @@ fn certificate(
 }
 
 /// The TLS files of a node. Each file is replaced atomically by a rename.
-struct Files(TempDir);
+struct TlsFiles(TempDir);
 
-impl Files {
+impl TlsFiles {
     fn path(&self, name: &str) -> String {
         self.0.path().join(name).to_str().unwrap().to_owned()
     }
@@ -58,8 +58,8 @@ impl Files {
         std::fs::rename(new, self.path(name)).unwrap();
     }
 
-    fn write_server(&self, ca: &Ca) {
-        let (certificate, key) = certificate(
+    fn write_server_certificate(&self, ca: &Ca) {
+        let (certificate, key) = issue_certificate(
             ca,
             &["node.example"],
             &[],
@@ -70,9 +70,9 @@ impl Files {
     }
 }
 
-fn node(ca: &Ca, client_ca: &Ca) -> (TestNode, Files) {
-    let files = Files(tempfile::tempdir().unwrap());
-    files.write_server(ca);
+fn start_tls_node(ca: &Ca, client_ca: &Ca) -> (TestNode, TlsFiles) {
+    let files = TlsFiles(tempfile::tempdir().unwrap());
+    files.write_server_certificate(ca);
     files.write("clients", &client_ca.pem());
     let mut node = TestNode::new(&[
         "--security-tls-cert",
@@ -89,7 +89,7 @@ fn node(ca: &Ca, client_ca: &Ca) -> (TestNode, Files) {
     (node, files)
 }
 
-fn client(roots: &[&Ca], identity: Option<(String, KeyPair)>) -> Arc<ClientConfig> {
+fn client_config(roots: &[&Ca], identity: Option<(String, KeyPair)>) -> Arc<ClientConfig> {
     let mut store = RootCertStore::empty();
     roots
         .iter()
@@ -136,14 +136,14 @@ fn https_get(
 
 #[test]
 fn certificates_authenticate_both_sides() {
-    let (ca, clients) = (ca("servers"), ca("clients"));
-    let (node, _files) = node(&ca, &clients);
+    let (ca, clients) = (new_ca("servers"), new_ca("clients"));
+    let (node, _files) = start_tls_node(&ca, &clients);
     let identity = |role: &str| {
         let subject = [
             (DnType::CommonName, "alice"),
             (DnType::OrganizationalUnitName, role),
         ];
-        Some(certificate(
+        Some(issue_certificate(
             &clients,
             &[],
             &subject,
@@ -158,20 +158,20 @@ fn certificates_authenticate_both_sides() {
         (identity("admin"), "/v1/logs", "200"),
         (identity("root"), "/cpu", "401"),
     ] {
-        let (response, _) = https_get(&node, &client(&[&ca], identity), path).unwrap();
+        let (response, _) = https_get(&node, &client_config(&[&ca], identity), path).unwrap();
         assert!(
             response.starts_with(&format!("HTTP/1.1 {expected}")),
             "{path}: {response}"
         );
     }
     // A certificate that is not signed by a client CA is rejected.
-    let untrusted = certificate(
+    let untrusted = issue_certificate(
         &ca,
         &[],
         &[(DnType::CommonName, "mallory")],
         ExtendedKeyUsagePurpose::ClientAuth,
     );
-    assert!(https_get(&node, &client(&[&ca], Some(untrusted)), "/livez").is_err());
+    assert!(https_get(&node, &client_config(&[&ca], Some(untrusted)), "/livez").is_err());
     // A plaintext client receives an explanatory error.
     let response = node.get("/livez");
     assert!(
@@ -184,14 +184,14 @@ fn certificates_authenticate_both_sides() {
 /// session established under the old CA can no longer be resumed.
 #[test]
 fn rotates_ca_without_restart() {
-    let (old, new) = (ca("old"), ca("new"));
-    let (node, files) = node(&old, &old);
+    let (old, new) = (new_ca("old"), new_ca("new"));
+    let (node, files) = start_tls_node(&old, &old);
     let identity = |ca: &Ca| {
         let subject = [
             (DnType::CommonName, "alice"),
             (DnType::OrganizationalUnitName, "read"),
         ];
-        Some(certificate(
+        Some(issue_certificate(
             ca,
             &[],
             &subject,
@@ -199,8 +199,8 @@ fn rotates_ca_without_restart() {
         ))
     };
     let (old_client, new_client) = (
-        client(&[&old, &new], identity(&old)),
-        client(&[&old, &new], identity(&new)),
+        client_config(&[&old, &new], identity(&old)),
+        client_config(&[&old, &new], identity(&new)),
     );
     let authenticate = |client: &Arc<ClientConfig>| match https_get(&node, client, "/cpu") {
         Ok((response, handshake)) => response.starts_with("HTTP/1.1 200").then_some(handshake),
@@ -215,19 +215,19 @@ fn rotates_ca_without_restart() {
 
     files.write("clients", &(old.pem() + &new.pem()));
     node.signal(rustix::process::Signal::HUP);
-    node.until("the new CA is accepted", || {
+    node.wait_until("the new CA is accepted", || {
         authenticate(&new_client).is_some()
     });
     assert!(authenticate(&old_client).is_some());
 
-    files.write_server(&new);
+    files.write_server_certificate(&new);
     files.write("clients", &new.pem());
-    node.until("the old CA is rejected", || {
+    node.wait_until("the old CA is rejected", || {
         authenticate(&old_client).is_none()
     });
     assert!(authenticate(&new_client).is_some());
     // The server certificate changes too, possibly only after another reload. Using a new client
     // each time prevents session resumption.
-    let is_rejected = || https_get(&node, &client(&[&old], identity(&new)), "/livez").is_err();
-    node.until("the old certificate is replaced", is_rejected);
+    let is_rejected = || https_get(&node, &client_config(&[&old], identity(&new)), "/livez").is_err();
+    node.wait_until("the old certificate is replaced", is_rejected);
 }

@@ -83,7 +83,7 @@ fn responses_match_transcripts() {
     let files = Mutex::new(files);
     let replay = || {
         std::iter::from_fn(|| files.lock().unwrap().pop())
-            .map(|file| difference(&file))
+            .map(|file| replay_and_diff(&file))
             .collect::<String>()
     };
     let differences = std::thread::scope(|scope| {
@@ -100,7 +100,7 @@ fn responses_match_transcripts() {
 
 /// Replays `file` and returns a unified diff, which is empty if the responses match or the file was
 /// rewritten.
-fn difference(file: &Path) -> String {
+fn replay_and_diff(file: &Path) -> String {
     let expected = std::fs::read_to_string(file).unwrap();
     let actual = Transcript::default().replay(&expected);
     if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") && actual != expected
@@ -116,10 +116,7 @@ fn difference(file: &Path) -> String {
         .to_string()
 }
 
-/// Error codes that a transcript cannot trigger. These need an internal error, a cluster
-/// bootstrapped by the previous release, a member that is still catching up, concurrent membership
-/// changes or corrupted state. `src/http/problem.rs` covers their bodies. The last three codes need
-/// too many requests. The cluster tests cover interrupted waits.
+/// Error codes that a transcript cannot trigger. The cluster tests cover `wait_interrupted`. The next five need an internal error, a cluster bootstrapped by the previous release, a member that is still catching up, concurrent membership changes or corrupted state, so `src/http/problem.rs` tests their bodies. The last three need too many requests.
 const WITHOUT_TRANSCRIPT: [&str; 9] = [
     "wait_interrupted",
     "internal",
@@ -134,18 +131,18 @@ const WITHOUT_TRANSCRIPT: [&str; 9] = [
 
 #[test]
 fn every_error_has_a_transcript() {
-    let node = TestNode::ready(&[]);
+    let node = TestNode::start_ready(&[]);
     let response = node.get("/openapi.json");
-    let document = raw::json(&response).unwrap();
+    let document = raw::parse_json_body(&response).unwrap();
     let codes = document["components"]["schemas"]["Code"]["enum"]
         .as_array()
         .unwrap();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/transcripts");
     let files = std::fs::read_dir(directory).unwrap();
-    let all: String = files
+    let transcripts: String = files
         .map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap())
         .collect();
-    let has_transcript = |code: &str| all.contains(&format!("\"code\":\"{code}\""));
+    let has_transcript = |code: &str| transcripts.contains(&format!("\"code\":\"{code}\""));
     let missing: Vec<&str> = codes
         .iter()
         .map(|code| code.as_str().unwrap())
@@ -166,7 +163,7 @@ struct Transcript {
     node_count: usize,
     flags: Vec<String>,
     await_path: Option<String>,
-    requests: usize,
+    request_count: usize,
     /// Revisions in order of first appearance. The first one is R1.
     revisions: Vec<u64>,
     directives: Directives,
@@ -175,8 +172,8 @@ struct Transcript {
 #[derive(Default)]
 struct Directives {
     until: Option<String>,
-    head: bool,
-    shape: bool,
+    headers_only: bool,
+    types_only: bool,
     background: Option<String>,
 }
 
@@ -220,15 +217,15 @@ impl Transcript {
             }
             "fill" => {
                 let (keys, prefix) = rest.split_once(' ').unwrap();
-                self.fill(keys.parse().unwrap(), prefix);
+                self.put_keys(keys.parse().unwrap(), prefix);
             }
             "put" => {
                 let node = self.node();
-                node.until("an acknowledged write", || {
+                node.wait_until("an acknowledged write", || {
                     node.put_key(rest, "").starts_with("HTTP/1.1 20")
                 });
             }
-            "exit" => assert_eq!(self.node().exit_code(), Some(rest.parse().unwrap())),
+            "exit" => assert_eq!(self.node().wait_exit_code(), Some(rest.parse().unwrap())),
             "flag" => self.flags.push(rest.to_owned()),
             "flags" => {
                 let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
@@ -239,8 +236,8 @@ impl Transcript {
             }
             "await" => self.await_path = Some(rest.to_owned()),
             "until" => self.directives.until = Some(rest.to_owned()),
-            "head" => self.directives.head = true,
-            "shape" => self.directives.shape = true,
+            "head" => self.directives.headers_only = true,
+            "shape" => self.directives.types_only = true,
             "background" => self.directives.background = Some(rest.to_owned()),
             _ => panic!("unknown directive @{directive}"),
         }
@@ -248,7 +245,7 @@ impl Transcript {
 
     fn exchange(&mut self, lines: &[&str]) -> String {
         let directives = std::mem::take(&mut self.directives);
-        let request = self.request(lines);
+        let request = self.build_request(lines);
         let mut stream = self.node().send(request);
         if let Some(line) = directives.background {
             self.background.push(stream);
@@ -267,17 +264,17 @@ impl Transcript {
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
         self.node
             .get_or_insert_with(|| match (self.node_count, &self.await_path) {
-                (0, Some(path)) => TestNode::start(&flags, path),
+                (0, Some(path)) => TestNode::start_until_ok(&flags, path),
                 (0, None) => {
-                    let mut node = TestNode::ready(&flags);
-                    block_on(node.cluster.wait_addresses()).unwrap();
+                    let mut node = TestNode::start_ready(&flags);
+                    block_on(node.cluster.wait_addresses_committed()).unwrap();
                     node
                 }
-                (nodes, _) => TestNode::leader_of(nodes, &flags),
+                (nodes, _) => TestNode::start_cluster(nodes, &flags),
             })
     }
 
-    fn fill(&mut self, keys: usize, prefix: &str) {
+    fn put_keys(&mut self, keys: usize, prefix: &str) {
         let puts: Vec<String> = (0..keys)
             .map(|number| format!(r#"{{"op":"put","key":"{prefix}{number}","text":""}}"#))
             .collect();
@@ -289,12 +286,12 @@ impl Transcript {
     }
 
     /// Builds the bytes of a request from its transcript lines.
-    fn request(&mut self, lines: &[&str]) -> Vec<u8> {
+    fn build_request(&mut self, lines: &[&str]) -> Vec<u8> {
         if lines.iter().all(|line| line.starts_with(">>")) {
             let raw: Vec<&str> = lines.iter().map(|line| line[2..].trim_start()).collect();
             return unescape(&self.expand(&raw.concat()));
         }
-        self.requests += 1;
+        self.request_count += 1;
         let lines: Vec<String> = lines
             .iter()
             .map(|line| self.expand(line[1..].strip_prefix(' ').unwrap_or(&line[1..])))
@@ -306,7 +303,7 @@ impl Transcript {
         };
         let mut text = format!(
             "{} HTTP/1.1\r\nHost: test\r\nConnection: close\r\nX-Request-Id: t{}\r\n",
-            head[0], self.requests
+            head[0], self.request_count
         );
         for header in &head[1..] {
             let _ = write!(text, "{header}\r\n");
@@ -324,13 +321,13 @@ impl Transcript {
         let (mut out, mut rest) = (String::new(), text);
         while let Some((before, more)) = rest.split_once("${") {
             out.push_str(before);
-            let inside = more.split_once('}');
-            let repeated = inside.and_then(|(inside, after)| {
-                let (unit, times) = inside.split_once('*')?;
+            let placeholder = more.split_once('}');
+            let repeated = placeholder.and_then(|(placeholder, after)| {
+                let (unit, times) = placeholder.split_once('*')?;
                 Some((unit.repeat(times.parse().ok()?), after))
             });
-            let revision = inside.and_then(|(inside, after)| {
-                let number: usize = inside.strip_prefix('R')?.parse().ok()?;
+            let revision = placeholder.and_then(|(placeholder, after)| {
+                let number: usize = placeholder.strip_prefix('R')?.parse().ok()?;
                 Some((
                     self.revisions.get(number.checked_sub(1)?)?.to_string(),
                     after,
@@ -364,8 +361,8 @@ impl Transcript {
             let (name, value) = header.split_once(": ").unwrap_or((header, ""));
             let value = match name {
                 "date" | "connection" | "hearth-node" | "hearth-cluster-id" => continue,
-                "content-length" if !directives.head && !body.is_empty() => continue,
-                "content-length" if directives.head => "*".to_owned(),
+                "content-length" if !directives.headers_only && !body.is_empty() => continue,
+                "content-length" if directives.headers_only => "*".to_owned(),
                 "hearth-revision"
                 | "hearth-oldest-revision"
                 | "hearth-staleness-ms"
@@ -380,19 +377,19 @@ impl Transcript {
             };
             let _ = writeln!(out, "< {name}: {value}");
         }
-        if directives.head || body.is_empty() {
+        if directives.headers_only || body.is_empty() {
             return out;
         }
         let chunked = head
             .to_ascii_lowercase()
             .contains("transfer-encoding: chunked");
         let body = if chunked {
-            unchunk(body)
+            decode_chunked(body)
         } else {
             body.to_owned()
         };
-        let mut body = match directives.shape {
-            true => shape(&serde_json::from_str(&body).unwrap()).to_string(),
+        let mut body = match directives.types_only {
+            true => json_types(&serde_json::from_str(&body).unwrap()).to_string(),
             false => body,
         };
         for prefix in [
@@ -473,23 +470,23 @@ fn mask_numbers(text: &str, prefix: &str) -> String {
 }
 
 /// Replaces each scalar in a JSON value with the name of its type.
-fn shape(value: &Value) -> Value {
+fn json_types(value: &Value) -> Value {
     match value {
         Value::Null => "null".into(),
         Value::Bool(_) => "bool".into(),
         Value::Number(_) => "number".into(),
         Value::String(_) => "string".into(),
-        Value::Array(items) => items.iter().map(shape).collect(),
+        Value::Array(items) => items.iter().map(json_types).collect(),
         Value::Object(fields) => fields
             .iter()
-            .map(|(name, value)| (name.clone(), shape(value)))
+            .map(|(name, value)| (name.clone(), json_types(value)))
             .collect::<serde_json::Map<_, _>>()
             .into(),
     }
 }
 
 /// Decodes a chunked body, ignoring an incomplete last chunk.
-fn unchunk(mut body: &str) -> String {
+fn decode_chunked(mut body: &str) -> String {
     let mut out = String::new();
     while let Some((length, rest)) = body.split_once("\r\n") {
         let length = usize::from_str_radix(length, 16).unwrap();

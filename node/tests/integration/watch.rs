@@ -8,8 +8,8 @@ use hearth_testing::http::raw;
 use crate::test_node::{TIMEOUT, TestNode};
 
 /// Opens a watch on a connection that closes with it, and reads until the stream has started.
-fn watch(node: &TestNode, query: &str) -> (TcpStream, String) {
-    let mut stream = node.send(raw::request(&format!("GET /v1/watch?{query}"), &[], ""));
+fn open_watch(node: &TestNode, query: &str) -> (TcpStream, String) {
+    let mut stream = node.send(raw::format_request(&format!("GET /v1/watch?{query}"), &[], ""));
     let head = raw::read_until(&mut stream, ": watching\n").unwrap();
     (stream, head)
 }
@@ -20,7 +20,7 @@ fn put(node: &TestNode, key: &str, value_bytes: usize) {
 }
 
 /// Returns the remainder of each line that starts with `name`.
-fn values<'a>(text: &'a str, name: &str) -> Vec<&'a str> {
+fn field_values<'a>(text: &'a str, name: &str) -> Vec<&'a str> {
     text.lines()
         .filter_map(|line| line.strip_prefix(name))
         .collect()
@@ -30,34 +30,34 @@ fn values<'a>(text: &'a str, name: &str) -> Vec<&'a str> {
 /// of its keys change.
 #[test]
 fn idle_watch_stays_open_and_advances_its_id() {
-    let node = TestNode::ready(&[
+    let node = TestNode::start_ready(&[
         "--watch-heartbeat-interval",
         "50ms",
         "--http-idle-timeout",
         "1s",
     ]);
-    let (mut stream, head) = watch(&node, "prefix=quiet/");
-    let start_revision: u64 = values(&head, "hearth-revision: ")[0].parse().unwrap();
+    let (mut stream, head) = open_watch(&node, "prefix=quiet/");
+    let start_revision: u64 = field_values(&head, "hearth-revision: ")[0].parse().unwrap();
     assert!(
         head.contains(&format!("id: {start_revision}")) && head.contains("cache-control: no-store"),
         "{head}"
     );
     let started = Instant::now();
-    let (mut beats, mut newest) = (0, start_revision);
-    while started.elapsed() < Duration::from_millis(1500) || beats < 3 || newest == start_revision {
+    let (mut heartbeats, mut latest_id) = (0, start_revision);
+    while started.elapsed() < Duration::from_millis(1500) || heartbeats < 3 || latest_id == start_revision {
         assert!(
             started.elapsed() < TIMEOUT,
-            "{beats} heartbeats, {start_revision} to {newest}"
+            "{heartbeats} heartbeats, {start_revision} to {latest_id}"
         );
         put(&node, "busy", 1);
         let frame = raw::read_until(&mut stream, "\n\n").unwrap();
-        beats += values(&frame, ": heartbeat").len();
-        let ids: Vec<u64> = values(&frame, "id: ")
+        heartbeats += field_values(&frame, ": heartbeat").len();
+        let ids: Vec<u64> = field_values(&frame, "id: ")
             .iter()
             .map(|id| id.parse().unwrap())
             .collect();
-        assert!(ids.iter().all(|id| *id >= newest), "{ids:?} after {newest}");
-        newest = ids.last().copied().unwrap_or(newest);
+        assert!(ids.iter().all(|id| *id >= latest_id), "{ids:?} after {latest_id}");
+        latest_id = ids.last().copied().unwrap_or(latest_id);
     }
     put(&node, "quiet/a", 1);
     let event = raw::read_until(&mut stream, "\"value\":\"dg==\"}").unwrap();
@@ -72,13 +72,13 @@ fn idle_watch_stays_open_and_advances_its_id() {
 #[test]
 fn slow_reader_receives_overflow_event() {
     const VALUE_BYTES: usize = 64 * 1024;
-    let node = TestNode::ready(&[
+    let node = TestNode::start_ready(&[
         "--watch-history-bytes=2MiB",
         "--watch-backlog-bytes=2MiB",
         "--http-write-timeout",
         "10m",
     ]);
-    let (mut stream, _) = watch(&node, "prefix=");
+    let (mut stream, _) = open_watch(&node, "prefix=");
     // Write more than the history and all intermediate buffers can hold.
     for number in 0..400 {
         put(&node, &format!("k{number}"), VALUE_BYTES);
@@ -98,39 +98,39 @@ fn slow_reader_receives_overflow_event() {
         keys.len()
     );
     assert!(keys.iter().copied().eq(0..keys.len()), "{keys:?}");
-    let last = *values(&rest, "id: ").last().unwrap();
-    let data = values(&rest, "data: {\"code\":\"overflow\"").pop().unwrap();
+    let last_id = *field_values(&rest, "id: ").last().unwrap();
+    let data = field_values(&rest, "data: {\"code\":\"overflow\"").pop().unwrap();
     assert!(
-        data.ends_with(&format!("\"resume_after\":\"{last}\"}}")),
-        "{data} after {last}"
+        data.ends_with(&format!("\"resume_after\":\"{last_id}\"}}")),
+        "{data} after {last_id}"
     );
     node.await_metric("hearth_watch_dropped_total{reason=\"overflow\"} 1");
     node.await_metric("hearth_watch_dropped_total{reason=\"write_timeout\"} 0");
     node.await_metric("hearth_watch_streams 0");
     // That ID has been compacted on this node, but the oldest revision named in the error is still
     // available.
-    let compacted = node.get(&format!("/v1/watch?after={last}"));
+    let compacted = node.get(&format!("/v1/watch?after={last_id}"));
     assert!(
         compacted.starts_with("HTTP/1.1 410 ") && compacted.contains("\"code\":\"compacted\""),
         "{compacted}"
     );
-    let oldest = values(&compacted, "hearth-oldest-revision: ")[0].to_owned();
+    let oldest = field_values(&compacted, "hearth-oldest-revision: ")[0].to_owned();
     assert!(
         compacted.contains(&format!("the oldest revision to resume after is {oldest}")),
         "{compacted}"
     );
-    let (_, head) = watch(&node, &format!("after={oldest}"));
+    let (_, head) = open_watch(&node, &format!("after={oldest}"));
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
 }
 
 #[test]
 fn overflow_within_large_value_leaves_event_incomplete() {
-    let node = TestNode::ready(&[
+    let node = TestNode::start_ready(&[
         "--watch-history-bytes=1MiB",
         "--watch-backlog-bytes=8MiB",
         "--http-write-timeout=10m",
     ]);
-    let (mut stream, _) = watch(&node, "prefix=");
+    let (mut stream, _) = open_watch(&node, "prefix=");
     for number in 0..32 {
         put(&node, &format!("k{number}"), 1024 * 1024);
     }
@@ -150,9 +150,9 @@ fn overflow_within_large_value_leaves_event_incomplete() {
 /// The write timeout applies to a watch just as to any other response.
 #[test]
 fn disconnects_stalled_watcher() {
-    let node = TestNode::ready(&["--http-write-timeout", "300ms"]);
-    let (_blocked, _) = watch(&node, "prefix=");
-    let (mut healthy, _) = watch(&node, "prefix=last");
+    let node = TestNode::start_ready(&["--http-write-timeout", "300ms"]);
+    let (_blocked, _) = open_watch(&node, "prefix=");
+    let (mut healthy, _) = open_watch(&node, "prefix=last");
     node.await_metric("hearth_watch_streams 2");
     for number in 0..64 {
         put(&node, &format!("k{number}"), 512 * 1024);
@@ -172,9 +172,9 @@ fn disconnects_stalled_watcher() {
 /// resume on another node.
 #[test]
 fn shutdown_closes_watch_streams() {
-    let mut node = TestNode::ready(&["--stop-timeout", "30s"]);
+    let mut node = TestNode::start_ready(&["--stop-timeout", "30s"]);
     let mut streams: Vec<TcpStream> = ["", "a", "b"]
-        .map(|prefix| watch(&node, &format!("prefix={prefix}")).0)
+        .map(|prefix| open_watch(&node, &format!("prefix={prefix}")).0)
         .into();
     let started = Instant::now();
     let status = node.terminate();

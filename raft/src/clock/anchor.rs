@@ -53,23 +53,23 @@ impl ClockAnchor {
         marker::write(path, MAGIC, [self.clock_ms, self.wall_ms])
     }
 
-    /// Returns whether this anchor should replace `earlier` on disk.
-    pub(crate) fn should_replace(self, earlier: Option<Self>) -> bool {
+    /// Returns whether this anchor should replace `previous` on disk.
+    pub(crate) fn should_replace(self, previous: Option<Self>) -> bool {
         let offset = |anchor: Self| i128::from(anchor.clock_ms) - i128::from(anchor.wall_ms);
-        earlier.is_none_or(|earlier| {
-            (offset(self) - offset(earlier)).unsigned_abs() >= u128::from(DRIFT_MAX_MS)
-                || self.clock_ms.saturating_sub(earlier.clock_ms) >= AGE_MAX_MS
+        previous.is_none_or(|previous| {
+            (offset(self) - offset(previous)).unsigned_abs() >= u128::from(DRIFT_MAX_MS)
+                || self.clock_ms.saturating_sub(previous.clock_ms) >= AGE_MAX_MS
         })
     }
 }
 
 /// Estimates the cluster clock at wall clock time `wall_ms` from the last `anchor` and the latest
 /// timestamp in the state, which is 0 if there is none.
-pub(crate) fn estimate(anchor: Option<ClockAnchor>, stamp_ms: u64, wall_ms: u64) -> ClockEstimate {
+pub(crate) fn estimate(anchor: Option<ClockAnchor>, latest_timestamp_ms: u64, wall_ms: u64) -> ClockEstimate {
     let anchor = match anchor {
         Some(anchor) => anchor,
         // A new cluster's clock starts at the wall clock.
-        None if stamp_ms == 0 => {
+        None if latest_timestamp_ms == 0 => {
             return ClockEstimate {
                 clock_ms: wall_ms,
                 ignored_downtime: None,
@@ -77,11 +77,11 @@ pub(crate) fn estimate(anchor: Option<ClockAnchor>, stamp_ms: u64, wall_ms: u64)
         }
         // A restored data directory has no anchor yet.
         None => ClockAnchor {
-            clock_ms: stamp_ms,
-            wall_ms: stamp_ms,
+            clock_ms: latest_timestamp_ms,
+            wall_ms: latest_timestamp_ms,
         },
     };
-    let floor_ms = anchor.clock_ms.max(stamp_ms);
+    let floor_ms = anchor.clock_ms.max(latest_timestamp_ms);
     let elapsed_ms = wall_ms
         .saturating_sub(anchor.wall_ms)
         .saturating_sub(DRIFT_MAX_MS);

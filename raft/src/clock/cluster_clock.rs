@@ -40,7 +40,7 @@ use crate::clock::anchor::{ClockAnchor, DOWNTIME_MAX};
 use crate::sys;
 
 /// Sentinel offset meaning that the node has not learned the cluster clock since startup.
-const UNKNOWN: i64 = i64::MIN;
+const UNKNOWN_OFFSET: i64 = i64::MIN;
 
 /// An instant on the monotonic clock that counts from system boot, including time spent suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,11 +61,11 @@ impl BootTime {
     }
 
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
-    pub(crate) fn since(self, earlier: Self) -> Duration {
+    pub(crate) fn duration_since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 
-    fn ms(self) -> i64 {
+    fn as_ms(self) -> i64 {
         i64::try_from(self.0.as_millis()).unwrap_or(i64::MAX)
     }
 }
@@ -82,13 +82,13 @@ pub(crate) struct ClockSample {
 fn offset(clock_ms: u64, at: BootTime) -> i64 {
     i64::try_from(clock_ms)
         .unwrap_or(i64::MAX)
-        .saturating_sub(at.ms())
+        .saturating_sub(at.as_ms())
 }
 
 /// One node's copy of the cluster clock.
 #[derive(Debug)]
 pub(crate) struct Clock {
-    /// The clock's offset as computed by [`offset`], or [`UNKNOWN`].
+    /// The clock's offset as computed by [`offset`], or [`UNKNOWN_OFFSET`].
     offset_ms: AtomicI64,
     /// The clock anchor that was on disk at startup.
     anchor: Option<ClockAnchor>,
@@ -98,24 +98,23 @@ pub(crate) struct Clock {
 impl Clock {
     pub(crate) fn new(anchor: Option<ClockAnchor>) -> Self {
         Self {
-            offset_ms: AtomicI64::new(UNKNOWN),
+            offset_ms: AtomicI64::new(UNKNOWN_OFFSET),
             anchor,
             downtime_warning: Once::new(),
         }
     }
 
-    /// Returns this node's response to a clock request. `stamp_ms` is the latest timestamp in its
-    /// state.
-    pub(crate) fn report(&self, stamp_ms: u64) -> ClockV1 {
+    /// Returns this node's response to a clock request. `latest_timestamp_ms` is the latest timestamp in its state.
+    pub(crate) fn report(&self, latest_timestamp_ms: u64) -> ClockV1 {
         self.now_ms().map_or_else(
-            || ClockV1::Estimated(self.estimate_ms(stamp_ms)),
+            || ClockV1::Estimated(self.estimate_ms(latest_timestamp_ms)),
             ClockV1::Known,
         )
     }
 
     /// Estimates the cluster clock from the clock anchor and the wall clock.
-    pub(crate) fn estimate_ms(&self, stamp_ms: u64) -> u64 {
-        let estimate = anchor::estimate(self.anchor, stamp_ms, wall_clock_ms());
+    pub(crate) fn estimate_ms(&self, latest_timestamp_ms: u64) -> u64 {
+        let estimate = anchor::estimate(self.anchor, latest_timestamp_ms, wall_clock_ms());
         if let Some(downtime) = estimate.ignored_downtime {
             self.downtime_warning.call_once(|| {
                 tracing::warn!(
@@ -137,12 +136,12 @@ impl Clock {
 
     fn at(&self, now: BootTime) -> Option<u64> {
         let offset_ms = Some(self.offset_ms.load(Ordering::Relaxed))
-            .filter(|offset_ms| *offset_ms != UNKNOWN)?;
-        Some(u64::try_from(offset_ms.saturating_add(now.ms())).unwrap_or(0))
+            .filter(|offset_ms| *offset_ms != UNKNOWN_OFFSET)?;
+        Some(u64::try_from(offset_ms.saturating_add(now.as_ms())).unwrap_or(0))
     }
 
     /// Adopts the highest clock that another node knows. Returns `false` if none of them knows it.
-    pub(crate) fn learn(&self, samples: &[ClockSample]) -> bool {
+    pub(crate) fn adopt_highest(&self, samples: &[ClockSample]) -> bool {
         let known = samples.iter().filter_map(|sample| match sample.clock {
             ClockV1::Known(clock_ms) => Some(offset_lower_bound(clock_ms, sample.received_at)),
             ClockV1::Estimated(_) => None,
@@ -170,7 +169,7 @@ impl Clock {
 
     /// Syncs a follower with the leader's response. The leader's clock is by now at least the
     /// reported value.
-    pub(crate) fn follow(&self, sample: ClockSample) {
+    pub(crate) fn sync_with_leader(&self, sample: ClockSample) {
         if let ClockV1::Known(clock_ms) = sample.clock {
             self.offset_ms.store(
                 offset_lower_bound(clock_ms, sample.received_at),
@@ -247,8 +246,8 @@ mod tests {
             None,
             "a timestamp alone may be arbitrarily old"
         );
-        assert!(!clock.learn(&[]));
-        assert!(!clock.learn(&[sample(Estimated(9_000_000), 6)]));
+        assert!(!clock.adopt_highest(&[]));
+        assert!(!clock.adopt_highest(&[sample(Estimated(9_000_000), 6)]));
         assert_eq!(clock.at(at(6)), None);
         // The second sample arrived later, so it does not imply a higher clock.
         let all = [
@@ -256,7 +255,7 @@ mod tests {
             sample(Known(1_005), 30),
             sample(Estimated(9_000), 11),
         ];
-        assert!(clock.learn(&all));
+        assert!(clock.adopt_highest(&all));
         assert_eq!(clock.at(at(20)), Some(999));
         assert_eq!(
             clock.at(at(10_020)),
@@ -272,9 +271,9 @@ mod tests {
         for before in [900, 999, 1_020, 5_000] {
             let clock = Clock::new(None);
             clock.set_from_estimates(before, at(140), &[]);
-            clock.follow(sample(Known(1_000), 140));
+            clock.sync_with_leader(sample(Known(1_000), 140));
             assert_eq!(clock.at(at(140)), Some(999), "from {before}");
-            clock.follow(sample(Estimated(9_000), 141));
+            clock.sync_with_leader(sample(Estimated(9_000), 141));
             assert_eq!(
                 clock.at(at(140)),
                 Some(999),

@@ -17,37 +17,37 @@ use crate::clock::cluster_clock::BootTime;
 pub(crate) struct Freshness {
     origin: BootTime,
     /// Nanoseconds since `origin` plus one, or 0 if there has been no proof yet.
-    fresh_ns: AtomicU64,
+    fresh_as_of_ns: AtomicU64,
 }
 
 impl Freshness {
     pub(crate) fn new() -> Self {
         Self {
             origin: BootTime::now(),
-            fresh_ns: AtomicU64::new(0),
+            fresh_as_of_ns: AtomicU64::new(0),
         }
     }
 
     /// Records that a read index requested at `requested_at` has been applied.
-    pub(crate) fn prove(&self, requested_at: BootTime) {
-        let ns = requested_at.since(self.origin).as_nanos();
+    pub(crate) fn record_read_index(&self, requested_at: BootTime) {
+        let ns = requested_at.duration_since(self.origin).as_nanos();
         let ns = u64::try_from(ns).unwrap_or(u64::MAX - 1) + 1;
         // Stored after the view is published, so a reader that sees this value also sees that view
         // or a newer one.
-        self.fresh_ns.fetch_max(ns, Ordering::AcqRel);
+        self.fresh_as_of_ns.fetch_max(ns, Ordering::AcqRel);
     }
 
     /// Returns the maximum staleness of a view taken after this call, or `None` if there has been
     /// no proof yet.
-    pub(crate) fn age_max(&self) -> Option<Duration> {
-        self.age_max_at(BootTime::now)
+    pub(crate) fn staleness_max(&self) -> Option<Duration> {
+        self.staleness_max_at(BootTime::now)
     }
 
-    fn age_max_at(&self, now: impl FnOnce() -> BootTime) -> Option<Duration> {
-        let ns = self.fresh_ns.load(Ordering::Acquire).checked_sub(1)?;
+    fn staleness_max_at(&self, now: impl FnOnce() -> BootTime) -> Option<Duration> {
+        let ns = self.fresh_as_of_ns.load(Ordering::Acquire).checked_sub(1)?;
         Some(
             now()
-                .since(self.origin)
+                .duration_since(self.origin)
                 .saturating_sub(Duration::from_nanos(ns)),
         )
     }
@@ -61,11 +61,11 @@ mod tests {
     fn only_newer_proof_reduces_age() {
         let freshness = Freshness {
             origin: BootTime::from_ms(1000),
-            fresh_ns: AtomicU64::new(0),
+            fresh_as_of_ns: AtomicU64::new(0),
         };
         let age_ms = |now_ms| {
             freshness
-                .age_max_at(|| BootTime::from_ms(now_ms))
+                .staleness_max_at(|| BootTime::from_ms(now_ms))
                 .map(|age| age.as_millis())
         };
         assert_eq!(age_ms(1100), None);
@@ -75,7 +75,7 @@ mod tests {
             (1200, 1600, 100),
             (1600, 1600, 0),
         ] {
-            freshness.prove(BootTime::from_ms(requested_ms));
+            freshness.record_read_index(BootTime::from_ms(requested_ms));
             assert_eq!(age_ms(now_ms), Some(expected_ms), "{requested_ms}");
         }
         assert_eq!(

@@ -46,7 +46,7 @@ impl InvalidCommand {
         }
     }
 
-    fn within(self, list: &str, index: usize) -> Self {
+    fn with_list_index(self, list: &str, index: usize) -> Self {
         Self {
             field: format!("{list}[{index}].{}", self.field),
             ..self
@@ -74,12 +74,12 @@ impl Command {
                 )
             }
         };
-        let (context, idempotency, op) = self.split().map_err(undecodable("envelope"))?;
+        let (context, idempotency, op) = self.split_envelope().map_err(undecodable("envelope"))?;
         context.check()?;
         idempotency.iter().try_for_each(Idempotency::check)?;
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         op.check()?;
-        Ok(op.level())
+        Ok(op.required_level())
     }
 }
 
@@ -117,7 +117,7 @@ impl OpV1<'_> {
     /// Returns the feature level that the operation requires. The match has no wildcard, so that
     /// every new operation must declare its level. An operation that uses a new kind of condition
     /// also needs a new level.
-    fn level(&self) -> u16 {
+    fn required_level(&self) -> u16 {
         match self {
             Self::Put { .. }
             | Self::Delete { .. }
@@ -327,18 +327,18 @@ fn check_lock_name(name: &str) -> CheckResult {
 
 fn check_preconditions(only_if: &[Precondition]) -> CheckResult {
     check_max("only_if", only_if.len() as u64, PRECONDITIONS_MAX as u64)?;
-    only_if.iter().try_for_each(|expect| match expect {
+    only_if.iter().try_for_each(|precondition| match precondition {
         Precondition::Exists | Precondition::Absent => Ok(()),
         Precondition::Revisions(revisions) | Precondition::NotRevisions(revisions) => {
             check_max("revisions", revisions.len() as u64, REVISIONS_MAX as u64)
         }
-        Precondition::Held { lock, .. } => check_lock_name(lock),
+        Precondition::LockHeld { lock, .. } => check_lock_name(lock),
     })
 }
 
 fn check_each<T>(list: &str, items: &[T], check: impl Fn(&T) -> CheckResult) -> CheckResult {
     let mut items = items.iter().enumerate();
-    items.try_for_each(|(index, item)| check(item).map_err(|invalid| invalid.within(list, index)))
+    items.try_for_each(|(index, item)| check(item).map_err(|invalid| invalid.with_list_index(list, index)))
 }
 
 fn check_max(field: &str, value: u64, max: u64) -> CheckResult {
@@ -391,7 +391,7 @@ mod tests {
         let txn = |conditions: usize, then: usize, key: &str| {
             let condition = Condition {
                 key: "a".into(),
-                test: Predicate::Value(Bytes::new()),
+                predicate: Predicate::Value(Bytes::new()),
             };
             let mut then = vec![TxnOp::Get { key: "a".into() }; then];
             then.push(TxnOp::Add {
@@ -514,14 +514,14 @@ mod tests {
                 "lock: 257 exceeds the limit of 256",
             ),
             (
-                only_if(vec![Precondition::Held {
+                only_if(vec![Precondition::LockHeld {
                     lock: "l".into(),
                     token: 1,
                 }]),
                 "level 5",
             ),
             (
-                only_if(vec![Precondition::Held {
+                only_if(vec![Precondition::LockHeld {
                     lock: String::new(),
                     token: 1,
                 }]),

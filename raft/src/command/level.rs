@@ -21,7 +21,7 @@ mod tests {
     use super::*;
     use crate::recovery::new_cluster::{self, TokenPolicy};
     use crate::storage::checkpoint;
-    use crate::storage::disk::data_dir::{DataDir, ID_MIN, STATE};
+    use crate::storage::disk::data_dir::{DataDir, ADDED_MEMBER_ID_MIN, STATE_DIR};
     use crate::testing::simulation;
     use crate::transport::socket::tcp::TcpListener;
     use crate::types::raft::{LogId, Membership, StoredMembership};
@@ -43,7 +43,7 @@ mod tests {
             TokenPolicy::Drop,
         );
         let revision = created.await.unwrap().revision;
-        let id = ID_MIN + revision;
+        let id = ADDED_MEMBER_ID_MIN + revision;
         let member = Member {
             level: LEVEL_LATEST - 1,
             ..Member::new("n1", "h:1")
@@ -53,7 +53,7 @@ mod tests {
         let last_applied = Some(LogId::new_term_index(0, revision));
         let membership = Arc::new(StoredMembership::new(last_applied, membership));
         checkpoint::write_initial(
-            &dir.path().join(STATE),
+            &dir.path().join(STATE_DIR),
             &State {
                 last_applied,
                 membership,
@@ -79,18 +79,18 @@ mod tests {
         };
 
         let store = open().await;
-        assert_eq!(store.cluster().await.level, LEVEL_LATEST - 1);
+        assert_eq!(store.cluster_status().await.feature_level, LEVEL_LATEST - 1);
         let upgrade = ChangeRequest {
             change: MemberChange::Upgrade,
             accepted: Some(Risk::Downgrade),
-            step: ChangeMode::Apply,
+            mode: ChangeMode::Apply,
         };
         store.change_membership(&upgrade).await.unwrap();
         store.close(TIMEOUT).await.unwrap();
         drop(store);
 
         let store = open().await;
-        assert_eq!(store.cluster().await.level, LEVEL_LATEST);
+        assert_eq!(store.cluster_status().await.feature_level, LEVEL_LATEST);
         store.close(TIMEOUT).await.unwrap();
     }
 }

@@ -43,10 +43,10 @@ const FORMAT: u8 = 4;
 pub(crate) const HASH_CHECK: Op = Op::Expire { keys_max: 0 };
 /// Encoded form of the hash-check operation: the format, the operation tag and a key count of zero.
 const HASH_CHECK_RECORD: [u8; 9] = [FORMAT_V1, 8, 0, 0, 0, 0, 0, 0, 0];
-const CLOCK_BYTES: std::ops::Range<usize> = 1..9;
-const QUOTA_BYTES: std::ops::Range<usize> = 9..17;
-const ENVELOPE_LENGTH_BYTES: std::ops::Range<usize> = 17..19;
-const HEADER_BYTES: usize = ENVELOPE_LENGTH_BYTES.end;
+const CLOCK_RANGE: std::ops::Range<usize> = 1..9;
+const QUOTA_RANGE: std::ops::Range<usize> = 9..17;
+const ENVELOPE_LENGTH_RANGE: std::ops::Range<usize> = 17..19;
+const HEADER_BYTES: usize = ENVELOPE_LENGTH_RANGE.end;
 
 /// An encoded operation with the leader's clock. Cheap to clone.
 #[derive(Clone, PartialEq, Eq)]
@@ -75,17 +75,17 @@ impl Command {
         // The operation is itself a record with a format byte: the header and the operation can
         // then change independently.
         Ok(Self(
-            codec::encode_with_prefix(&header(&[])?, "command", &OpV1::from(op))?.into(),
+            codec::encode_with_prefix(&encode_header(&[])?, "command", &OpV1::from(op))?.into(),
         ))
     }
 
     /// Encodes `op` with `context`. Fails like [`Command::encode`].
-    pub(crate) fn encode_with(context: &WriteContext, op: &Op) -> Result<Self, CodecError> {
+    pub(crate) fn encode_with_context(context: &WriteContext, op: &Op) -> Result<Self, CodecError> {
         if *context == WriteContext::default() {
             return Self::encode(op);
         }
         Ok(Self(
-            codec::encode_with_prefix(&preamble(context, None)?, "command", &OpV1::from(op))?
+            codec::encode_with_prefix(&encode_preamble(context, None)?, "command", &OpV1::from(op))?
                 .into(),
         ))
     }
@@ -109,7 +109,7 @@ impl Command {
             window_ms: u64::try_from(window.as_millis()).unwrap_or(u64::MAX),
         };
         Ok(Self(
-            [preamble(context, Some(&idempotency))?, op].concat().into(),
+            [encode_preamble(context, Some(&idempotency))?, op].concat().into(),
         ))
     }
 
@@ -146,13 +146,13 @@ impl Command {
     /// Copies the bytes only if they are shared.
     #[must_use]
     pub(crate) fn with_clock(self, clock_ms: u64) -> Self {
-        self.with_field(CLOCK_BYTES, clock_ms)
+        self.with_field(CLOCK_RANGE, clock_ms)
     }
 
     /// Sets the leader's data quota. Copies the bytes only if they are shared.
     #[must_use]
     pub(crate) fn with_quota(self, data_bytes_max: u64) -> Self {
-        self.with_field(QUOTA_BYTES, data_bytes_max)
+        self.with_field(QUOTA_RANGE, data_bytes_max)
     }
 
     fn with_field(self, field: std::ops::Range<usize>, value: u64) -> Self {
@@ -163,15 +163,15 @@ impl Command {
 
     /// Returns the idempotency key, if any. Fails like [`Command::decode`].
     pub(crate) fn idempotency(&self) -> Result<Option<Idempotency>, CodecError> {
-        Ok(self.split()?.1)
+        Ok(self.split_envelope()?.1)
     }
 
     /// Decodes the envelope, and returns it with the encoded operation.
-    fn split(&self) -> Result<(WriteContext, Option<Idempotency>, &[u8]), CodecError> {
-        let length = usize::from((&self.0[ENVELOPE_LENGTH_BYTES]).get_u16_le());
+    fn split_envelope(&self) -> Result<(WriteContext, Option<Idempotency>, &[u8]), CodecError> {
+        let length = usize::from((&self.0[ENVELOPE_LENGTH_RANGE]).get_u16_le());
         let (envelope, op) = self.0[HEADER_BYTES..]
             .split_at_checked(length)
-            .ok_or_else(too_long)?;
+            .ok_or_else(envelope_too_long)?;
         let (context, idempotency) = if envelope.is_empty() {
             Default::default()
         } else {
@@ -186,10 +186,10 @@ impl Command {
     /// # Errors
     /// Returns a [`CodecError`] if the bytes are corrupt.
     pub(crate) fn decode(&self) -> Result<DecodedCommand, CodecError> {
-        let (context, idempotency, op) = self.split()?;
+        let (context, idempotency, op) = self.split_envelope()?;
         Ok(DecodedCommand {
-            clock_ms: (&self.0[CLOCK_BYTES]).get_u64_le(),
-            data_bytes_max: (&self.0[QUOTA_BYTES]).get_u64_le(),
+            clock_ms: (&self.0[CLOCK_RANGE]).get_u64_le(),
+            data_bytes_max: (&self.0[QUOTA_RANGE]).get_u64_le(),
             context,
             idempotency,
             op: codec::decode::<OpV1<'_>>("command", op)?.into_op(&self.0),
@@ -198,25 +198,25 @@ impl Command {
 }
 
 /// Returns a header with the clock at zero and an unlimited quota.
-fn header(envelope: &[u8]) -> Result<[u8; HEADER_BYTES], CodecError> {
-    let length = u16::try_from(envelope.len()).map_err(|_| too_long())?;
+fn encode_header(envelope: &[u8]) -> Result<[u8; HEADER_BYTES], CodecError> {
+    let length = u16::try_from(envelope.len()).map_err(|_| envelope_too_long())?;
     let mut header = [0; HEADER_BYTES];
     header[0] = FORMAT;
-    header[QUOTA_BYTES].fill(u8::MAX);
-    header[ENVELOPE_LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+    header[QUOTA_RANGE].fill(u8::MAX);
+    header[ENVELOPE_LENGTH_RANGE].copy_from_slice(&length.to_le_bytes());
     Ok(header)
 }
 
 /// Returns the header followed by the envelope.
-fn preamble(
+fn encode_preamble(
     context: &WriteContext,
     idempotency: Option<&Idempotency>,
 ) -> Result<Vec<u8>, CodecError> {
     let envelope = codec::encode_v2("envelope", &(context, idempotency))?;
-    Ok([&header(&envelope)?[..], &envelope].concat())
+    Ok([&encode_header(&envelope)?[..], &envelope].concat())
 }
 
-fn too_long() -> CodecError {
+fn envelope_too_long() -> CodecError {
     CodecError::Malformed {
         what: "envelope",
         source: Box::new(bincode::ErrorKind::SizeLimit),
@@ -260,7 +260,7 @@ mod tests {
             Op::AgeDelete {
                 name: "🔥".into()
             },
-            Op::PutWith {
+            Op::PutWithOptions {
                 key: "k".into(),
                 value: Bytes::from_static(b"v"),
                 content_type: String::new(),
@@ -278,11 +278,11 @@ mod tests {
                 conditions: vec![
                     Condition {
                         key: "a".into(),
-                        test: Predicate::Expect(Precondition::Absent),
+                        predicate: Predicate::Precondition(Precondition::Absent),
                     },
                     Condition {
                         key: "b".into(),
-                        test: Predicate::Value(Bytes::from_static(b"\0")),
+                        predicate: Predicate::Value(Bytes::from_static(b"\0")),
                     },
                 ],
                 then: vec![
@@ -313,7 +313,7 @@ mod tests {
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
                 session: 7,
-                only_if: vec![Precondition::Held {
+                only_if: vec![Precondition::LockHeld {
                     lock: "l".into(),
                     token: 9,
                 }],
@@ -374,9 +374,9 @@ mod tests {
         for op in ops() {
             let context = WriteContext {
                 bulk: true,
-                ..crate::state::tests::context_of("app")
+                ..crate::state::tests::principal_context("app")
             };
-            let command = Command::encode_with(&context, &op)
+            let command = Command::encode_with_context(&context, &op)
                 .unwrap()
                 .with_clock(77)
                 .with_quota(88);

@@ -19,7 +19,7 @@ pub const INTERNAL_KEY_PREFIX: &str = "\u{0}hearth/";
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum length of a media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
-/// Maximum length of a name.
+/// Maximum length of the name of an age list, lock or token.
 pub const NAME_BYTES_MAX: usize = 256;
 /// Maximum age, in years.
 pub const AGE_YEARS_MAX: u8 = 150;
@@ -30,7 +30,7 @@ pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
 pub const TXN_OPS_MAX: usize = 128;
 /// Maximum total size of the values that one transaction reads.
 pub const TXN_READ_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// The same limit for a transaction with an idempotency key, whose reply is cached.
+/// Maximum total size of the values read by a transaction with an idempotency key, whose reply is cached.
 pub const CACHED_READ_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum number of sessions in a cluster.
 pub(crate) const SESSIONS_MAX: u64 = 100_000;
@@ -51,7 +51,7 @@ pub const SESSION_KEYS_MAX: usize = 1000;
 /// Maximum number of concurrent holders of a lock.
 pub const LOCK_PERMITS_MAX: u32 = 1000;
 /// Maximum number of waiters for a lock.
-pub const LOCK_WAITING_MAX: usize = 1000;
+pub const LOCK_WAITERS_MAX: usize = 1000;
 /// Maximum size of the value that a lock holder publishes.
 pub const LOCK_VALUE_BYTES_MAX: usize = 4096;
 /// Maximum length of an idempotency key.
@@ -87,7 +87,7 @@ pub enum Op {
         name: String,
     },
     /// Like [`Op::Put`], with an optional TTL and preconditions.
-    PutWith {
+    PutWithOptions {
         /// The key to set.
         key: SmolStr,
         /// The new value.
@@ -126,7 +126,7 @@ pub enum Op {
         /// Preconditions on the list, all of which must hold.
         only_if: Vec<Precondition>,
     },
-    /// Like [`Op::PutWith`], but the key is removed when its session ends.
+    /// Like [`Op::PutWithOptions`], but the key is removed when its session ends.
     PutInSession {
         /// The key to set.
         key: SmolStr,
@@ -215,7 +215,7 @@ pub enum Op {
 
 impl Op {
     /// Returns the IDs of the sessions that the operation names, in either branch of a transaction.
-    pub(crate) fn sessions(&self) -> Vec<u64> {
+    pub(crate) fn session_ids(&self) -> Vec<u64> {
         match self {
             Self::PutInSession { session, .. }
             | Self::EndSession { session, .. }
@@ -237,7 +237,7 @@ impl Op {
                     .collect()
             }
             Self::Put { .. }
-            | Self::PutWith { .. }
+            | Self::PutWithOptions { .. }
             | Self::Add { .. }
             | Self::Delete { .. }
             | Self::DeleteIf { .. }
@@ -265,7 +265,7 @@ pub enum Precondition {
     /// The key does not exist, or its revision is none of these.
     NotRevisions(Vec<u64>),
     /// A lock is held with this fencing token. Independent of the key.
-    Held {
+    LockHeld {
         /// The lock name.
         lock: String,
         /// The fencing token that the holder received.
@@ -286,7 +286,7 @@ impl Precondition {
             Self::NotRevisions(excluded) => {
                 current.is_none_or(|revision| !excluded.contains(&revision))
             }
-            Self::Held { lock, token } => is_held(lock, *token),
+            Self::LockHeld { lock, token } => is_held(lock, *token),
         }
     }
 }
@@ -308,14 +308,14 @@ pub struct Condition {
     /// The key: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
     pub key: String,
     /// The predicate that the key must satisfy.
-    pub test: Predicate,
+    pub predicate: Predicate,
 }
 
 /// Predicate of a [`Condition`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Predicate {
     /// A precondition on the key's existence or revision.
-    Expect(Precondition),
+    Precondition(Precondition),
     /// The key exists and has this value.
     Value(Bytes),
 }
@@ -431,10 +431,10 @@ mod tests {
             (Precondition::NotRevisions(vec![5, 7]), false, true, true),
             (Precondition::NotRevisions(vec![]), true, true, true),
         ];
-        for (expect, at_7, at_8, if_absent) in cases {
-            let holds = |current| expect.holds(current, |_, _| false);
+        for (precondition, at_7, at_8, if_absent) in cases {
+            let holds = |current| precondition.holds(current, |_, _| false);
             let actual = (holds(Some(7)), holds(Some(8)), holds(None));
-            assert_eq!(actual, (at_7, at_8, if_absent), "{expect:?}");
+            assert_eq!(actual, (at_7, at_8, if_absent), "{precondition:?}");
         }
     }
 

@@ -156,7 +156,7 @@ impl<'a> From<&'a Op> for OpV1<'a> {
             Op::Delete { key } => Self::Delete { key },
             Op::AgeAppend { name, age } => Self::AgeAppend { name, age: *age },
             Op::AgeDelete { name } => Self::AgeDelete { name },
-            Op::PutWith {
+            Op::PutWithOptions {
                 key,
                 value,
                 content_type,
@@ -286,7 +286,7 @@ impl OpV1<'_> {
                 content_type,
                 ttl_ms,
                 only_if,
-            } => Op::PutWith {
+            } => Op::PutWithOptions {
                 key: key.into(),
                 value: command.slice_ref(value),
                 content_type: content_type.to_owned(),
@@ -310,7 +310,7 @@ impl OpV1<'_> {
                 Op::Txn(Txn {
                     conditions: conditions
                         .into_iter()
-                        .map(|condition| condition.into(command))
+                        .map(|condition| condition.into_condition(command))
                         .collect(),
                     then: ops(then),
                     or_else: ops(or_else),
@@ -394,8 +394,8 @@ impl OpV1<'_> {
 impl<'a> From<&'a Condition> for ConditionV1<'a> {
     fn from(condition: &'a Condition) -> Self {
         let key = &condition.key;
-        match &condition.test {
-            Predicate::Expect(expect) => Self::Expect {
+        match &condition.predicate {
+            Predicate::Precondition(expect) => Self::Expect {
                 key,
                 expect: expect.clone(),
             },
@@ -405,15 +405,15 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
 }
 
 impl ConditionV1<'_> {
-    fn into(self, command: &Bytes) -> Condition {
+    fn into_condition(self, command: &Bytes) -> Condition {
         match self {
             Self::Expect { key, expect } => Condition {
                 key: key.to_owned(),
-                test: Predicate::Expect(expect),
+                predicate: Predicate::Precondition(expect),
             },
             Self::Value { key, value } => Condition {
                 key: key.to_owned(),
-                test: Predicate::Value(command.slice_ref(value)),
+                predicate: Predicate::Value(command.slice_ref(value)),
             },
         }
     }

@@ -8,9 +8,7 @@
 //! others that are ready at the same moment. No timer is involved: the slower the disks, the larger
 //! the batches.
 //!
-//! A queued command has not been proposed yet. Its caller is told so if this node loses leadership,
-//! if the command waits too long, or if the caller withdraws it
-//! ([`Claim`](crate::consensus::proposal::Claim)).
+//! A queued command has not been proposed yet. Its caller receives a "not proposed" error if this node loses leadership, if the command waits too long, or if the caller withdraws it ([`ProposalClaim`](crate::consensus::proposal::ProposalClaim)).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -95,9 +93,8 @@ impl Drop for BatchGuard {
 }
 
 impl ProposalBatcher {
-    /// Starts the batching task, which stops when this handle is dropped. A command waits at most
-    /// `waiting_max` for its batch.
-    pub(crate) fn new(raft: Raft, clock: Arc<Clock>, waiting_max: Duration) -> Self {
+    /// Starts the batching task, which stops when this handle is dropped. A command waits at most `queue_timeout` for its batch.
+    pub(crate) fn new(raft: Raft, clock: Arc<Clock>, queue_timeout: Duration) -> Self {
         let (sender, mut queue) = mpsc::unbounded_channel::<Proposal>();
         let in_flight = Arc::new(InFlightBatches::default());
         tokio::spawn(async move {
@@ -130,7 +127,7 @@ impl ProposalBatcher {
                             let is_leader =
                                 raft.server_metrics().borrow_watched().state == ServerState::Leader;
                             pending.retain(|proposal: &Proposal| {
-                                is_leader && proposal.age() < waiting_max
+                                is_leader && proposal.age() < queue_timeout
                             });
                         }
                     }

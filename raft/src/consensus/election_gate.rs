@@ -14,7 +14,7 @@ use crate::consensus::state_machine::Raft;
 pub(crate) enum ElectionBlocker {
     /// The log is stalled on its disk. The node could win an election that it cannot persist, and
     /// block the cluster.
-    Stall,
+    DiskStall,
     /// The node is no longer a member, so no node would vote for it.
     Removal,
     /// The node's state is corrupt, and another node can lead.
@@ -51,15 +51,15 @@ impl ElectionGate {
 
     /// Adds a blocker.
     pub(crate) fn block(&self, blocker: ElectionBlocker) {
-        self.change(|blockers| blockers.insert(blocker));
+        self.update_blockers(|blockers| blockers.insert(blocker));
     }
 
     /// Removes a blocker. Others may still prevent campaigning.
     pub(crate) fn unblock(&self, blocker: ElectionBlocker) {
-        self.change(|blockers| blockers.remove(&blocker));
+        self.update_blockers(|blockers| blockers.remove(&blocker));
     }
 
-    fn change(&self, change: impl FnOnce(&mut BTreeSet<ElectionBlocker>) -> bool) {
+    fn update_blockers(&self, change: impl FnOnce(&mut BTreeSet<ElectionBlocker>) -> bool) {
         // No code panics while holding this lock.
         let mut blockers = self.blockers.lock().unwrap_or_else(PoisonError::into_inner);
         if change(&mut blockers) {
@@ -85,9 +85,9 @@ mod tests {
         elections.unblock(ElectionBlocker::Removal);
         assert!(enabled());
         elections.block(ElectionBlocker::Removal);
-        elections.block(ElectionBlocker::Stall);
-        elections.block(ElectionBlocker::Stall);
-        elections.unblock(ElectionBlocker::Stall);
+        elections.block(ElectionBlocker::DiskStall);
+        elections.block(ElectionBlocker::DiskStall);
+        elections.unblock(ElectionBlocker::DiskStall);
         assert!(
             !enabled(),
             "the disk has recovered, but the node is still not a member"

@@ -38,14 +38,14 @@ enum WarningLevel {
 pub(crate) struct IdempotencyQuota {
     limits: IdempotencyLimits,
     /// The last logged [`WarningLevel`].
-    warned: AtomicU8,
+    logged_level: AtomicU8,
 }
 
 impl IdempotencyQuota {
     pub(crate) fn new(limits: IdempotencyLimits) -> Self {
         Self {
             limits,
-            warned: AtomicU8::new(WarningLevel::Normal as u8),
+            logged_level: AtomicU8::new(WarningLevel::Normal as u8),
         }
     }
 
@@ -70,8 +70,8 @@ impl IdempotencyQuota {
             cached_responses >= principal_share(keys_max) || bytes >= principal_share(bytes_max);
         if !may_be_full && !usage_reaches(50) {
             // Check before storing, so that the common case only reads this cache line.
-            if self.warned.load(Ordering::Relaxed) != WarningLevel::Normal as u8 {
-                self.warned
+            if self.logged_level.load(Ordering::Relaxed) != WarningLevel::Normal as u8 {
+                self.logged_level
                     .store(WarningLevel::Normal as u8, Ordering::Relaxed);
             }
             return Ok(());
@@ -127,7 +127,7 @@ impl IdempotencyQuota {
 
     /// Records `level`, and returns whether it has not been logged yet.
     fn should_warn(&self, level: WarningLevel) -> bool {
-        self.warned.fetch_max(level as u8, Ordering::Relaxed) < level as u8
+        self.logged_level.fetch_max(level as u8, Ordering::Relaxed) < level as u8
     }
 }
 

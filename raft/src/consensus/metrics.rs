@@ -54,7 +54,7 @@ impl ConsensusMetrics {
         let label = match outcome {
             Ok(_) => return self.applied.inc(),
             Err(ProposeError::NotLeader(_)) => "not_leader",
-            Err(ProposeError::StorageFull { .. } | ProposeError::DiskLow { .. }) => "storage_full",
+            Err(ProposeError::StorageFull { .. } | ProposeError::LowDiskSpace { .. }) => "storage_full",
             Err(ProposeError::Overloaded) => "overloaded",
             Err(ProposeError::IdempotencyTableFull { .. }) => "answers_full",
             Err(ProposeError::OutcomeUnknown(_)) => "unknown",

@@ -19,24 +19,23 @@ use crate::types::write_outcome::{CommittedWrite, ProposeError, ProposeResult};
 /// Flag shared by a queued command and its caller. Whichever takes it first decides whether the
 /// command is proposed or withdrawn.
 #[derive(Clone, Default)]
-pub(crate) struct Claim(Arc<AtomicBool>);
+pub(crate) struct ProposalClaim(Arc<AtomicBool>);
 
-impl Claim {
-    /// Takes the claim. Returns whether the caller was first.
-    pub(crate) fn take(&self) -> bool {
+impl ProposalClaim {
+    /// Tries to take the claim. Returns `true` if it was not already taken.
+    pub(crate) fn try_claim(&self) -> bool {
         !self.0.swap(true, Ordering::AcqRel)
     }
 }
 
-/// A command that is waiting to be proposed. It holds a proposal permit until it responds. It
-/// responds exactly once, even if it is dropped because the node shuts down.
+/// A command that is waiting to be proposed. It holds a proposal permit until its result is delivered. The result is delivered exactly once, even if the proposal is dropped during shutdown.
 pub(crate) struct Proposal {
     command: Option<Command>,
     respond: Option<Box<dyn FnOnce(ProposeResult) + Send>>,
     started: Instant,
     metrics: Arc<ConsensusMetrics>,
     /// Lets the caller withdraw the command. `None` if it cannot be withdrawn.
-    claim: Option<Claim>,
+    claim: Option<ProposalClaim>,
     /// Whether the command was passed to openraft, after which this node no longer controls its
     /// outcome.
     proposed: bool,
@@ -48,7 +47,7 @@ impl Proposal {
     pub(crate) fn new(
         command: Command,
         respond: impl FnOnce(ProposeResult) + Send + 'static,
-        claim: Option<Claim>,
+        claim: Option<ProposalClaim>,
         metrics: Arc<ConsensusMetrics>,
         traced: Option<Box<TracedWrite>>,
         permit: OwnedSemaphorePermit,
@@ -71,22 +70,22 @@ impl Proposal {
     }
 
     /// Returns the command and the responder that openraft calls with its result, or `None` if the
-    /// command was withdrawn. `batch` is held until the responder runs.
+    /// command was withdrawn. `batch_guard` is held until the responder runs.
     pub(crate) fn propose<R: Send + 'static>(
         mut self,
-        batch: R,
+        batch_guard: R,
     ) -> Option<(Command, Responder<ClientWriteResult<TypeConfig>>)> {
-        if self.claim.as_ref().is_some_and(|claim| !claim.take()) {
+        if self.claim.as_ref().is_some_and(|claim| !claim.try_claim()) {
             return None;
         }
         let command = self.command.take()?;
         self.proposed = true;
         if let Some(traced) = &mut self.traced {
-            traced.proposed();
+            traced.mark_proposed();
         }
         let responder = Responder(Box::new(move |result| {
             self.complete(result);
-            drop(batch);
+            drop(batch_guard);
         }));
         Some((command, responder))
     }
@@ -98,7 +97,7 @@ impl Proposal {
                     .propose_duration_seconds
                     .observe(self.started.elapsed().as_secs_f64());
                 if let Some(traced) = self.traced.take() {
-                    traced.applied(written.log_id.index);
+                    traced.finish_applied(written.log_id.index);
                 }
                 let ApplyResult { reply, replay_of } = written.data;
                 let revision = replay_of.unwrap_or(written.log_id.index);
@@ -115,15 +114,15 @@ impl Proposal {
             }
             Err(other) => Err(ProposeError::OutcomeUnknown(other.to_string())),
         };
-        self.settle(outcome);
+        self.deliver_result(outcome);
     }
 
     /// Delivers the result, unless that has already happened.
-    fn settle(&mut self, outcome: ProposeResult) {
+    fn deliver_result(&mut self, outcome: ProposeResult) {
         if let Some(respond) = self.respond.take() {
             self.metrics.count_proposal(&outcome);
             if let (Some(traced), Err(error)) = (self.traced.take(), &outcome) {
-                traced.failed(format!("{error:?}"));
+                traced.finish_failed(format!("{error:?}"));
             }
             respond(outcome);
         }
@@ -132,7 +131,7 @@ impl Proposal {
 
 impl Drop for Proposal {
     fn drop(&mut self) {
-        self.settle(Err(match self.proposed {
+        self.deliver_result(Err(match self.proposed {
             true => ProposeError::OutcomeUnknown("the node stopped".to_owned()),
             false => ProposeError::NotLeader(None),
         }));

@@ -15,7 +15,7 @@ use crate::command::{Command, DecodedCommand};
 use crate::consensus::batcher::ProposalBatcher;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
-use crate::consensus::proposal::{Claim, Proposal};
+use crate::consensus::proposal::{ProposalClaim, Proposal};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::disk::space::DiskMonitor;
 use crate::storage::log::in_flight_sync::StallDetector;
@@ -47,7 +47,7 @@ pub(crate) struct Proposer {
     clock: Arc<Clock>,
     metrics: Arc<ConsensusMetrics>,
     disk: Arc<DiskMonitor>,
-    stall: StallDetector,
+    stall_detector: StallDetector,
     /// Tracing of write stages, if enabled.
     stages: Option<Arc<StageTracker>>,
 }
@@ -85,7 +85,7 @@ impl Proposer {
             clock,
             metrics,
             disk,
-            stall,
+            stall_detector: stall,
             stages,
         })
     }
@@ -106,7 +106,7 @@ impl Proposer {
     /// Every error except `OutcomeUnknown` means that the command was not proposed.
     pub(crate) async fn propose_until(&self, command: Command, deadline: Instant) -> ProposeResult {
         let (sender, outcome) = tokio::sync::oneshot::channel();
-        let claim = Claim::default();
+        let claim = ProposalClaim::default();
         // The caller may have stopped waiting.
         let respond = move |outcome| drop(sender.send(outcome));
         self.enqueue(command, Some(claim.clone()), traces::current(), respond);
@@ -114,7 +114,7 @@ impl Proposer {
             Ok(Ok(outcome)) => outcome,
             // A proposal always responds before it is dropped.
             Ok(Err(_)) => Err(ProposeError::OutcomeUnknown("the node stopped".to_owned())),
-            Err(_) if claim.take() => Err(ProposeError::NotLeader(None)),
+            Err(_) if claim.try_claim() => Err(ProposeError::NotLeader(None)),
             Err(_) => {
                 let timeout = self.limits.request_timeout;
                 Err(ProposeError::OutcomeUnknown(format!(
@@ -124,30 +124,29 @@ impl Proposer {
         }
     }
 
-    /// Proposes `command` and calls `respond` exactly once with the result. `request` is the trace
-    /// context, if the request is traced.
+    /// Proposes `command` and calls `respond` exactly once with the result. `trace_context` is set if the request is traced.
     pub(crate) fn propose_with<A>(
         &self,
         command: Command,
-        request: Option<TraceContext>,
+        trace_context: Option<TraceContext>,
         respond: A,
     ) where
         A: FnOnce(ProposeResult) + Send + 'static,
     {
-        self.enqueue(command, None, request, respond);
+        self.enqueue(command, None, trace_context, respond);
     }
 
     fn enqueue<A>(
         &self,
         command: Command,
-        claim: Option<Claim>,
-        request: Option<TraceContext>,
+        claim: Option<ProposalClaim>,
+        trace_context: Option<TraceContext>,
         respond: A,
     ) where
         A: FnOnce(ProposeResult) + Send + 'static,
     {
         let permit = match self
-            .check(&command)
+            .validate(&command)
             .and_then(|()| self.check_capacity(&command))
         {
             Ok(()) => Arc::clone(&self.proposal_permits)
@@ -163,9 +162,9 @@ impl Proposer {
                 return respond(outcome);
             }
         };
-        let traced = self.stages.as_ref().zip(request);
+        let traced = self.stages.as_ref().zip(trace_context);
         let traced = traced
-            .map(|(stages, request)| Box::new(TracedWrite::new(stages, request, claim.is_none())));
+            .map(|(stages, trace_context)| Box::new(TracedWrite::new(stages, trace_context, claim.is_none())));
         let command = command.with_quota(self.limits.data_bytes_max);
         let proposal = Proposal::new(
             command,
@@ -178,9 +177,8 @@ impl Proposer {
         self.batcher.propose(proposal);
     }
 
-    /// Rejects a command that some member could not apply, because it would stop that member
-    /// permanently.
-    fn check(&self, command: &Command) -> Result<(), ProposeError> {
+    /// Rejects a command that some member could not apply, because the entry would halt that member permanently.
+    fn validate(&self, command: &Command) -> Result<(), ProposeError> {
         let required = command.check()?;
         if required > LEVEL_OLDEST {
             let membership = Arc::clone(
@@ -213,7 +211,7 @@ impl Proposer {
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
     fn check_capacity(&self, command: &Command) -> Result<(), ProposeError> {
         // This node is transferring leadership. The caller retries with the next leader.
-        if self.stall.stalled_for().is_some() || self.state.quarantine().get().is_some() {
+        if self.stall_detector.stalled_for().is_some() || self.state.quarantine().cause().is_some() {
             return Err(ProposeError::NotLeader(None));
         }
         self.idempotency_quota
@@ -224,7 +222,7 @@ impl Proposer {
             return Ok(());
         }
         let view = self.state.view();
-        let (growth, puts) = match command.decode() {
+        let (growth, writes_value) = match command.decode() {
             // A retry of a write that was already applied only returns the cached response.
             Ok(DecodedCommand {
                 idempotency: Some(idempotency),
@@ -239,9 +237,9 @@ impl Proposer {
             // Validation has just decoded the command successfully.
             Err(_) => (0, false),
         };
-        if disk_low && (growth > 0 || puts && self.disk.is_critical()) {
+        if disk_low && (growth > 0 || writes_value && self.disk.is_critical()) {
             let (free_bytes, free_min) = (self.disk.free_bytes(), self.disk.free_min());
-            return Err(ProposeError::DiskLow {
+            return Err(ProposeError::LowDiskSpace {
                 free_bytes,
                 free_min,
             });

@@ -31,9 +31,9 @@ pub(crate) async fn send_snapshot(
     view: View,
     metrics: &PeerMetrics,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
-    // The gauges count this snapshot until the peer has installed it.
+    // The gauges include this snapshot until the peer has installed it.
     let (mut sent, _total) = metrics.track_snapshot_send(transfer::estimated_bytes(&view));
-    let meta = view.meta();
+    let meta = view.snapshot_meta();
     let (vote_v1, last_log_id) = (vote.into(), meta.last_log_id.map(Into::into));
     let membership = StoredMembershipV2::from(&meta.last_membership);
     let begin = RequestV1::SnapshotBegin {
@@ -42,8 +42,7 @@ pub(crate) async fn send_snapshot(
         membership,
     };
     let Connection { reader, writer, .. } = connection;
-    // Installation takes as long as the peer's disk needs. The peer sends keepalives in the
-    // meantime.
+    // Installation has no time limit, because it depends on the peer's disk. The peer sends keepalives in the meantime.
     reader.set_read_timeout(READ_TIMEOUT);
     let sending = async {
         send(writer, &begin).await?;
@@ -74,9 +73,9 @@ pub(crate) async fn send_snapshot(
     let response = tokio::select! {
         // A peer that does not need the rest responds early and closes the connection.
         biased;
-        response = reader.next() => response,
+        response = reader.next_frame() => response,
         sent = sending => match sent {
-            Ok(()) => reader.next().await,
+            Ok(()) => reader.next_frame().await,
             Err(error) => Err(error),
         },
     };

@@ -34,7 +34,7 @@ pub enum RecoveryError {
         "data_dir {path} has no identity.json. Either it is not a node's data directory or the \
          file was lost"
     )]
-    NoNode {
+    IdentityMissing {
         /// The data directory.
         path: String,
     },

@@ -18,9 +18,9 @@ use crate::recovery::error::RecoveryError;
 use crate::state::auth::TOKEN_PREFIX;
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
-use crate::state::locks::lock_of_key;
+use crate::state::locks::lock_name_of_key;
 use crate::storage::checkpoint;
-use crate::storage::disk::data_dir::{DataDir, ID_MIN, IDENTITY, Identity, LOG, STATE};
+use crate::storage::disk::data_dir::{DataDir, ADDED_MEMBER_ID_MIN, IDENTITY_FILE, Identity, LOG_DIR, STATE_DIR};
 use crate::storage::disk::marker;
 use crate::storage::disk::staging_dir::StagingDir;
 use crate::storage::log::{LogOptions, LogStore};
@@ -39,13 +39,13 @@ const CLOCK_MIN_MS: u64 = 1_767_225_600_000;
 pub enum TokenPolicy {
     /// Drop them all.
     Drop,
-    /// Keep them, including any that the old cluster revoked after this state was saved.
+    /// Keep them. Tokens revoked after this state was saved become valid again.
     Keep,
 }
 
 /// Counts of the items that a new cluster keeps or drops from the source state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Inventory {
+pub struct RestoreCounts {
     /// Number of keys that are kept.
     pub keys: u64,
     /// Number of age lists, all of which are kept.
@@ -76,9 +76,8 @@ pub struct NewCluster {
     /// The last revision of the source state.
     pub source_revision: u64,
     /// Counts of the kept and dropped items.
-    pub inventory: Inventory,
-    /// Whether the system clock is behind the one used by an earlier restore, so that restoring an
-    /// older backup later could repeat revisions.
+    pub inventory: RestoreCounts,
+    /// Whether the system time is earlier than the time of a previous restore. If so, restoring an older backup later could repeat revisions.
     pub is_clock_behind: bool,
     /// The directory that holds the previous contents of the data directory.
     pub previous_data: Option<PathBuf>,
@@ -105,7 +104,7 @@ pub(crate) async fn create(
     let inventory = drop_transient(&mut state, tokens);
     check_free_space(&dir, &state)?;
     let (path, name) = (dir.path().display().to_string(), member.name.clone());
-    let written = write(dir, member, state, revision).await;
+    let written = write_node_files(dir, member, state, revision).await;
     let (cluster_id, previous_data) =
         written.map_err(|source| RecoveryError::Io { path, source })?;
     Ok(NewCluster {
@@ -119,7 +118,7 @@ pub(crate) async fn create(
     })
 }
 
-/// Returns the first revision of a new cluster, and whether the clock is behind the old revisions.
+/// Returns the first revision of a new cluster, and whether the system time is earlier than the time that `source_revision` encodes.
 fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
     let now_us = now_ms.saturating_sub(REVISION_EPOCH_MS) * 1000;
     if now_us > source_revision {
@@ -130,12 +129,12 @@ fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
 }
 
 /// Removes everything that the old cluster may have expired or revoked since `state` was current.
-fn drop_transient(state: &mut State, tokens: TokenPolicy) -> Inventory {
+fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
     let sessions: BTreeSet<u64> = state.sessions_after(0).map(|session| session.id).collect();
-    let mut inventory = Inventory {
+    let mut inventory = RestoreCounts {
         age_lists: state.ages.len() as u64,
         sessions: sessions.len() as u64,
-        ..Inventory::default()
+        ..RestoreCounts::default()
     };
     let (mut dropped, mut locks) = (Vec::<SmolStr>::new(), BTreeSet::new());
     for (key, record) in &state.keys {
@@ -150,7 +149,7 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> Inventory {
             }
             inventory.dropped_tokens += 1;
         } else if key.starts_with(INTERNAL_KEY_PREFIX) {
-            locks.extend(lock_of_key(key));
+            locks.extend(lock_name_of_key(key));
         } else if record.session().is_some() {
             inventory.session_keys += 1;
         } else if record.expires_in_ms(state.clock_ms) == Some(0) {
@@ -199,14 +198,14 @@ fn check_free_space(dir: &DataDir, state: &State) -> Result<(), RecoveryError> {
 }
 
 /// Writes the node's files. Returns the cluster ID and the location of the previous data.
-async fn write(
+async fn write_node_files(
     dir: Arc<DataDir>,
     member: Member,
     mut state: State,
     revision: u64,
 ) -> io::Result<(u128, Option<PathBuf>)> {
     let (node_id, member) = (
-        ID_MIN + revision,
+        ADDED_MEMBER_ID_MIN + revision,
         Member {
             level: LEVEL_LATEST,
             ..member
@@ -224,7 +223,7 @@ async fn write(
 
     let staging = StagingDir::create(dir)?;
     write_log(
-        &staging.path().join(LOG),
+        &staging.path().join(LOG_DIR),
         VoteV1 {
             term: last.term,
             node_id,
@@ -232,7 +231,7 @@ async fn write(
         },
     )
     .await?;
-    let state_dir = staging.path().join(STATE);
+    let state_dir = staging.path().join(STATE_DIR);
     std::fs::create_dir(&state_dir)?;
     checkpoint::write_initial(&state_dir, &state)?;
     // Cluster ID 0 means "no cluster".
@@ -243,10 +242,10 @@ async fn write(
         name: member.name.clone(),
         initial_members: vec![(node_id, member)],
         pending_members: Vec::new(),
-        level: LEVEL_LATEST,
+        feature_level: LEVEL_LATEST,
     };
     marker::write_atomically(
-        &staging.path().join(IDENTITY),
+        &staging.path().join(IDENTITY_FILE),
         identity.to_json().as_bytes(),
     )?;
     Ok((cluster_id, staging.commit()?))

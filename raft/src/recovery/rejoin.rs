@@ -1,4 +1,4 @@
-//! Lets a node with corrupt or lost data rejoin its cluster as its own replacement.
+//! Lets a node with corrupt or lost data rejoin its cluster under the same name, replacing the old member.
 //!
 //! **Order of steps.** First, the cluster reserves a member ID for the node. Only a leader with a
 //! quorum can do that, which proves that other members hold every acknowledged write and makes
@@ -22,7 +22,7 @@ use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::membership::join::JoinClient;
 use crate::recovery::error::RecoveryError;
 use crate::storage::disk::data_dir::{
-    CLOCK, DataDir, DataDirError, IDENTITY, Identity, QUARANTINE, read_identity,
+    CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, read_identity,
 };
 use crate::storage::disk::staging_dir::StagingDir;
 use crate::storage::disk::{marker, staging_dir};
@@ -38,7 +38,7 @@ use crate::types::join_message::JoinRequest;
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for asking the cluster whether this node was removed. Without a response, the node
 /// assumes that it is still a member.
-const REMOVED_TIMEOUT: Duration = Duration::from_secs(5);
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Prepares a node to rejoin its cluster. Call it before [`crate::store::Store::open`], with the
 /// same options.
@@ -52,7 +52,7 @@ const REMOVED_TIMEOUT: Duration = Duration::from_secs(5);
 /// a member ID. Also fails on I/O errors.
 pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
     let data_dir = &options.data_dir;
-    staging_dir::finish_interrupted(data_dir)?;
+    staging_dir::recover_interrupted_replacement(data_dir)?;
     if let Some(replace) = &options.replace {
         tracing::info!(
             replace,
@@ -60,13 +60,13 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
         );
     }
     let replace_self = || Some(options.name.clone());
-    let (known, damage, replaces) = match read_identity(data_dir) {
+    let (old_identity, damage, replaces) = match read_identity(data_dir) {
         Ok(Some(identity)) if identity.name != options.name => {
             // `open` reports the name mismatch.
             DataDir::open(data_dir, &options.name)?;
             return Ok(());
         }
-        Ok(Some(_)) if superseded::check(data_dir).is_err() => (
+        Ok(Some(_)) if superseded::check_marker(data_dir).is_err() => (
             None,
             format!(
                 "{}: an existing cluster supersedes this one",
@@ -88,21 +88,21 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
         },
         Ok(None) => (
             None,
-            format!("{}: {IDENTITY} is missing", data_dir.display()),
+            format!("{}: {IDENTITY_FILE} is missing", data_dir.display()),
             replace_self(),
         ),
-        Err(error @ DataDirError::Damaged { .. }) => (None, error.to_string(), replace_self()),
+        Err(error @ DataDirError::IdentityCorrupt { .. }) => (None, error.to_string(), replace_self()),
         Err(error) => return Err(error.into()),
     };
     tracing::warn!(damage, replaces, "rejoin: requesting a new member ID");
 
     // `open` creates the directory if it is missing.
-    let dir = match &known {
+    let dir = match &old_identity {
         None if !data_dir.exists() => DataDir::open(data_dir, &options.name)?.0,
         _ => DataDir::lock(data_dir)?,
     };
     let dir = Arc::new(dir);
-    let client = prepare_join(options, Arc::clone(&dir), known.as_ref(), replaces);
+    let client = prepare_join(options, Arc::clone(&dir), old_identity.as_ref(), replaces);
     let path = || data_dir.display().to_string();
     let rejected = |reason: &str| RecoveryError::Rejected {
         path: path(),
@@ -124,21 +124,21 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
             });
         }
     };
-    if known.is_some_and(|known| known.cluster_id != reserved.cluster_id) {
+    if old_identity.is_some_and(|old_identity| old_identity.cluster_id != reserved.cluster_id) {
         return Err(rejected(
             "another cluster responded. Correct join and initial_cluster, or, if the cluster was \
              restored or recovered, delete the contents of data_dir and restart",
         ));
     }
-    let written = || -> io::Result<_> {
+    let replace_data = || -> io::Result<_> {
         let staging = StagingDir::create(dir)?;
         marker::write_atomically(
-            &staging.path().join(IDENTITY),
+            &staging.path().join(IDENTITY_FILE),
             reserved.to_json().as_bytes(),
         )?;
         staging.commit()
     };
-    let aside = written().map_err(|source| RecoveryError::Io {
+    let aside = replace_data().map_err(|source| RecoveryError::Io {
         path: path(),
         source,
     })?;
@@ -165,11 +165,11 @@ async fn find_corruption(
     }
     let dir = Arc::new(DataDir::open(data_dir, &identity.name)?.0);
     // The on-disk state may be intact and still differ from that of the other members.
-    match log_regression::check(data_dir) {
-        Err(OpenError::Damaged(error)) => return Ok(Some(error.to_string())),
+    match log_regression::check_marker(data_dir) {
+        Err(OpenError::Corrupt(error)) => return Ok(Some(error.to_string())),
         checked => checked?,
     }
-    match quarantine::read_marker(&data_dir.join(QUARANTINE)) {
+    match quarantine::read_marker(&data_dir.join(QUARANTINE_FILE)) {
         Ok(None) => {}
         Ok(Some(divergence)) => return Ok(Some(divergence.to_string())),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -180,9 +180,9 @@ async fn find_corruption(
     let registry = Registry::new();
     let metrics = StateMetrics::register(&registry).map_err(OpenError::from)?;
     let opened = storage::open(dir, &registry, &metrics).await;
-    let anchor = ClockAnchor::read(&data_dir.join(CLOCK));
+    let anchor = ClockAnchor::read(&data_dir.join(CLOCK_FILE));
     match (opened, anchor) {
-        (Err(OpenError::Damaged(error)), _) => Ok(Some(error.to_string())),
+        (Err(OpenError::Corrupt(error)), _) => Ok(Some(error.to_string())),
         (Err(error), _) => Err(error.into()),
         (Ok(_), Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             Ok(Some(error.to_string()))
@@ -205,7 +205,7 @@ async fn is_removed(options: &StoreOptions, identity: &Identity) -> Result<bool,
     }
     let dir = Arc::new(DataDir::lock(&options.data_dir)?);
     let client = prepare_join(options, dir, Some(identity), None);
-    Ok(client.is_removed(identity, REMOVED_TIMEOUT).await)
+    Ok(client.is_removed(identity, REMOVAL_CHECK_TIMEOUT).await)
 }
 
 /// Prepares a request to the known members to reserve a member ID, optionally replacing the member

@@ -8,7 +8,7 @@ use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{self, NewCluster, TokenPolicy};
 use crate::storage::backup::BackupReader;
 use crate::storage::disk::data_dir::{
-    BOOTSTRAP, DataDir, DataDirError, LOCK, LOG, STATE, is_system_entry,
+    BOOTSTRAP_FILE, DataDir, DataDirError, LOCK_FILE, LOG_DIR, STATE_DIR, is_system_entry,
 };
 use crate::storage::disk::staging_dir::STAGING_DIR;
 use crate::store::errors::OpenError;
@@ -18,12 +18,12 @@ use crate::types::member::Member;
 /// Files that a node creates while it waits for a cluster, or that an interrupted restore leaves
 /// behind.
 const EMPTY_NODE_FILES: [&str; 7] = [
-    LOCK,
-    LOG,
+    LOCK_FILE,
+    LOG_DIR,
     "log-newest",
-    STATE,
+    STATE_DIR,
     "ballast",
-    BOOTSTRAP,
+    BOOTSTRAP_FILE,
     STAGING_DIR,
 ];
 
@@ -40,7 +40,7 @@ pub async fn restore(
     tokens: TokenPolicy,
 ) -> Result<NewCluster, RecoveryError> {
     check_empty(data_dir)?;
-    let state = backup.read()?;
+    let state = backup.read_state()?;
     let dir = Arc::new(DataDir::open(data_dir, &member.name)?.0);
     // Check again, now that the directory is locked.
     check_empty(data_dir)?;
@@ -80,11 +80,11 @@ async fn remove_empty_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
         |name: &str| dir.path().join(name),
         || dir.path().display().to_string(),
     );
-    let Some(found) = [LOG, STATE].into_iter().find(|name| path(name).exists()) else {
+    let Some(found) = [LOG_DIR, STATE_DIR].into_iter().find(|name| path(name).exists()) else {
         return Ok(());
     };
     match storage::create(Arc::clone(dir)).await {
-        Err(OpenError::DataDir(DataDirError::IdentityMissing { .. }) | OpenError::Damaged(_)) => {
+        Err(OpenError::DataDir(DataDirError::IdentityMissing { .. }) | OpenError::Corrupt(_)) => {
             return Err(RecoveryError::NotEmpty {
                 path: dir_name(),
                 found: found.to_owned(),
@@ -94,7 +94,7 @@ async fn remove_empty_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
     }
     std::fs::remove_file(path("log-newest"))
         .and_then(|()| {
-            [LOG, STATE]
+            [LOG_DIR, STATE_DIR]
                 .into_iter()
                 .try_for_each(|name| std::fs::remove_dir_all(path(name)))
         })

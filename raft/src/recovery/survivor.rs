@@ -1,8 +1,6 @@
 //! Turns a stopped node of a cluster that has lost its quorum into a single-member cluster.
 //!
-//! All of the node's log entries are kept, even those that it does not know to be committed. Such
-//! an entry may have been acknowledged, and if it was not, no client was told that it failed.
-//! Writes that the lost nodes acknowledged after the end of this node's log are lost.
+//! All of the node's log entries are kept, even those that it does not know to be committed. Such an entry may have been acknowledged, and if it was not, no client received a definite failure for it. Acknowledged writes after the end of this node's log are lost.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -55,7 +53,7 @@ pub struct SurvivingState {
 }
 
 /// A stopped node whose data has been read. Holds the lock on its data directory.
-pub struct Survivor {
+pub struct SurvivingNode {
     /// A summary of the node's data.
     pub summary: SurvivingState,
     dir: Arc<DataDir>,
@@ -63,15 +61,15 @@ pub struct Survivor {
     state: State,
 }
 
-impl Survivor {
+impl SurvivingNode {
     /// Reads the data of the stopped node in `data_dir`. Changes nothing that a normal start would
     /// not change.
     ///
     /// # Errors
     /// Returns [`RecoveryError`] if, for example, the node is running or its data is corrupt.
-    pub async fn examine(data_dir: &Path) -> Result<Self, RecoveryError> {
-        staging_dir::finish_interrupted(data_dir)?;
-        let no_node = || RecoveryError::NoNode {
+    pub async fn inspect(data_dir: &Path) -> Result<Self, RecoveryError> {
+        staging_dir::recover_interrupted_replacement(data_dir)?;
+        let no_node = || RecoveryError::IdentityMissing {
             path: data_dir.display().to_string(),
         };
         let identity = read_identity(data_dir)?.ok_or_else(no_node)?;
@@ -95,7 +93,7 @@ impl Survivor {
             let entries = log.limited_get_log_entries(state.revision() + 1, end).await;
             for entry in entries.map_err(OpenError::Storage)? {
                 apply_entry(&mut state, entry, &mut changes)
-                    .map_err(|error| OpenError::Damaged(error.into()))?;
+                    .map_err(|error| OpenError::Corrupt(error.into()))?;
             }
             // There are no watchers, so discard the events.
             changes = Changes::default();
@@ -114,7 +112,7 @@ impl Survivor {
             last_log_term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
             committed_index: index(committed.max(view.last_applied)),
             clock_ms: state.clock_ms,
-            keys: (state.keys.len() - state.with_prefix(INTERNAL_KEY_PREFIX).count()) as u64,
+            keys: (state.keys.len() - state.scan_prefix(INTERNAL_KEY_PREFIX).count()) as u64,
             data_bytes: state.data_bytes,
         };
         Ok(Self {
@@ -163,7 +161,7 @@ mod tests {
         let created = new_cluster::create(data_dir, member, State::default(), TokenPolicy::Drop)
             .await
             .unwrap();
-        let survivor = Survivor::examine(dir.path()).await.unwrap();
+        let survivor = SurvivingNode::inspect(dir.path()).await.unwrap();
         let SurvivingState {
             cluster_id,
             voters,

@@ -10,7 +10,7 @@ use crate::state::ages::AgeList;
 use crate::state::dirty_set::DirtySet;
 use crate::state::idempotency_table::IdempotencyTable;
 use crate::state::record::Record;
-use crate::state::usage::Usage;
+use crate::state::usage::ResourceUsage;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
 
 /// An immutable view of the state. Cheap to clone and safe to retain.
@@ -19,19 +19,17 @@ pub type View = Arc<State>;
 /// The complete replicated state at one log index.
 #[derive(Debug, Clone, Default)]
 pub struct State {
-    /// Keys in byte order. Keys of up to 23 bytes are stored inline in the map's nodes, so
-    /// comparing them follows no pointer and copying a node updates no reference counts for them.
+    /// Keys in byte order. Keys of up to 23 bytes are stored inline in the tree nodes, which avoids pointer chasing on comparison and reference count updates when a tree node is copied.
     pub keys: OrdMap<SmolStr, Record>,
     /// Age lists by name, in byte order. Each list is in insertion order.
     pub ages: OrdMap<SmolStr, AgeList>,
     /// Keys that have a TTL, ordered by expiry time. Derived from `keys`.
     pub(crate) expiries: OrdSet<(NonZeroU64, SmolStr)>,
     /// Number of sessions. Derived from `keys`.
-    pub(crate) session_usage: Usage,
+    pub(crate) session_usage: ResourceUsage,
     /// Responses cached under idempotency keys.
     pub(crate) cached_responses: IdempotencyTable,
-    /// Total size in bytes of keys, values, content types, names and ages. Limited by
-    /// `storage.data_bytes_max`.
+    /// Total size in bytes of keys, values, content types and age lists. Limited by `storage.data_bytes_max`.
     pub data_bytes: u64,
     /// A hash of all keys, ages and cached responses. It is identical on every replica at the same
     /// log index.
@@ -55,7 +53,7 @@ impl State {
     }
 
     /// Returns the metadata for a snapshot of this state.
-    pub(crate) fn meta(&self) -> SnapshotMeta {
+    pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
         SnapshotMeta {
             last_log_id: self.last_applied,
             last_membership: (*self.membership).clone(),
@@ -65,7 +63,7 @@ impl State {
     /// Creates a mutable state from `view`, which must already be fully checkpointed.
     pub(crate) fn from_checkpointed(view: &Self) -> Self {
         Self {
-            dirty: DirtySet::since(view.last_applied),
+            dirty: DirtySet::tracking_since(view.last_applied),
             ..view.clone()
         }
     }

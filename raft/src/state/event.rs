@@ -29,7 +29,7 @@ pub enum Change {
 
 impl Change {
     /// Returns whether this puts a value of more than 64 KiB. A reader that may stall should not
-    /// retain such a value, but fetch it with [`Watcher::record`](crate::watch::Watcher::record)
+    /// retain such a value, but fetch it with [`Watcher::large_record`](crate::watch::Watcher::large_record)
     /// when it needs it.
     pub fn is_large(&self) -> bool {
         matches!(self, Self::Put { record, .. } if record.value().len() > 64 * 1024)
@@ -39,7 +39,7 @@ impl Change {
 /// A single change to a single key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// The position to resume after, once a watcher has received this event and all earlier ones.
+    /// The resume position for a watcher that has received this event and all earlier ones.
     pub id: EventId,
     /// The key.
     pub key: SmolStr,
@@ -74,11 +74,11 @@ impl EventId {
     }
 
     /// Returns the position after the first `position` events of `revision`.
-    pub(crate) fn within(revision: u64, position: u32) -> Self {
+    pub(crate) fn within_revision(revision: u64, position: u32) -> Self {
         Self { revision, position }
     }
 
-    /// Returns the revision that this position is in or at the end of.
+    /// Returns the revision that this position belongs to.
     pub fn revision(self) -> u64 {
         self.revision
     }
@@ -153,7 +153,7 @@ pub(crate) struct Changes {
 
 impl Changes {
     /// Attributes subsequent changes to the entry at log index `revision`.
-    pub(crate) fn begin(&mut self, revision: u64) {
+    pub(crate) fn begin_revision(&mut self, revision: u64) {
         self.revision = revision;
     }
 

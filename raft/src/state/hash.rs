@@ -23,17 +23,17 @@ pub(crate) fn of_cached_response(entry: &IdempotencyEntry) -> u64 {
 }
 
 /// Returns the seed shared by all ages of one list.
-pub(crate) fn of_name(name: &str, created_revision: u64) -> u64 {
+pub(crate) fn list_seed(name: &str, created_revision: u64) -> u64 {
     xxh3_64_with_seed(name.as_bytes(), !created_revision)
 }
 
-/// Returns the hash of the age at `position` in a list. `name` is the result of [`of_name`].
-pub(crate) fn of_age(name: u64, position: usize, age: u8) -> u64 {
-    splitmix64(name ^ ((position as u64) << 8 | u64::from(age)))
+/// Returns the hash of the age at `position` in a list. `seed` is the result of [`list_seed`].
+pub(crate) fn of_age(seed: u64, position: usize, age: u8) -> u64 {
+    splitmix64(seed ^ ((position as u64) << 8 | u64::from(age)))
 }
 
 /// Returns the hash of an entire age list.
-pub(crate) fn of_list(name: &str, list: &AgeList) -> u64 {
+pub(crate) fn of_age_list(name: &str, list: &AgeList) -> u64 {
     of_ages(name, list.created_revision(), 0, list.iter())
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn of_ages(
     start: usize,
     ages: impl Iterator<Item = u8>,
 ) -> u64 {
-    let name = of_name(name, created_revision);
+    let name = list_seed(name, created_revision);
     (start..).zip(ages).fold(0, |sum, (position, age)| {
         sum.wrapping_add(of_age(name, position, age))
     })

@@ -16,8 +16,7 @@ use crate::state::contents::State;
 use crate::state::hash;
 use crate::state::idempotency_table::{ByRevision, CachedResponse, IdempotencyEntry};
 
-/// Maximum number of expired responses that one command removes, which keeps each command fast. It
-/// is more than the one response that a command adds, so an oversized table shrinks.
+/// Maximum number of expired responses that one command removes, which keeps each command fast. A command adds at most one response, so an oversized table still shrinks.
 const EVICTIONS_PER_COMMAND_MAX: usize = 64;
 
 impl State {
@@ -31,7 +30,7 @@ impl State {
     ///
     /// # Errors
     /// [`CodecError`] if the cached reply is corrupt. The node must then stop.
-    pub(super) fn replay(
+    pub(super) fn replay_cached_reply(
         &self,
         idempotency: &Idempotency,
     ) -> Result<Option<ApplyResult>, CodecError> {

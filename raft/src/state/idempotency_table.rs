@@ -10,7 +10,7 @@ use triomphe::ThinArc;
 
 use crate::codec::{self, CodecError};
 use crate::command::reply::Reply;
-use crate::state::usage::Usage;
+use crate::state::usage::ResourceUsage;
 
 /// Memory overhead of an entry in addition to its key and reply, including its slots in both sets.
 /// With a million keys of 32 or 36 characters and jemalloc's size classes, an entry takes 137 bytes
@@ -22,7 +22,7 @@ pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 98;
 pub(crate) struct CachedResponse {
     /// A hash of the operation.
     pub(crate) fingerprint: u128,
-    /// Log index of the entry.
+    /// Log index of the original write.
     pub(crate) revision: u64,
     /// Expiry time, measured by [`State::clock_ms`](crate::state::contents::State::clock_ms).
     pub(crate) expires_at_ms: u64,
@@ -35,8 +35,7 @@ pub(crate) struct CachedResponse {
 #[derive(Debug, Clone)]
 pub(crate) struct IdempotencyEntry(ThinArc<EntryHeader, u8>);
 
-/// The fixed-size header of an [`IdempotencyEntry`]. It is followed by the key and then the reply
-/// in layout version 2.
+/// The fixed-size header of an [`IdempotencyEntry`]. It is followed by the key and then the reply, encoded with codec version 2.
 #[derive(Debug)]
 struct EntryHeader {
     /// Stored as bytes because a `u128` would require 16-byte alignment.
@@ -69,14 +68,14 @@ impl IdempotencyEntry {
         &self.0.header.header
     }
 
-    fn parts(&self) -> (&[u8], &[u8]) {
+    fn key_and_reply(&self) -> (&[u8], &[u8]) {
         self.0.slice.split_at(self.header().key_bytes as usize)
     }
 
     /// Returns the idempotency key.
     pub(crate) fn key(&self) -> &str {
         // The key was valid UTF-8 when it was stored.
-        std::str::from_utf8(self.parts().0).unwrap_or_default()
+        std::str::from_utf8(self.key_and_reply().0).unwrap_or_default()
     }
 
     pub(crate) fn fingerprint(&self) -> u128 {
@@ -93,7 +92,7 @@ impl IdempotencyEntry {
     }
 
     pub(crate) fn reply(&self) -> Result<Reply, CodecError> {
-        codec::decode_v2("cached response", self.parts().1)
+        codec::decode_v2("cached response", self.key_and_reply().1)
     }
 
     /// Decodes the cached response.
@@ -117,13 +116,13 @@ impl IdempotencyEntry {
 
 impl Borrow<[u8]> for IdempotencyEntry {
     fn borrow(&self) -> &[u8] {
-        self.parts().0
+        self.key_and_reply().0
     }
 }
 
 impl Ord for IdempotencyEntry {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.parts().0.cmp(other.parts().0)
+        self.key_and_reply().0.cmp(other.key_and_reply().0)
     }
 }
 
@@ -170,9 +169,9 @@ impl Eq for ByRevision {}
 pub(crate) struct IdempotencyTable {
     pub(super) by_key: OrdSet<IdempotencyEntry>,
     pub(super) by_revision: OrdSet<ByRevision>,
-    pub(crate) key_usage: Usage,
+    pub(crate) key_usage: ResourceUsage,
     /// Memory usage in bytes.
-    pub(crate) byte_usage: Usage,
+    pub(crate) byte_usage: ResourceUsage,
 }
 
 impl IdempotencyTable {

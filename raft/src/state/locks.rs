@@ -11,7 +11,7 @@
 
 use std::ops::Bound;
 
-use crate::command::op::LOCK_WAITING_MAX;
+use crate::command::op::LOCK_WAITERS_MAX;
 use crate::command::reply::{Reply, SessionError};
 use crate::state::contents::State;
 use crate::state::event::{Change, Changes, LOCK_PREFIX};
@@ -19,8 +19,8 @@ use crate::state::record::Record;
 use crate::state::row::Row;
 use crate::state::sessions::session_expiry;
 
-/// Marks a granted entry in [`Row::number`], whose lower bits are the permits.
-const GRANTED: u64 = 1 << 32;
+/// Flag in [`Row::number`] that marks a granted entry. The lower bits hold the permit count.
+const GRANTED_FLAG: u64 = 1 << 32;
 
 /// A session's request for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,9 +29,9 @@ pub struct LockRequest<'a> {
     pub session: u64,
     /// Maximum number of concurrent holders.
     pub permits: u32,
-    /// The value that the session announces.
+    /// The value that the session publishes with the lock.
     pub value: &'a [u8],
-    /// The ID of the API token that sent the request; empty if it used no replicated token.
+    /// The ID of the API token that authenticated the request, or empty if no replicated token was used.
     pub(crate) token_id: &'a str,
 }
 
@@ -44,13 +44,13 @@ pub struct LockEntry<'a> {
     pub granted: bool,
     /// The session's latest request.
     pub request: LockRequest<'a>,
-    /// The revision of that request, or of the grant.
+    /// The revision of the latest request, or of the grant.
     pub(crate) revision: u64,
 }
 
 impl LockRequest<'_> {
     fn encode(&self, granted: bool) -> Vec<u8> {
-        let number = u64::from(self.permits) | if granted { GRANTED } else { 0 };
+        let number = u64::from(self.permits) | if granted { GRANTED_FLAG } else { 0 };
         Row {
             number,
             label: self.token_id,
@@ -67,7 +67,7 @@ impl<'a> LockEntry<'a> {
             label: token_id,
             data: value,
         } = Row::decode(record);
-        let permits = u32::try_from(number & !GRANTED).unwrap_or(1);
+        let permits = u32::try_from(number & !GRANTED_FLAG).unwrap_or(1);
         let request = LockRequest {
             session: record.session().unwrap_or_default(),
             permits,
@@ -76,7 +76,7 @@ impl<'a> LockEntry<'a> {
         };
         Self {
             token: record.created_revision,
-            granted: number & GRANTED != 0,
+            granted: number & GRANTED_FLAG != 0,
             request,
             revision: record.revision,
         }
@@ -94,19 +94,19 @@ pub fn lock_entry_key(lock: &str, token: u64) -> String {
 }
 
 /// Returns the name of the lock if `key` is a lock entry.
-pub fn lock_of_key(key: &str) -> Option<&str> {
+pub fn lock_name_of_key(key: &str) -> Option<&str> {
     key.strip_prefix(LOCK_PREFIX)?.split('\0').next()
 }
 
 /// Returns a key that sorts after the entries of `lock` and before those of the next lock.
-fn lock_end(lock: &str) -> String {
+fn lock_range_end(lock: &str) -> String {
     format!("{LOCK_PREFIX}{lock}\u{1}")
 }
 
 impl State {
     /// Returns the queue of a lock: first the holders, then the waiters.
     pub fn lock_entries<'a>(&'a self, lock: &str) -> impl Iterator<Item = LockEntry<'a>> + use<'a> {
-        let (start, end) = (lock_prefix(lock), lock_end(lock));
+        let (start, end) = (lock_prefix(lock), lock_range_end(lock));
         let range = self.keys.range::<_, str>((
             Bound::Included(start.as_str()),
             Bound::Excluded(end.as_str()),
@@ -116,13 +116,13 @@ impl State {
 
     /// Returns the names of the held locks that begin with `prefix` and sort after `after`, in byte
     /// order.
-    pub fn locks<'a>(
+    pub fn lock_names<'a>(
         &'a self,
         prefix: &'a str,
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a str> + use<'a> {
         let mut from = match after {
-            Some(after) if after >= prefix => lock_end(after),
+            Some(after) if after >= prefix => lock_range_end(after),
             _ => format!("{LOCK_PREFIX}{prefix}"),
         };
         std::iter::from_fn(move || {
@@ -130,8 +130,8 @@ impl State {
                 .keys
                 .range::<_, str>((Bound::Included(from.as_str()), Bound::Unbounded))
                 .next()?;
-            let name = lock_of_key(key)?;
-            from = lock_end(name);
+            let name = lock_name_of_key(key)?;
+            from = lock_range_end(name);
             name.starts_with(prefix).then_some(name)
         })
     }
@@ -160,7 +160,7 @@ impl State {
     ) -> Result<Reply, SessionError> {
         let existing = self.lock_entry_of(lock, request.session);
         if existing.is_none() {
-            self.check_capacity(request.session)?;
+            self.check_session_capacity(request.session)?;
         }
         if let Some(first) = self.lock_entries(lock).next()
             && first.request.permits != request.permits
@@ -189,9 +189,9 @@ impl State {
             {
                 None => (changes.revision(), true),
                 Some(_) if !wait => return Err(SessionError::LockTaken),
-                Some(LOCK_WAITING_MAX..) => {
+                Some(LOCK_WAITERS_MAX..) => {
                     return Err(SessionError::TooManyWaiters {
-                        waiting_max: LOCK_WAITING_MAX as u64,
+                        waiting_max: LOCK_WAITERS_MAX as u64,
                     });
                 }
                 Some(_) => (changes.revision(), false),
@@ -199,7 +199,7 @@ impl State {
         };
         debug_assert!(granted || wait, "only a waiting request may be queued");
         let key = lock_entry_key(lock, token).into();
-        self.put_until(
+        self.put_with_expiry(
             changes,
             key,
             &request.encode(granted),
@@ -220,14 +220,14 @@ impl State {
             .lock_entry_of(lock, session)
             .map(|entry| lock_entry_key(lock, entry.token));
         if let Some(key) = &key {
-            self.remove_attached(changes, key, Change::Deleted);
+            self.remove_attached_key(changes, key, Change::Deleted);
         }
         Reply::Deleted {
             existed: key.is_some(),
         }
     }
 
-    /// Replies with [`Reply::Lock`] if the entry stays, because it was granted or requested again.
+    /// Removes a waiting entry. Replies with [`Reply::Lock`] instead if the lock was granted or requested again in the meantime.
     pub(super) fn cancel_wait(
         &mut self,
         changes: &mut Changes,
@@ -244,19 +244,17 @@ impl State {
         }
     }
 
-    /// Removes a key of a session. If it is a granted lock entry, the permit passes to the next
-    /// waiter.
-    pub(super) fn remove_attached(&mut self, changes: &mut Changes, key: &str, change: Change) {
+    /// Removes a key that is attached to a session. If it is a granted lock entry, the permit passes to the next waiter.
+    pub(super) fn remove_attached_key(&mut self, changes: &mut Changes, key: &str, change: Change) {
         let is_granted = |record| LockEntry::decode(record).granted;
-        let released = lock_of_key(key).filter(|_| self.keys.get(key).is_some_and(is_granted));
+        let released = lock_name_of_key(key).filter(|_| self.keys.get(key).is_some_and(is_granted));
         self.remove(changes, key, change);
         if let Some(lock) = released {
             self.grant_next(changes, lock);
         }
     }
 
-    /// Grants a free permit to the first waiter that is still authorized, and drops those before
-    /// it.
+    /// Grants a free permit to the first waiter whose API token is still valid, and removes the waiters ahead of it.
     fn grant_next(&mut self, changes: &mut Changes, lock: &str) {
         let (mut unauthorized, mut next) = (Vec::new(), None);
         for LockEntry { token, request, .. } in
@@ -275,7 +273,7 @@ impl State {
             self.remove(changes, &key, Change::Deleted);
         }
         if let Some((key, value, session)) = next {
-            self.put_until(
+            self.put_with_expiry(
                 changes,
                 key.into(),
                 &value,

@@ -42,7 +42,7 @@ const _: () = assert!(HEADER_BYTES == 64);
 impl Record {
     /// Creates the record for `key` from a copy of `value`.
     pub(crate) fn new(key: &str, mut metadata: Metadata, value: &[u8]) -> Self {
-        metadata.hash = hash_of(key, &metadata, value);
+        metadata.hash = record_hash(key, &metadata, value);
         Self(ThinArc::from_header_and_slice(metadata, value))
     }
 
@@ -89,7 +89,7 @@ impl AsRef<[u8]> for Record {
 
 /// Computes a key's contribution to [`State::hash`](crate::state::contents::State::hash). Ignores
 /// [`Metadata::hash`].
-pub(crate) fn hash_of(key: &str, metadata: &Metadata, value: &[u8]) -> u64 {
+pub(crate) fn record_hash(key: &str, metadata: &Metadata, value: &[u8]) -> u64 {
     let Metadata {
         content_type,
         revision,
@@ -110,7 +110,7 @@ pub(crate) fn hash_of(key: &str, metadata: &Metadata, value: &[u8]) -> u64 {
 
 /// Returns the media type `new`, reusing the allocation of `old` if they are equal, which is almost
 /// always the case.
-pub(crate) fn content_type(new: &str, old: Option<&Arc<str>>) -> Arc<str> {
+pub(crate) fn reuse_content_type(new: &str, old: Option<&Arc<str>>) -> Arc<str> {
     match old {
         Some(old) if **old == *new => Arc::clone(old),
         // The default value does not allocate.

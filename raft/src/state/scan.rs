@@ -9,7 +9,7 @@ use crate::state::record::Record;
 
 impl State {
     /// Returns the keys that begin with `prefix`, in byte order.
-    pub fn with_prefix<'a>(
+    pub fn scan_prefix<'a>(
         &'a self,
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a SmolStr, &'a Record)> {
@@ -21,7 +21,7 @@ impl State {
     /// Counts the keys that begin with `prefix`, stopping at `count_max`. It neither compares nor
     /// copies them.
     pub fn count_prefix(&self, prefix: &str, count_max: usize) -> usize {
-        let end = successor(prefix);
+        let end = prefix_range_end(prefix);
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         self.keys
             .range::<_, str>((Bound::Included(prefix), end))
@@ -30,7 +30,7 @@ impl State {
     }
 
     /// Returns the keys that begin with `prefix` and sort after `after`, in byte order.
-    pub fn with_prefix_after<'a>(
+    pub fn scan_prefix_after<'a>(
         &'a self,
         prefix: &'a str,
         after: &'a str,
@@ -45,11 +45,11 @@ impl State {
     }
 
     /// Returns the keys that begin with `prefix`, in reverse byte order.
-    pub fn with_prefix_reversed<'a>(
+    pub fn scan_prefix_reversed<'a>(
         &'a self,
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a SmolStr, &'a Record)> {
-        let end = successor(prefix);
+        let end = prefix_range_end(prefix);
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let range = self.keys.range::<_, str>((Bound::Unbounded, end));
         range
@@ -58,13 +58,13 @@ impl State {
     }
 
     /// Returns the keys that begin with `prefix` and sort before `before`, in reverse byte order.
-    pub fn with_prefix_before<'a>(
+    pub fn scan_prefix_before<'a>(
         &'a self,
         prefix: &'a str,
         before: &'a str,
     ) -> impl Iterator<Item = (&'a SmolStr, &'a Record)> {
         // Clamp a bound that lies past the prefix range, so that the scan starts inside the range.
-        let end = match successor(prefix) {
+        let end = match prefix_range_end(prefix) {
             Some(end) if *before > *end => end,
             _ => before.to_owned(),
         };
@@ -79,7 +79,7 @@ impl State {
 
 /// Returns the smallest string greater than every string that begins with `prefix`, or `None` if
 /// there is none.
-fn successor(prefix: &str) -> Option<String> {
+fn prefix_range_end(prefix: &str) -> Option<String> {
     let mut text = prefix.to_owned();
     while let Some(last) = text.pop() {
         // UTF-8 preserves code point order. Skip the surrogates, which are not valid in a string.
@@ -149,9 +149,9 @@ mod tests {
                 .filter(|key| key.starts_with(prefix))
                 .collect();
             let reversed: Vec<&str> = all.iter().rev().copied().collect();
-            assert_eq!(names(state.with_prefix(prefix)), all, "{prefix:?}");
+            assert_eq!(names(state.scan_prefix(prefix)), all, "{prefix:?}");
             assert_eq!(
-                names(state.with_prefix_reversed(prefix)),
+                names(state.scan_prefix_reversed(prefix)),
                 reversed,
                 "{prefix:?}"
             );
@@ -163,7 +163,7 @@ mod tests {
             for bound in bounds {
                 let after: Vec<&str> = all.iter().copied().filter(|key| *key > bound).collect();
                 assert_eq!(
-                    names(state.with_prefix_after(prefix, bound)),
+                    names(state.scan_prefix_after(prefix, bound)),
                     after,
                     "{prefix:?} after {bound:?}"
                 );
@@ -172,7 +172,7 @@ mod tests {
                     .copied()
                     .filter(|key| *key < bound)
                     .collect();
-                let found = names(state.with_prefix_before(prefix, bound));
+                let found = names(state.scan_prefix_before(prefix, bound));
                 assert_eq!(found, before, "{prefix:?} before {bound:?}");
             }
         }

@@ -49,11 +49,11 @@ impl State {
 
     /// Returns whether every condition of `txn` holds.
     pub(super) fn conditions_hold(&self, txn: &Txn) -> bool {
-        txn.conditions.iter().all(|Condition { key, test }| {
+        txn.conditions.iter().all(|Condition { key, predicate: test }| {
             let record = self.keys.get(key.as_str());
             match test {
-                Predicate::Expect(expect) => {
-                    self.precondition_holds(expect, record.map(|record| record.revision))
+                Predicate::Precondition(precondition) => {
+                    self.precondition_holds(precondition, record.map(|record| record.revision))
                 }
                 Predicate::Value(value) => record.is_some_and(|record| record.value() == *value),
             }
@@ -96,11 +96,11 @@ impl State {
                     expires_in_ms: record.expires_in_ms(self.clock_ms),
                 }))
             }
-            TxnOp::Add { key, by } => TxnResult::Added(self.add(changes, &key, by)?),
+            TxnOp::Add { key, by } => TxnResult::Added(self.add_to_counter(changes, &key, by)?),
         })
     }
 
-    pub(super) fn add(
+    pub(super) fn add_to_counter(
         &mut self,
         changes: &mut Changes,
         key: &str,
@@ -112,7 +112,7 @@ impl State {
             None => 0,
         };
         let sum = number.checked_add(by).ok_or(TxnError::Overflow)?;
-        self.replace(changes, key.into(), sum.to_string().as_bytes(), |old| {
+        self.upsert(changes, key.into(), sum.to_string().as_bytes(), |old| {
             Metadata {
                 content_type: old.map_or_else(
                     || Arc::from(COUNTER_CONTENT_TYPE),

@@ -8,19 +8,18 @@ use crate::command::context::principal_share;
 /// Usage of one resource. The empty name represents writes without a principal, which count only
 /// towards the total.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Usage {
+pub(crate) struct ResourceUsage {
     total: u64,
-    /// Contains no zeros.
+    /// Usage by principal name. Entries that reach zero are removed.
     by_principal: OrdMap<SmolStr, u64>,
 }
 
-impl Usage {
+impl ResourceUsage {
     pub(crate) fn total(&self) -> u64 {
         self.total
     }
 
-    /// Returns the limit that prevents `principal` from using more, if any: `capacity`, or its
-    /// share of it.
+    /// Returns the limit that `principal` has reached, if any: either its per-principal share of `capacity`, or `capacity` itself.
     pub(crate) fn limit_reached(&self, principal: &str, capacity: u64) -> Option<u64> {
         let share = principal_share(capacity);
         if self

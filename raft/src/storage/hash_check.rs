@@ -7,7 +7,7 @@
 //!
 //! **Resource use.** Only the latest hash check matters, so a new one cancels the previous one. The
 //! view is released as soon as hashing ends, so it retains only the data overwritten in the
-//! meantime. Hashing runs on a low-priority thread that sleeps for as long as it works.
+//! meantime. Hashing runs on a low-priority thread that is throttled to a 50% duty cycle.
 //!
 //! **Known limitation.** As in [`State::hash`], the reply inside a cached response is not hashed.
 
@@ -94,7 +94,7 @@ impl HashChecks {
         self.with_latest(|latest| {
             latest
                 .as_ref()
-                .filter(|(at, _)| *at == index)
+                .filter(|(latest_index, _)| *latest_index == index)
                 .map(|(_, status)| status.clone())
         })
     }
@@ -120,8 +120,8 @@ fn digest(
     let mut recomputed = 0_u64;
     for (number, entry) in items::entries(view, items::START).enumerate() {
         recomputed = recomputed.wrapping_add(match entry {
-            StateEntry::Key(key, record) => record::hash_of(key, record, record.value()),
-            StateEntry::Ages(name, list) => hash::of_list(name, list),
+            StateEntry::Key(key, record) => record::record_hash(key, record, record.value()),
+            StateEntry::Ages(name, list) => hash::of_age_list(name, list),
             StateEntry::CachedResponse(response) => hash::of_cached_response(response),
         });
         if number % ENTRIES_PER_CHECK == 0 {

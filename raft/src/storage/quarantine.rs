@@ -60,7 +60,7 @@ impl Quarantine {
     }
 
     /// Returns the cause if the node is quarantined.
-    pub(crate) fn get(&self) -> Option<Divergence> {
+    pub(crate) fn cause(&self) -> Option<Divergence> {
         self.is_set
             .load(Ordering::Acquire)
             .then(|| *self.divergence.borrow())
@@ -80,7 +80,7 @@ impl Quarantine {
     }
 
     /// Waits until the node is quarantined, and returns the cause.
-    pub(crate) async fn entered(&self) -> Divergence {
+    pub(crate) async fn wait_until_quarantined(&self) -> Divergence {
         let mut divergence = self.divergence.subscribe();
         loop {
             if let Some(divergence) = *divergence.borrow_and_update() {
@@ -130,11 +130,11 @@ mod tests {
             majority_hash: 2,
         };
         let quarantine = Quarantine::new();
-        assert_eq!(quarantine.get(), None);
+        assert_eq!(quarantine.cause(), None);
         quarantine.enter(first);
         quarantine.enter(Divergence { index: 9, ..first });
         assert_eq!(
-            (quarantine.get(), quarantine.entered().await),
+            (quarantine.cause(), quarantine.wait_until_quarantined().await),
             (Some(first), first)
         );
 

@@ -24,7 +24,7 @@ pub enum OpenError {
          different cluster: {others}. Check that data_dir is the right directory and that \
          initial_cluster and join list the right addresses"
     )]
-    OtherCluster {
+    ClusterMismatch {
         /// The data directory.
         path: String,
         /// The cluster ID stored in the data directory.
@@ -66,10 +66,10 @@ pub enum OpenError {
          it once with --rejoin, which moves its data aside and fetches a new copy from the other \
          nodes"
     )]
-    Damaged(std::io::Error),
+    Corrupt(std::io::Error),
     /// Raft rejected the configured timeouts.
     #[error("raft timeouts: {0}")]
-    Timeouts(#[from] openraft::ConfigError),
+    InvalidTimeouts(#[from] openraft::ConfigError),
     /// A metric was registered twice.
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
@@ -102,7 +102,7 @@ pub enum WriteError {
         "the leader's disk has {free_bytes} bytes free, below storage.disk_free_min \
          ({disk_free_min} bytes). Free up disk space on the leader"
     )]
-    DiskLow {
+    LowDiskSpace {
         /// Free space in bytes.
         free_bytes: u64,
         /// Minimum required free space in bytes.
@@ -190,7 +190,7 @@ pub enum WatchError {
 /// Converts an error from reading a marker file in the data directory into an [`OpenError`].
 pub(crate) fn marker_read_error(error: std::io::Error) -> OpenError {
     match error.kind() {
-        std::io::ErrorKind::InvalidData => OpenError::Damaged(error),
+        std::io::ErrorKind::InvalidData => OpenError::Corrupt(error),
         _ => OpenError::Storage(error),
     }
 }

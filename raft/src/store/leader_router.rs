@@ -108,7 +108,7 @@ impl LeaderRouter {
                 let reason = format!("{member}: unexpected response to a write: {other:?}");
                 (Err(ProposeError::OutcomeUnknown(reason)), "unknown")
             }
-            Err(CallError::NotSent(reason) | CallError::TooOld(reason)) => {
+            Err(CallError::NotSent(reason) | CallError::UnsupportedByPeer(reason)) => {
                 tracing::debug!(leader = %member, reason, "failed to forward a write");
                 (Err(ProposeError::NotLeader(None)), "not_sent")
             }
@@ -144,7 +144,7 @@ impl LeaderRouter {
                 "{member}: unexpected response: {other:?}"
             ))),
             Err(CallError::NotSent(_)) => Err(ChangeError::NotLeader(None)),
-            Err(CallError::TooOld(_)) => {
+            Err(CallError::UnsupportedByPeer(_)) => {
                 let reason =
                     format!("the leader {member} runs an earlier release. Upgrade it first");
                 Err(ChangeError::LevelTooLow(reason))
@@ -158,7 +158,7 @@ impl LeaderRouter {
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
             _ if leadership.is_leader => {
-                return self.read_index.get_uncoalesced().await.map_err(|_| ());
+                return self.read_index.request_index_uncoalesced().await.map_err(|_| ());
             }
             Some(leader) => leader,
             None => return Err(()),

@@ -8,7 +8,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `startup`, `options` | opens the store and connects its components |
-//! | `api` | further public methods |
+//! | `api` | additional public methods |
 //! | `leader_router` | sends requests to the leader |
 //! | `read_barrier` | linearizable reads |
 //! | `rpc_server` | handles requests from peers |
@@ -62,7 +62,7 @@ use crate::store::leader_router::{LeaderRouter, Leadership};
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::metrics::RaftGauges;
 use crate::store::options::StoreOptions;
-use crate::store::read_barrier::{PROOF_REFRESH_AGE, ReadBarrier};
+use crate::store::read_barrier::{FRESHNESS_REFRESH_AGE, ReadBarrier};
 use crate::store::sessions::RenewalBatcher;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus, StatusReporter};
@@ -95,14 +95,14 @@ pub struct Store {
     checkpoints: Arc<Checkpoints>,
     router: Arc<LeaderRouter>,
     membership: Arc<MembershipManager>,
-    reads: Arc<ReadBarrier>,
+    read_barrier: Arc<ReadBarrier>,
     renewals: RenewalBatcher,
     sessions: Arc<SessionManager>,
     clock: Arc<Clock>,
     disk: Arc<DiskMonitor>,
-    stall: StallDetector,
+    stall_detector: StallDetector,
     reporter: Arc<StatusReporter>,
-    queries: Arc<AdminDispatcher>,
+    admin_dispatcher: Arc<AdminDispatcher>,
     /// Signals shutdown to the tasks that handle forwarded writes.
     stopping: watch::Sender<bool>,
     verifier: Arc<Verifier>,
@@ -124,12 +124,11 @@ impl Drop for Store {
 }
 
 impl Store {
-    /// Performs the checks that [`Store::open`] starts with, without changing anything. A data
-    /// directory that is in use passes.
+    /// Runs the initial checks of [`Store::open`] without changing anything. A data directory that is in use is not an error.
     ///
     /// # Errors
     /// See [`Store::open`].
-    pub fn check(options: &StoreOptions) -> Result<(), OpenError> {
+    pub fn validate_options(options: &StoreOptions) -> Result<(), OpenError> {
         options::raft_config(options)?;
         if DataDir::inspect(&options.data_dir, &options.name)?.is_none() && options.join.is_empty()
         {
@@ -143,22 +142,19 @@ impl Store {
         &self.identity
     }
 
-    /// Returns this node's latest view without waiting, together with an upper bound on its
-    /// staleness. The view may lag the cluster. The bound is `None` while this node cannot prove
-    /// one.
+    /// Returns this node's latest view without waiting, together with an upper bound on its staleness. The view may lag the cluster. The bound is `None` if this node has not confirmed its freshness.
     ///
-    /// If the last proof of freshness is old, a new one is requested in the background for future
-    /// calls.
+    /// If the last confirmation is old, a read index is requested in the background for future calls.
     ///
     /// # Errors
     /// [`ReadError::Quarantined`].
     pub fn local_view(&self) -> Result<(View, Option<Duration>), ReadError> {
         self.check_not_quarantined()?;
-        let age_max = self.reads.freshness.age_max();
-        if age_max.is_none_or(|age| age > PROOF_REFRESH_AGE) {
-            self.reads.prove_in_background();
+        let staleness_max = self.read_barrier.freshness.staleness_max();
+        if staleness_max.is_none_or(|age| age > FRESHNESS_REFRESH_AGE) {
+            self.read_barrier.refresh_in_background();
         }
-        Ok((self.state.view(), age_max))
+        Ok((self.state.view(), staleness_max))
     }
 
     /// Returns this node's latest view even if the node is quarantined. Use it to authorize
@@ -171,7 +167,7 @@ impl Store {
     fn check_not_quarantined(&self) -> Result<(), ReadError> {
         self.state
             .quarantine()
-            .get()
+            .cause()
             .map_or(Ok(()), |divergence| Err(ReadError::Quarantined(divergence)))
     }
 
@@ -180,9 +176,9 @@ impl Store {
     ///
     /// # Errors
     /// See [`Store::linearizable_view`].
-    pub async fn view_within(&self, age_max: Duration) -> Result<View, ReadError> {
+    pub async fn bounded_staleness_view(&self, age_max: Duration) -> Result<View, ReadError> {
         self.check_not_quarantined()?;
-        match self.reads.freshness.age_max() {
+        match self.read_barrier.freshness.staleness_max() {
             Some(age) if age <= age_max => Ok(self.state.view()),
             _ => self.linearizable_view().await,
         }
@@ -206,7 +202,7 @@ impl Store {
             },
         };
         loop {
-            match tokio::time::timeout_at(deadline, self.reads.view())
+            match tokio::time::timeout_at(deadline, self.read_barrier.view())
                 .await
                 .map_err(|_| no_leader())?
             {
@@ -248,20 +244,20 @@ impl Store {
     /// Every [`WriteError`] except [`WriteError::OutcomeUnknown`] means that the write was not
     /// applied.
     pub async fn write(&self, op: &Op) -> Result<CommittedWrite, WriteError> {
-        self.write_with(&WriteContext::default(), op).await
+        self.write_with_context(&WriteContext::default(), op).await
     }
 
-    /// Writes on behalf of a principal, or under fences.
+    /// Performs a write with a [`WriteContext`], which may carry a principal and fences.
     ///
     /// # Errors
     /// The errors of [`Store::write`].
-    pub async fn write_with(
+    pub async fn write_with_context(
         &self,
         context: &WriteContext,
         op: &Op,
     ) -> Result<CommittedWrite, WriteError> {
         self.submit(
-            || Command::encode_with(context, op),
+            || Command::encode_with_context(context, op),
             Delivery::AtMostOnce,
             self.options.request_timeout,
         )
@@ -269,7 +265,7 @@ impl Store {
     }
 
     /// Returns the number of commands applied since startup that were not [`WriteContext::bulk`].
-    pub fn ordinary_writes(&self) -> u64 {
+    pub fn non_bulk_write_count(&self) -> u64 {
         self.state.ordinary_writes()
     }
 
@@ -285,7 +281,7 @@ impl Store {
         let deadline = started + timeout;
         // Set once an attempt may have been applied. A later rejection does not make the outcome
         // known again.
-        let mut unknown = None;
+        let mut unknown_outcome_reason = None;
         loop {
             let command = encode().map_err(|error| WriteError::Invalid(error.to_string()))?;
             let error = match self.router.try_write(command, deadline).await {
@@ -296,7 +292,7 @@ impl Store {
                 Ok(written) => return Ok(written),
                 Err(ProposeError::NotLeader(_)) => None,
                 Err(ProposeError::OutcomeUnknown(reason)) if delivery == Delivery::Idempotent => {
-                    unknown = Some(reason);
+                    unknown_outcome_reason = Some(reason);
                     None
                 }
                 Err(ProposeError::OutcomeUnknown(reason)) => {
@@ -309,10 +305,10 @@ impl Store {
                 Err(ProposeError::StorageFull { data_bytes_max }) => Some(WriteError::Rejected(
                     Rejection::QuotaExceeded(data_bytes_max),
                 )),
-                Err(ProposeError::DiskLow {
+                Err(ProposeError::LowDiskSpace {
                     free_bytes,
                     free_min,
-                }) => Some(WriteError::DiskLow {
+                }) => Some(WriteError::LowDiskSpace {
                     free_bytes,
                     disk_free_min: free_min,
                 }),
@@ -331,9 +327,9 @@ impl Store {
                 && tokio::time::timeout_at(deadline, self.router.wait_before_retry())
                     .await
                     .is_err();
-            match (error, unknown.take()) {
+            match (error, unknown_outcome_reason.take()) {
                 (None, reason) if !timed_out && self.membership.removal_reason().is_none() => {
-                    unknown = reason
+                    unknown_outcome_reason = reason
                 }
                 (_, Some(reason)) => return Err(WriteError::OutcomeUnknown { reason }),
                 (Some(error), None) => return Err(error),
@@ -366,10 +362,10 @@ impl Store {
         self.clock_ms_at_least(view.clock_ms)
     }
 
-    fn clock_ms_at_least(&self, stamp_ms: u64) -> u64 {
+    fn clock_ms_at_least(&self, floor_ms: u64) -> u64 {
         self.clock
             .now_ms()
-            .map_or(stamp_ms, |now_ms| now_ms.max(stamp_ms))
+            .map_or(floor_ms, |now_ms| now_ms.max(floor_ms))
     }
 
     /// Returns the log index of the last entry that this node applied.
@@ -377,8 +373,7 @@ impl Store {
         self.state.applied_index()
     }
 
-    /// Performs or plans a membership change through the leader. Takes up to the request timeout,
-    /// or twice that if leadership has to move first.
+    /// Performs a membership change through the leader, or a dry run of one. Takes up to the request timeout, or twice that if leadership must be transferred first.
     ///
     /// # Errors
     /// Every [`ChangeError`] except [`ChangeError::OutcomeUnknown`] means that nothing was changed.
@@ -424,10 +419,10 @@ impl Store {
             is_caught_up: *self.caught_up.borrow(),
             apply_lag: committed.saturating_sub(self.state.applied_index()),
             is_disk_low: self.disk.is_low(),
-            fsync_stall: self.stall.stalled_for(),
+            fsync_stall: self.stall_detector.stalled_for(),
             is_learner: metrics.state == ServerState::Learner && removed.is_none(),
-            removed,
-            quarantine: self.state.quarantine().get(),
+            removal_reason: removed,
+            quarantine: self.state.quarantine().cause(),
         }
     }
 
@@ -435,7 +430,7 @@ impl Store {
     /// member that does not respond within half a second is reported with the error. Everything
     /// else is captured before the queries, so that the member list and the change-in-progress flag
     /// refer to the same moment.
-    pub async fn cluster(&self) -> ClusterStatus {
+    pub async fn cluster_status(&self) -> ClusterStatus {
         let node = self.status();
         let metrics = self.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership().clone();
@@ -460,28 +455,28 @@ impl Store {
             MemberStatus {
                 id: *id,
                 member: member.clone(),
-                voter,
-                level_max,
+                is_voter: voter,
+                feature_level_max: level_max,
                 report,
                 last_contact,
             }
         });
         ClusterStatus {
             node,
-            level: cluster_feature_level(membership.nodes().map(|(_, member)| member)),
-            is_changing: membership.get_joint_config().len() > 1,
+            feature_level: cluster_feature_level(membership.nodes().map(|(_, member)| member)),
+            is_change_in_progress: membership.get_joint_config().len() > 1,
             members: futures_util::future::join_all(reports).await,
         }
     }
 
-    /// Returns only the members from [`Store::cluster`].
+    /// Returns only the members from [`Store::cluster_status`].
     pub async fn members(&self) -> Vec<MemberStatus> {
-        self.cluster().await.members
+        self.cluster_status().await.members
     }
 
     /// Waits until the local Raft instance fails, for example because of a disk failure, and
     /// returns the reason. The node must then stop. Never resolves after [`Store::close`].
-    pub async fn failed(&self) -> String {
+    pub async fn wait_for_failure(&self) -> String {
         match self.failure.clone().wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
             // The monitoring task observed a clean shutdown.
@@ -551,11 +546,11 @@ impl Store {
         if let Err(error) = stopped.map_err(timed_out("Raft to stop"))? {
             tracing::warn!(%error, "Raft did not stop cleanly");
         }
-        let last = async {
+        let final_checkpoint = async {
             let frozen = self.state.freeze()?;
             self.checkpoints.write(frozen).await
         };
-        let written = tokio::time::timeout_at(deadline, last).await;
+        let written = tokio::time::timeout_at(deadline, final_checkpoint).await;
         if let Err(error) = written.map_err(timed_out("the final checkpoint"))? {
             tracing::warn!(
                 %error,

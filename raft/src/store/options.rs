@@ -7,7 +7,7 @@ use std::time::Duration;
 use hearth_monitoring::traces::Tracer;
 
 use crate::membership::bootstrap::policy::BootstrapPolicy;
-use crate::membership::reconfiguration::MemberOptions;
+use crate::membership::reconfiguration::MembershipOptions;
 use crate::transport::socket::tls::PeerSecurity;
 use crate::types::member::Member;
 
@@ -34,7 +34,7 @@ pub struct StoreOptions {
     /// The name or ID of the member that this node replaces when it joins.
     pub replace: Option<String>,
     /// Settings for automatic promotion and removal of members.
-    pub members: MemberOptions,
+    pub members: MembershipOptions,
     /// The `host:port` of this node's HTTP listener, which other nodes report to clients.
     pub http_advertise: String,
     /// Interval between the leader's heartbeats when there is nothing to replicate.
@@ -48,7 +48,7 @@ pub struct StoreOptions {
     pub request_timeout: Duration,
     /// Maximum size of the stored data in bytes.
     pub data_bytes_max: u64,
-    /// Minimum free disk space in bytes. Below it, the data may not grow.
+    /// Minimum free disk space in bytes. Below it, writes that add data are rejected.
     pub disk_free_min: u64,
     /// Duration after which an fdatasync of the log counts as a stall, which makes a leader
     /// transfer leadership.
@@ -77,11 +77,11 @@ pub struct StoreOptions {
     /// Interval at which the leader compares the state of all members. Zero disables the check.
     pub verify_interval: Duration,
     /// Maximum number of recent events retained for watchers.
-    pub history_events: usize,
+    pub history_events_max: usize,
     /// Maximum size of the retained events in bytes, including their values.
-    pub history_bytes: u64,
-    /// Maximum additional bytes of history, kept only while an open watcher has yet to read them.
-    pub backlog_bytes: u64,
+    pub history_bytes_max: u64,
+    /// Maximum size in bytes of the events that were evicted from the history but that a watcher has not read yet.
+    pub backlog_bytes_max: u64,
     /// The tracer that records the spans of traced requests.
     pub tracer: Option<Arc<Tracer>>,
 }

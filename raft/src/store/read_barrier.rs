@@ -1,4 +1,4 @@
-//! Linearizable reads, which wait for a read index and also prove how fresh this node's view is.
+//! Linearizable reads, which wait for a read index and also confirm how fresh this node's view is.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,15 +13,15 @@ use crate::state::contents::View;
 use crate::store::leader_router::{LeaderRouter, READ_INDEX_TIMEOUT};
 use crate::threads::coalesce::Coalescer;
 
-/// A local read requests a new proof of freshness if the last one is older than this.
-pub(super) const PROOF_REFRESH_AGE: Duration = Duration::from_millis(250);
+/// A local read requests a new read index if freshness was last confirmed longer ago than this.
+pub(super) const FRESHNESS_REFRESH_AGE: Duration = Duration::from_millis(250);
 
-/// Serves linearizable reads and tracks the freshness that they prove.
+/// Serves linearizable reads and records when they last confirmed this node's freshness.
 pub(crate) struct ReadBarrier {
     read_index: Coalescer<Result<u64, ()>>,
     state: StateHandle,
     pub(super) freshness: Freshness,
-    is_proving: AtomicBool,
+    is_refreshing: AtomicBool,
 }
 
 impl ReadBarrier {
@@ -44,7 +44,7 @@ impl ReadBarrier {
             read_index,
             state,
             freshness: Freshness::new(),
-            is_proving: AtomicBool::new(false),
+            is_refreshing: AtomicBool::new(false),
         }
     }
 
@@ -54,19 +54,19 @@ impl ReadBarrier {
         let requested_at = BootTime::now();
         let index = self.read_index.request().await?.ok()?;
         let view = self.state.view_at(index).await;
-        self.freshness.prove(requested_at);
+        self.freshness.record_read_index(requested_at);
         Some(view)
     }
 
-    pub(super) fn prove_in_background(self: &Arc<Self>) {
-        if self.is_proving.swap(true, Ordering::Relaxed) {
+    pub(super) fn refresh_in_background(self: &Arc<Self>) {
+        if self.is_refreshing.swap(true, Ordering::Relaxed) {
             return;
         }
         let reads = Arc::clone(self);
         tokio::spawn(async move {
             // Use a timeout, because this node may obtain a read index that it cannot catch up to.
             drop(tokio::time::timeout(READ_INDEX_TIMEOUT, reads.view()).await);
-            reads.is_proving.store(false, Ordering::Relaxed);
+            reads.is_refreshing.store(false, Ordering::Relaxed);
         });
     }
 }

@@ -18,10 +18,10 @@ pub struct ClusterStatus {
     pub node: NodeStatus,
     /// The feature level that every member supports. See
     /// [`Change::Upgrade`](crate::types::member_change::Change::Upgrade).
-    pub level: u16,
+    pub feature_level: u16,
     /// Whether a change of voters is in progress. If so, `members` includes both the incoming and
     /// the outgoing voters. Any leader completes the change, even one that did not start it.
-    pub is_changing: bool,
+    pub is_change_in_progress: bool,
     /// The cluster's members.
     pub members: Vec<MemberStatus>,
 }
@@ -34,10 +34,10 @@ pub struct MemberStatus {
     /// The member's name and peer address.
     pub member: Member,
     /// Whether the member is a voter.
-    pub voter: bool,
+    pub is_voter: bool,
     /// The highest feature level that the member's build supports, or `None` if it has not reported
     /// one yet.
-    pub level_max: Option<u16>,
+    pub feature_level_max: Option<u16>,
     /// The member's own report, or the error from requesting it.
     pub report: Result<MemberReport, String>,
     /// Time since the member last responded to the leader. Available only on the leader.
@@ -108,7 +108,7 @@ pub struct NodeStatus {
     /// Whether this node is a learner.
     pub is_learner: bool,
     /// The reason that this node was removed from the cluster, or `None` while it is a member.
-    pub removed: Option<String>,
+    pub removal_reason: Option<String>,
     /// The cause of the quarantine, if this node's data differs from the majority's.
     pub quarantine: Option<Divergence>,
 }

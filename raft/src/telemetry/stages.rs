@@ -13,8 +13,8 @@ use hearth_monitoring::traces::{Span, TraceContext, Tracer};
 /// Number of recent fsyncs and of recent batches to retain. A write completes right after its own
 /// fsync and batch, and few of those are in flight at once.
 const TIMINGS_MAX: usize = 64;
-/// Maximum number of traced writes that were committed without this node and still await its fsync.
-const UNSYNCED_MAX: usize = 1024;
+/// Maximum number of traced writes that were committed before this node's fsync and still await it.
+const UNSYNCED_WRITES_MAX: usize = 1024;
 
 /// Start and end time of a group of entries that went through a stage together.
 #[derive(Clone, Copy)]
@@ -146,12 +146,12 @@ impl TracedWrite {
     }
 
     /// Records that the write's batch has been proposed.
-    pub(crate) fn proposed(&mut self) {
+    pub(crate) fn mark_proposed(&mut self) {
         self.proposed = Some(SystemTime::now());
     }
 
     /// Records that the write was applied at log index `index`, and emits the spans of its stages.
-    pub(crate) fn applied(mut self, index: u64) {
+    pub(crate) fn finish_applied(mut self, index: u64) {
         self.span
             .set_attribute("hearth.log_index", i64::try_from(index).unwrap_or(i64::MAX));
         let parent = self.span.context();
@@ -165,7 +165,7 @@ impl TracedWrite {
         }
         match history.fsyncs.find(index) {
             Some(fsync) => stages.emit_span("fsync", parent, fsync.started, fsync.ended),
-            None if history.unsynced.len() < UNSYNCED_MAX => {
+            None if history.unsynced.len() < UNSYNCED_WRITES_MAX => {
                 history.unsynced.push_back((index, parent))
             }
             None => {}
@@ -173,7 +173,7 @@ impl TracedWrite {
     }
 
     /// Records that the write was not applied, as far as this node knows.
-    pub(crate) fn failed(mut self, reason: String) {
+    pub(crate) fn finish_failed(mut self, reason: String) {
         self.span.set_error(reason);
     }
 }

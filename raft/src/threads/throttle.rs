@@ -60,7 +60,7 @@ impl ThrottleControl {
         self.set(ThrottleMode::Suspended);
     }
 
-    /// Turns throttling off permanently, because the node is stopping.
+    /// Turns throttling off permanently, because the node is shutting down.
     pub(crate) fn disable(&self) {
         self.set(ThrottleMode::Disabled);
     }
@@ -73,7 +73,7 @@ impl ThrottleControl {
         }
     }
 
-    /// Returns whether throttling is permanently off, which means that the node is stopping.
+    /// Returns whether throttling is permanently off, which means that the node is shutting down.
     pub(crate) fn is_disabled(&self) -> bool {
         *self.lock() == ThrottleMode::Disabled
     }

@@ -26,7 +26,7 @@ const SCORE_MAX: u32 = 5 * SLOW_YIELD_PENALTY;
 /// The score after a pause. One more slow yield starts the next pause.
 const SCORE_AFTER_PAUSE: u32 = SCORE_MAX - SLOW_YIELD_PENALTY;
 /// Initial and maximum pause. Each pause is twice as long as the previous one.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+const PAUSE_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
 /// Yields the CPU before the calling thread sleeps, unless recent yields were too slow. Next to a
 /// busy process, this can take a full time slice of about 3 ms. Call it once where the thread would
@@ -56,7 +56,7 @@ struct YieldPolicy {
 impl YieldPolicy {
     const NEW: Self = Self {
         score: 0,
-        pause: PAUSES.0,
+        pause: PAUSE_RANGE.0,
         paused_until: None,
     };
 
@@ -70,14 +70,14 @@ impl YieldPolicy {
         if duration <= TIME_SLICE {
             self.score = self.score.saturating_sub(1);
             if self.score == 0 {
-                self.pause = PAUSES.0;
+                self.pause = PAUSE_RANGE.0;
             }
             return;
         }
         self.score += SLOW_YIELD_PENALTY;
         if self.score >= SCORE_MAX {
             self.paused_until = Some(started + duration + self.pause);
-            self.pause = (self.pause * 2).min(PAUSES.1);
+            self.pause = (self.pause * 2).min(PAUSE_RANGE.1);
             self.score = SCORE_AFTER_PAUSE;
         }
     }
@@ -159,6 +159,6 @@ mod tests {
             policy.record(resume_at, FAST_YIELD);
             assert!(policy.may_yield(resume_at));
         }
-        assert_eq!((policy.score, policy.pause), (0, PAUSES.0));
+        assert_eq!((policy.score, policy.pause), (0, PAUSE_RANGE.0));
     }
 }

@@ -22,12 +22,11 @@ pub(crate) const HANDSHAKE_BYTES_MAX: usize = 4096;
 pub(crate) const FRAME_BYTES_MAX: usize = 32 * 1024 * 1024 + 64;
 const _: () = assert!(FRAME_BYTES_MAX as u64 == RECORD_BYTES_MAX + 64);
 /// Size of the read buffer after the handshake is accepted.
-const READ_BYTES: usize = 16 * 1024;
+const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Interval at which idle peers send keepalive frames.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
-/// A connection that receives nothing for this long is closed. The peer is paused, or disappeared
-/// without closing it.
+/// A connection that receives nothing for this long is closed, because the peer is either paused or has disappeared without closing the connection.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The keepalive frame, which has no record.
@@ -134,7 +133,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self.frame_bytes_max = frame_bytes_max;
         // Allocate a new buffer instead of growing the old one, because `BytesMut` reallocates at
         // its original capacity.
-        let mut buffer = BytesMut::with_capacity(READ_BYTES);
+        let mut buffer = BytesMut::with_capacity(READ_BUFFER_BYTES);
         buffer.extend_from_slice(&self.buffer);
         self.buffer = buffer;
     }
@@ -157,7 +156,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// # Errors
     /// Returns `InvalidData` for an invalid length, `UnexpectedEof` if the connection closes
     /// mid-frame, `TimedOut` if the read timeout expires, or any connection error.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Frame>> {
+    pub(crate) async fn next_frame(&mut self) -> io::Result<Option<Frame>> {
         loop {
             while let Some(frame) = self.take_frame()? {
                 if !frame.body.is_empty() {
@@ -231,21 +230,21 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 }
 
 /// Coalesces queued frames into one buffer so that they are written with a single system call.
-pub(crate) fn gather(
+pub(crate) fn coalesce_frames(
     first: Bytes,
-    more: &mut tokio::sync::mpsc::Receiver<Bytes>,
+    queue: &mut tokio::sync::mpsc::Receiver<Bytes>,
     out: &mut BytesMut,
 ) {
-    const GATHER_BYTES: usize = 256 * 1024;
+    const COALESCE_BYTES_MAX: usize = 256 * 1024;
     out.put(first);
-    while out.len() < GATHER_BYTES {
-        let Ok(frame) = more.try_recv() else { break };
+    while out.len() < COALESCE_BYTES_MAX {
+        let Ok(frame) = queue.try_recv() else { break };
         out.put(frame);
     }
 }
 
 /// Builds an `InvalidData` error for unexpected data from a peer.
-pub(crate) fn invalid(message: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+pub(crate) fn invalid_data(message: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
@@ -260,18 +259,18 @@ mod tests {
             .collect();
         let stream = frames.concat();
         for step in [1, 7, 4096, stream.len()] {
-            let mut mock = tokio_chunks(&stream, step);
+            let mut mock = chunked_reader(&stream, step);
             let mut reader = FrameReader::new(&mut mock);
             reader.set_frame_limit(FRAME_BYTES_MAX);
             for id in 0..5usize {
-                let frame = reader.next().await.unwrap().unwrap();
+                let frame = reader.next_frame().await.unwrap().unwrap();
                 assert_eq!(frame.id, id as u64);
                 assert_eq!(
                     codec::decode::<Vec<u8>>("test", &frame.body).unwrap().len(),
                     id * 3000
                 );
             }
-            assert!(reader.next().await.unwrap().is_none());
+            assert!(reader.next_frame().await.unwrap().is_none());
         }
     }
 
@@ -292,9 +291,9 @@ mod tests {
                 .await
                 .unwrap();
         }
-        assert_eq!(reader.next().await.unwrap().unwrap().id, 5);
+        assert_eq!(reader.next_frame().await.unwrap().unwrap().id, 5);
         assert_eq!(
-            reader.next().await.unwrap_err().kind(),
+            reader.next_frame().await.unwrap_err().kind(),
             io::ErrorKind::TimedOut
         );
         assert!(started.elapsed() >= TIMEOUT);
@@ -306,7 +305,7 @@ mod tests {
         let mut reader = FrameReader::new(&long[..]);
         assert!(
             reader
-                .next()
+                .next_frame()
                 .await
                 .unwrap_err()
                 .to_string()
@@ -335,13 +334,13 @@ mod tests {
             (truncated, "connection closed in the middle of a frame"),
         ];
         for (bytes, message) in cases {
-            let error = FrameReader::new(bytes).next().await.unwrap_err();
+            let error = FrameReader::new(bytes).next_frame().await.unwrap_err();
             assert_eq!(error.to_string(), message);
         }
     }
 
     /// Returns a reader that yields at most `step` bytes per read.
-    fn tokio_chunks(bytes: &[u8], step: usize) -> impl AsyncRead + Unpin + '_ {
+    fn chunked_reader(bytes: &[u8], step: usize) -> impl AsyncRead + Unpin + '_ {
         struct Chunks<'a>(&'a [u8], usize);
         impl AsyncRead for Chunks<'_> {
             fn poll_read(

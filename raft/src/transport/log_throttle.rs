@@ -41,16 +41,16 @@ mod tests {
     #[test]
     fn logs_each_subject_once_per_interval_up_to_limit() {
         let (throttle, start) = (LogThrottle::default(), Instant::now());
-        let due = |subject: usize, seconds| {
+        let should_log = |subject: usize, seconds| {
             throttle.should_log_at(subject.to_string(), start + Duration::from_secs(seconds))
         };
-        assert!(due(1, 0) && due(2, 10));
-        assert!(!due(1, 0) && !due(1, 299) && due(1, 300));
-        assert!((3..=SUBJECTS_MAX).all(|subject| due(subject, 301)));
+        assert!(should_log(1, 0) && should_log(2, 10));
+        assert!(!should_log(1, 0) && !should_log(1, 299) && should_log(1, 300));
+        assert!((3..=SUBJECTS_MAX).all(|subject| should_log(subject, 301)));
         assert!(
-            !due(SUBJECTS_MAX + 1, 302),
+            !should_log(SUBJECTS_MAX + 1, 302),
             "unidentified peers must not be able to flood the log"
         );
-        assert!(due(SUBJECTS_MAX + 1, 601));
+        assert!(should_log(SUBJECTS_MAX + 1, 601));
     }
 }

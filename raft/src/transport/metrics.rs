@@ -122,7 +122,7 @@ mod tests {
                 metrics.snapshot_sending_bytes.get(),
             )
         };
-        let (mut sent, _all) = metrics.track_snapshot_send(100);
+        let (mut sent, _total) = metrics.track_snapshot_send(100);
         sent.add(30);
         sent.add(10);
         {

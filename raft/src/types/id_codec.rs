@@ -62,7 +62,7 @@ impl From<VoteV1> for Vote {
     }
 }
 
-/// Votes for different nodes in the same term are unordered. The log follows openraft's rule here.
+/// Follows openraft's ordering, in which votes for different nodes in the same term are unordered.
 impl PartialOrd for VoteV1 {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Vote::from(*self).partial_cmp(&Vote::from(*other))

@@ -40,8 +40,7 @@ pub enum Change {
         /// Name or ID of the member.
         member: String,
     },
-    /// Updates a member's addresses. Members normally announce their own at startup; this is for
-    /// those that cannot.
+    /// Updates a member's addresses manually. Members normally announce their addresses at startup.
     UpdateAddress {
         /// Name or ID of the member.
         member: String,
@@ -67,15 +66,15 @@ pub struct ChangeRequest {
     pub change: Change,
     /// The risk, reported by an earlier rejection, that the caller accepts.
     pub accepted: Option<Risk>,
-    /// Whether to apply the change or only plan it.
-    pub step: ChangeMode,
+    /// Whether to apply the change or perform a dry run.
+    pub mode: ChangeMode,
 }
 
 /// The execution mode of a membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeMode {
-    /// Runs all checks without changing anything (dry run).
-    Plan,
+    /// Runs all checks without changing anything.
+    DryRun,
     /// Applies the change.
     Apply,
 }

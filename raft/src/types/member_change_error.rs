@@ -112,8 +112,7 @@ pub enum ChangeError {
 pub enum Risk {
     /// One more failure would cause a loss of quorum.
     Quorum,
-    /// An even number of voters tolerates no more failures than one voter fewer, and two voters
-    /// tolerate none.
+    /// The number of voters would be even, which adds no fault tolerance over the next lower odd number. Two voters tolerate no failure.
     EvenVoters,
     /// Downgrading to the previous release becomes impossible.
     Downgrade,

@@ -42,7 +42,7 @@ pub(crate) fn payload_from_parts(kind: u8, body: Bytes) -> io::Result<Payload> {
 }
 
 /// Returns the approximate size of a payload in memory and in the log.
-pub(crate) fn payload_bytes(payload: &Payload) -> u64 {
+pub(crate) fn payload_size_bytes(payload: &Payload) -> u64 {
     match payload {
         EntryPayload::Normal(command) => command.bytes().len() as u64 + 64,
         EntryPayload::Blank | EntryPayload::Membership(_) => 64,

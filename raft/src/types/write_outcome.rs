@@ -30,7 +30,7 @@ pub(crate) enum ProposeError {
     /// Proposed, but it is unknown whether the command was or will be applied.
     OutcomeUnknown(String),
     /// Not proposed: the leader's disk is nearly full.
-    DiskLow {
+    LowDiskSpace {
         /// Free space, in bytes.
         free_bytes: u64,
         /// Required free space, in bytes.

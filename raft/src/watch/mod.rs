@@ -34,16 +34,16 @@ const WAKE_BATCH_SIZE: usize = 64;
 const RETAINED_CHANGES_CAPACITY: usize = 8192;
 
 /// The watch history and the watchers that read it.
-pub(crate) struct Watches(Mutex<Shared>);
+pub(crate) struct Watches(Mutex<WatchRegistry>);
 
-struct Shared {
+struct WatchRegistry {
     history: History,
     waiting: WaiterIndex,
-    /// The state of each watcher, by watcher number.
+    /// The state of each watcher, by watcher ID.
     watchers: HashMap<u64, WatcherState>,
-    next_watcher: u64,
-    /// Watchers with a lower number were interrupted because the node was stale.
-    first_current_watcher: u64,
+    next_watcher_id: u64,
+    /// Watchers with a lower ID were interrupted because the node was stale.
+    first_active_watcher_id: u64,
     stopped: bool,
 }
 
@@ -63,7 +63,7 @@ struct WaiterIndex {
     /// Contains no empty lists.
     by_prefix: HashMap<SmolStr, Vec<u64>>,
     /// Number of prefixes in `by_prefix` of each length.
-    lengths: BTreeMap<usize, usize>,
+    prefix_counts_by_length: BTreeMap<usize, usize>,
 }
 
 impl WaiterIndex {
@@ -72,7 +72,7 @@ impl WaiterIndex {
         let watchers = match self.by_prefix.get_mut(prefix) {
             Some(watchers) => watchers,
             None => {
-                *self.lengths.entry(prefix.len()).or_default() += 1;
+                *self.prefix_counts_by_length.entry(prefix.len()).or_default() += 1;
                 self.by_prefix.entry(prefix.clone()).or_default()
             }
         };
@@ -94,10 +94,10 @@ impl WaiterIndex {
     /// Removes and returns all watchers registered under exactly this prefix.
     fn take(&mut self, prefix: &str) -> Option<Vec<u64>> {
         let watchers = self.by_prefix.remove(prefix)?;
-        if let Some(prefixes) = self.lengths.get_mut(&prefix.len()) {
+        if let Some(prefixes) = self.prefix_counts_by_length.get_mut(&prefix.len()) {
             *prefixes -= 1;
             if *prefixes == 0 {
-                self.lengths.remove(&prefix.len());
+                self.prefix_counts_by_length.remove(&prefix.len());
             }
         }
         Some(watchers)
@@ -106,7 +106,7 @@ impl WaiterIndex {
     /// Removes all watchers whose prefix matches `key`, and passes each to `on_match`.
     fn take_matching(&mut self, key: &str, mut on_match: impl FnMut(u64)) {
         let mut from = 0;
-        while let Some((&length, _)) = self.lengths.range(from..).next()
+        while let Some((&length, _)) = self.prefix_counts_by_length.range(from..).next()
             && length <= key.len()
         {
             from = length + 1;
@@ -121,26 +121,25 @@ impl WaiterIndex {
     }
 }
 
-impl Shared {
+impl WatchRegistry {
     /// Replaces or removes the state of a watcher, moves its pin accordingly, and returns the old
     /// state.
     fn set_state(&mut self, watcher: u64, state: Option<WatcherState>) -> Option<WatcherState> {
-        if let Some(WatcherState::Reading(number) | WatcherState::Woken(number)) = state {
-            self.history.pin(number);
+        if let Some(WatcherState::Reading(sequence) | WatcherState::Woken(sequence)) = state {
+            self.history.pin(sequence);
         }
         let old = match state {
             Some(state) => self.watchers.insert(watcher, state),
             None => self.watchers.remove(&watcher),
         };
-        if let Some(WatcherState::Reading(number) | WatcherState::Woken(number)) = old {
-            self.history.unpin(number);
+        if let Some(WatcherState::Reading(sequence) | WatcherState::Woken(sequence)) = old {
+            self.history.unpin(sequence);
         }
         old
     }
 
-    /// Collects the wakers of all watchers that match `key`, whose event has sequence number
-    /// `number`.
-    fn wake_matching(&mut self, key: &str, number: u64, wakeups: &mut Wakeups) {
+    /// Collects the wakers of all watchers that match `key`. `sequence` is the sequence number of the key's event.
+    fn wake_matching(&mut self, key: &str, sequence: u64, wakeups: &mut Wakeups) {
         let Self {
             waiting,
             watchers,
@@ -148,19 +147,19 @@ impl Shared {
             ..
         } = self;
         waiting.take_matching(key, |watcher| {
-            wakeups.add(watchers, history, watcher, number)
+            wakeups.add(watchers, history, watcher, sequence)
         });
     }
 
     /// Collects the wakers of all waiting watchers.
     fn wake_all(&mut self) -> Wakeups {
-        let (mut wakeups, number) = (Wakeups::default(), self.history.end());
+        let (mut wakeups, sequence) = (Wakeups::default(), self.history.next_sequence());
         for watcher in std::mem::take(&mut self.waiting)
             .by_prefix
             .into_values()
             .flatten()
         {
-            wakeups.add(&mut self.watchers, &mut self.history, watcher, number);
+            wakeups.add(&mut self.watchers, &mut self.history, watcher, sequence);
         }
         wakeups
     }
@@ -177,11 +176,11 @@ impl Wakeups {
         watchers: &mut HashMap<u64, WatcherState>,
         history: &mut History,
         watcher: u64,
-        number: u64,
+        sequence: u64,
     ) {
-        history.pin(number);
+        history.pin(sequence);
         if let Some(WatcherState::Waiting { waker, .. }) =
-            watchers.insert(watcher, WatcherState::Woken(number))
+            watchers.insert(watcher, WatcherState::Woken(sequence))
         {
             self.0.push(waker);
         }
@@ -206,17 +205,17 @@ impl Wakeups {
 impl Watches {
     /// Creates an instance whose history starts after log index `revision`.
     pub(crate) fn new(limits: HistoryLimits, revision: u64) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(Shared {
+        Arc::new(Self(Mutex::new(WatchRegistry {
             history: History::new(limits, revision),
             waiting: WaiterIndex::default(),
             watchers: HashMap::new(),
-            next_watcher: 0,
-            first_current_watcher: 0,
+            next_watcher_id: 0,
+            first_active_watcher_id: 0,
             stopped: false,
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shared> {
+    fn lock(&self) -> MutexGuard<'_, WatchRegistry> {
         // No external code runs under this lock. Even after a panic, the history remains
         // consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -229,8 +228,8 @@ impl Watches {
         let mut wakeups = Wakeups::default();
         {
             let mut shared = self.lock();
-            for (number, changed) in (shared.history.end()..).zip(&changes.list) {
-                shared.wake_matching(&changed.key, number, &mut wakeups);
+            for (sequence, changed) in (shared.history.next_sequence()..).zip(&changes.list) {
+                shared.wake_matching(&changed.key, sequence, &mut wakeups);
             }
             shared.history.record(revision, changes.list.drain(..));
         }
@@ -263,20 +262,20 @@ impl Watches {
         wakeups.wake();
     }
 
-    /// Ends the open watchers with [`WatchOutcome::Stale`]. Later ones are not affected.
-    pub(crate) fn interrupt(&self) {
+    /// Ends all open watchers with [`WatchOutcome::Stale`]. Watchers opened later are not affected.
+    pub(crate) fn interrupt_as_stale(&self) {
         let wakeups = {
             let mut shared = self.lock();
-            shared.first_current_watcher = shared.next_watcher;
+            shared.first_active_watcher_id = shared.next_watcher_id;
             shared.wake_all()
         };
         wakeups.wake();
     }
 
-    /// Returns whether a watcher may be open that [`Watches::interrupt`] would affect.
+    /// Returns whether a watcher may be open that [`Watches::interrupt_as_stale`] would affect.
     pub(crate) fn has_watchers(&self) -> bool {
         let shared = self.lock();
-        !shared.watchers.is_empty() && shared.first_current_watcher < shared.next_watcher
+        !shared.watchers.is_empty() && shared.first_active_watcher_id < shared.next_watcher_id
     }
 
     /// Watches the keys that begin with `prefix`, after the event `after` or from now on.
@@ -292,13 +291,13 @@ impl Watches {
         let mut cursor = shared
             .history
             .cursor(after.unwrap_or(EventId::end_of(shared.history.revision())))?;
-        let number = shared.next_watcher;
-        shared.next_watcher += 1;
-        let state = WatcherState::Reading(shared.history.suspend(&mut cursor, &VecDeque::new()));
-        shared.set_state(number, Some(state));
+        let id = shared.next_watcher_id;
+        shared.next_watcher_id += 1;
+        let state = WatcherState::Reading(shared.history.finish_read(&mut cursor, &VecDeque::new()));
+        shared.set_state(id, Some(state));
         Ok(Watcher {
             watches: Arc::clone(self),
-            number,
+            id,
             prefix: prefix.into(),
             cursor,
         })
@@ -310,19 +309,18 @@ impl Watches {
 pub enum WatchOutcome {
     /// Events were delivered.
     Events,
-    /// No more events after any that this poll returned: the watcher was too slow, and its next
-    /// events were evicted.
+    /// The watcher was too slow, and its next events were evicted. Any events that this poll returned are the last.
     Overflow,
     /// No more events: the store is closing or quarantined.
     Stopped,
-    /// No more events: this node could not confirm that it is current.
+    /// No more events: this node could not confirm that its state is up to date.
     Stale,
 }
 
 /// A reader of the changes to keys with a given prefix.
 pub struct Watcher {
     watches: Arc<Watches>,
-    number: u64,
+    id: u64,
     prefix: SmolStr,
     cursor: Cursor,
 }
@@ -345,10 +343,10 @@ impl Watcher {
         if shared.stopped {
             return Poll::Ready(WatchOutcome::Stopped);
         }
-        if self.number < shared.first_current_watcher {
+        if self.id < shared.first_active_watcher_id {
             return Poll::Ready(WatchOutcome::Stale);
         }
-        match shared.watchers.get_mut(&self.number) {
+        match shared.watchers.get_mut(&self.id) {
             Some(WatcherState::Waiting { waker, .. }) => {
                 waker.clone_from(cx.waker());
                 return Poll::Pending;
@@ -360,26 +358,26 @@ impl Watcher {
             .history
             .read(&mut self.cursor, &self.prefix, events_max, events)
         {
-            ReadOutcome::Lost => return Poll::Ready(WatchOutcome::Overflow),
+            ReadOutcome::Overflowed => return Poll::Ready(WatchOutcome::Overflow),
             ReadOutcome::More => {
                 if events.is_empty() {
                     // Yield, so that other tasks can take the lock.
                     cx.waker().wake_by_ref();
                 }
-                WatcherState::Reading(shared.history.suspend(&mut self.cursor, events))
+                WatcherState::Reading(shared.history.finish_read(&mut self.cursor, events))
             }
-            ReadOutcome::End if events.is_empty() => {
-                let slot = shared.waiting.add(&self.prefix, self.number);
+            ReadOutcome::CaughtUp if events.is_empty() => {
+                let slot = shared.waiting.add(&self.prefix, self.id);
                 WatcherState::Waiting {
                     waker: cx.waker().clone(),
                     slot,
                 }
             }
-            ReadOutcome::End => {
-                WatcherState::Reading(shared.history.suspend(&mut self.cursor, events))
+            ReadOutcome::CaughtUp => {
+                WatcherState::Reading(shared.history.finish_read(&mut self.cursor, events))
             }
         };
-        shared.set_state(self.number, Some(state));
+        shared.set_state(self.id, Some(state));
         if events.is_empty() {
             Poll::Pending
         } else {
@@ -389,7 +387,7 @@ impl Watcher {
 
     /// Returns the record of a large put from the last [`Watcher::poll_events`], unless the watcher
     /// has overflowed.
-    pub fn record(&self, id: EventId, key: &str) -> Option<Record> {
+    pub fn large_record(&self, id: EventId, key: &str) -> Option<Record> {
         self.watches.lock().history.record_of(id, key).cloned()
     }
 
@@ -403,7 +401,7 @@ impl Watcher {
     /// matching key has changed since.
     pub fn position(&mut self) -> EventId {
         let shared = self.watches.lock();
-        if let Some(WatcherState::Waiting { .. }) = shared.watchers.get(&self.number) {
+        if let Some(WatcherState::Waiting { .. }) = shared.watchers.get(&self.id) {
             shared.history.mark_caught_up(&mut self.cursor);
         }
         self.cursor.delivered()
@@ -414,7 +412,7 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         let mut shared = self.watches.lock();
         let shared = &mut *shared;
-        let Some(WatcherState::Waiting { slot, .. }) = shared.set_state(self.number, None) else {
+        let Some(WatcherState::Waiting { slot, .. }) = shared.set_state(self.id, None) else {
             return;
         };
         let moved = shared.waiting.remove(&self.prefix, slot);

@@ -16,15 +16,15 @@ const LARGE_LIMITS: HistoryLimits = HistoryLimits {
 
 /// A waker that counts its wakeups.
 #[derive(Default)]
-struct Counter(AtomicUsize);
+struct WakeCounter(AtomicUsize);
 
-impl Wake for Counter {
+impl Wake for WakeCounter {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Counter {
+impl WakeCounter {
     fn take(&self) -> usize {
         self.0.swap(0, Ordering::Relaxed)
     }
@@ -33,7 +33,7 @@ impl Counter {
 /// A watcher and the events that it has received, formatted as `id key`.
 struct Reader {
     watcher: Watcher,
-    counter: Arc<Counter>,
+    counter: Arc<WakeCounter>,
     waker: Waker,
     received: Vec<String>,
 }
@@ -41,7 +41,7 @@ struct Reader {
 impl Reader {
     fn new(watches: &Arc<Watches>, prefix: &str, after: &str) -> Self {
         let watcher = watches.watch(prefix, Some(after.parse().unwrap())).unwrap();
-        let counter = Arc::new(Counter::default());
+        let counter = Arc::new(WakeCounter::default());
         Self {
             watcher,
             waker: Arc::clone(&counter).into(),
@@ -73,7 +73,7 @@ impl Reader {
 
 fn record(watches: &Watches, revision: u64, keys: &[&str]) {
     let mut changes = Changes::default();
-    changes.begin(revision);
+    changes.begin_revision(revision);
     keys.iter()
         .for_each(|key| changes.record((*key).into(), Change::Deleted));
     watches.record(revision, &mut changes).wake();
@@ -84,7 +84,7 @@ fn record(watches: &Watches, revision: u64, keys: &[&str]) {
 fn assert_empty(watches: &Watches) {
     let shared = watches.lock();
     assert!(shared.watchers.is_empty());
-    assert!(shared.waiting.by_prefix.is_empty() && shared.waiting.lengths.is_empty());
+    assert!(shared.waiting.by_prefix.is_empty() && shared.waiting.prefix_counts_by_length.is_empty());
 }
 
 #[test]
@@ -285,7 +285,7 @@ proptest! {
                     let mut changes = Changes::default();
                     for keys in entries {
                         revision += 1;
-                        changes.begin(revision);
+                        changes.begin_revision(revision);
                         for (prefix, all) in prefixes.iter().zip(&mut all) {
                             let keys: Vec<&String> =
                                 keys.iter().filter(|key| key.starts_with(prefix)).collect();
@@ -359,14 +359,14 @@ fn soak_history_cost_per_put() {
     readers
         .iter_mut()
         .for_each(|reader| assert_eq!(reader.read(9), None));
-    let quiet = || Some(Watches::new(limits, 0));
+    let without_watchers = || Some(Watches::new(limits, 0));
     // The first row warms up the heap.
     let rows = [
         ("(warm-up)", None),
         ("no history", None),
-        ("history", quiet()),
+        ("history", without_watchers()),
         ("no history", None),
-        ("history", quiet()),
+        ("history", without_watchers()),
         ("history and 10,000 idle watchers", Some(with_idle_watchers)),
     ];
     for (name, watches) in rows {
@@ -398,7 +398,7 @@ fn soak_history_cost_per_put() {
 }
 
 #[test]
-fn unread_events_outlast_the_history_limits_within_the_backlog() {
+fn retains_unread_events_up_to_backlog_limit() {
     let watches = Watches::new(
         HistoryLimits {
             events_max: 2,
@@ -428,7 +428,7 @@ fn interrupt_ends_only_open_watchers() {
     let watches = Watches::new(LARGE_LIMITS, 0);
     let mut open = Reader::new(&watches, "", "0");
     assert_eq!(open.read(9), None);
-    watches.interrupt();
+    watches.interrupt_as_stale();
     assert_eq!(
         (open.counter.take(), open.read(9)),
         (1, Some(WatchOutcome::Stale))
@@ -437,7 +437,7 @@ fn interrupt_ends_only_open_watchers() {
 }
 
 #[test]
-fn large_values_stay_in_the_history_and_not_in_the_watcher() {
+fn watcher_does_not_retain_large_values() {
     use crate::state::tests::{put, state_after};
 
     let records =
@@ -451,7 +451,7 @@ fn large_values_stay_in_the_history_and_not_in_the_watcher() {
     );
     let mut watcher = watches.watch("", None).unwrap();
     let mut changes = Changes::default();
-    changes.begin(1);
+    changes.begin_revision(1);
     for record in &records {
         changes.record(
             "k".into(),
@@ -472,10 +472,10 @@ fn large_values_stay_in_the_history_and_not_in_the_watcher() {
         let id = events.pop_front().unwrap().id;
         assert!(
             records.iter().all(|record| record.ref_count() == 2),
-            "only this test and the history own them"
+            "only this test and the history may reference the records"
         );
-        assert!(watcher.record(id, "k").as_ref() == Some(expected));
+        assert!(watcher.large_record(id, "k").as_ref() == Some(expected));
     }
     record(&watches, 2, &["k"]);
-    assert!(watcher.record(EventId::end_of(1), "k").is_none());
+    assert!(watcher.large_record(EventId::end_of(1), "k").is_none());
 }

@@ -15,18 +15,18 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::setup::{close, single_node};
+use crate::setup::{close, single_node_options};
 
 /// Timeout that far exceeds the duration of any step on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node's data directory, which survives restarts.
-struct Disk {
+struct NodeDir {
     name: &'static str,
     dir: TempDir,
 }
 
-impl Disk {
+impl NodeDir {
     fn new(name: &'static str) -> Self {
         Self {
             name,
@@ -72,7 +72,7 @@ impl Disk {
             election_timeout_max: Duration::from_secs(2),
             data_bytes_max: 1 << 30,
             checkpoint_entries: 1000,
-            ..single_node(&self.path(), address.to_owned())
+            ..single_node_options(&self.path(), address.to_owned())
         }
     }
 
@@ -102,7 +102,7 @@ impl Disk {
     }
 }
 
-async fn change(
+async fn apply_change(
     store: &Store,
     change: MemberChange,
     accepted_risk: Option<Risk>,
@@ -111,7 +111,7 @@ async fn change(
         .change_membership(&ChangeRequest {
             change,
             accepted: accepted_risk,
-            step: ChangeMode::Apply,
+            mode: ChangeMode::Apply,
         })
         .await
 }
@@ -145,7 +145,7 @@ async fn voters(store: &Store) -> Vec<String> {
     let members = store.members().await;
     members
         .into_iter()
-        .filter(|member| member.voter)
+        .filter(|member| member.is_voter)
         .map(|member| member.member.name)
         .collect()
 }
@@ -168,11 +168,11 @@ async fn wait_for_voters(store: &Store, expected: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grows_to_three_nodes_and_shrinks_to_one() {
-    let disks = ["n1", "n2", "n3"].map(Disk::new);
-    let (n1, first) = disks[0].bootstrap().await;
+    let disks = ["n1", "n2", "n3"].map(NodeDir::new);
+    let (n1, n1_address) = disks[0].bootstrap().await;
     put(&n1, "before").await;
-    assert_eq!(n1.cluster().await.level, 5);
-    let (n2, second) = disks[1].join(&first).await;
+    assert_eq!(n1.cluster_status().await.feature_level, 5);
+    let (n2, n2_address) = disks[1].join(&n1_address).await;
     assert!(has_key(&n2, "before").await);
     assert_eq!(
         voters(&n1).await,
@@ -180,12 +180,12 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
         "two voters are less available than one"
     );
     // A node can join through any member.
-    let (n3, _) = disks[2].join(&second).await;
+    let (n3, _) = disks[2].join(&n2_address).await;
     wait_for_voters(&n3, &["n1", "n2", "n3"]).await;
     put(&n3, "with three").await;
 
     // Remove the leader through a follower.
-    let removed = change(&n2, remove("n1"), None).await.unwrap_err();
+    let removed = apply_change(&n2, remove("n1"), None).await.unwrap_err();
     assert!(
         matches!(
             removed,
@@ -196,14 +196,14 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
         ),
         "{removed}"
     );
-    let removed = change(&n2, remove("n1"), Some(Risk::EvenVoters))
+    let removed = apply_change(&n2, remove("n1"), Some(Risk::EvenVoters))
         .await
         .unwrap();
     assert_ne!(removed.leader_after, "n1");
     wait_for_voters(&n2, &["n2", "n3"]).await;
     put(&n2, "without n1").await;
     let deadline = Instant::now() + TIMEOUT;
-    while n1.status().removed.is_none() {
+    while n1.status().removal_reason.is_none() {
         assert!(
             Instant::now() < deadline,
             "n1 does not know that it was removed: {:?}",
@@ -214,30 +214,30 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
     assert!(n1.status().leader.is_none() && !n1.status().is_leader);
 
     let term = n2.status().term;
-    change(&n3, remove("n3"), None).await.unwrap();
+    apply_change(&n3, remove("n3"), None).await.unwrap();
     wait_for_voters(&n2, &["n2"]).await;
     assert!(has_key(&n2, "with three").await && has_key(&n2, "without n1").await);
     assert!(
         n2.status().term <= term + 1,
         "removed members must not trigger elections"
     );
-    let last = change(&n2, remove("n2"), None).await.unwrap_err();
+    let last = apply_change(&n2, remove("n2"), None).await.unwrap_err();
     assert!(matches!(last, ChangeError::Impossible(_)), "{last}");
     for store in [n1, n2, n3] {
         close(store).await;
     }
 }
 
-/// This includes writes that were being forwarded to the leader when it stopped.
+/// Covers writes that are being forwarded to the leader at the moment it stops.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_writes_have_known_outcome_when_leader_stops() {
     const ROUNDS: usize = 6;
     const WRITERS: usize = 32;
-    let disks = ["n1", "n2", "n3"].map(Disk::new);
-    let (n1, first) = disks[0].bootstrap().await;
-    let (n2, second) = disks[1].join(&first).await;
-    let (n3, third) = disks[2].join(&first).await;
-    let addresses = [first, second, third];
+    let disks = ["n1", "n2", "n3"].map(NodeDir::new);
+    let (n1, n1_address) = disks[0].bootstrap().await;
+    let (n2, n2_address) = disks[1].join(&n1_address).await;
+    let (n3, n3_address) = disks[2].join(&n1_address).await;
+    let addresses = [n1_address, n2_address, n3_address];
     let mut stores = [n1, n2, n3].map(Arc::new);
     wait_for_voters(&stores[0], &["n1", "n2", "n3"]).await;
     for round in 0..ROUNDS {
@@ -292,10 +292,10 @@ async fn forwarded_writes_have_known_outcome_when_leader_stops() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_lost_disk_replaces_itself_under_new_id() {
-    let disks = ["n1", "n2", "n3"].map(Disk::new);
-    let (n1, first) = disks[0].bootstrap().await;
-    let (n2, _) = disks[1].join(&first).await;
-    let (n3, _) = disks[2].join(&first).await;
+    let disks = ["n1", "n2", "n3"].map(NodeDir::new);
+    let (n1, n1_address) = disks[0].bootstrap().await;
+    let (n2, _) = disks[1].join(&n1_address).await;
+    let (n3, _) = disks[2].join(&n1_address).await;
     wait_for_voters(&n1, &["n1", "n2", "n3"]).await;
     put(&n1, "kept").await;
     let old_id = n3.identity().node_id;
@@ -303,10 +303,10 @@ async fn node_with_lost_disk_replaces_itself_under_new_id() {
 
     // With such long election timeouts, the leader has no time to wait for a response from the old
     // member.
-    let new = Disk::new("n3");
-    let (n3, _) = new
+    let empty_disk = NodeDir::new("n3");
+    let (n3, _) = empty_disk
         .open(|options| {
-            options.join = vec![first];
+            options.join = vec![n1_address];
             options.replace = Some("n3".to_owned());
         })
         .await;
@@ -325,22 +325,22 @@ async fn node_with_lost_disk_replaces_itself_under_new_id() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_rejoins_as_new_member() {
-    let disks = ["n1", "n2"].map(Disk::new);
-    let (n1, first) = disks[0].bootstrap().await;
+    let disks = ["n1", "n2"].map(NodeDir::new);
+    let (n1, n1_address) = disks[0].bootstrap().await;
     put(&n1, "before").await;
-    let (n2, _) = disks[1].join(&first).await;
+    let (n2, _) = disks[1].join(&n1_address).await;
     let id = n2.identity().node_id;
     close(n2).await;
 
     // An intact member keeps its ID, even at a different address.
     let n2 = disks[1].rejoin().await;
     assert_eq!(n2.identity().node_id, id);
-    change(&n1, remove("n2"), None).await.unwrap();
+    apply_change(&n1, remove("n2"), None).await.unwrap();
     close(n2).await;
 
     let n2 = disks[1].rejoin().await;
     assert!(n2.identity().node_id > id);
-    assert!(has_key(&n2, "before").await && n2.status().removed.is_none());
+    assert!(has_key(&n2, "before").await && n2.status().removal_reason.is_none());
     for store in [n1, n2] {
         close(store).await;
     }
@@ -350,8 +350,8 @@ async fn removed_node_rejoins_as_new_member() {
 /// address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_joins_as_reserved_member_without_address() {
-    let disks = ["n1", "n2"].map(Disk::new);
-    let (n1, first) = disks[0].bootstrap().await;
+    let disks = ["n1", "n2"].map(NodeDir::new);
+    let (n1, n1_address) = disks[0].bootstrap().await;
     put(&n1, "before").await;
     let reservation = MemberChange::Add {
         name: "n2".to_owned(),
@@ -359,8 +359,8 @@ async fn node_joins_as_reserved_member_without_address() {
         role: Role::Learner,
         replaces: None,
     };
-    change(&n1, reservation, None).await.unwrap();
-    let (n2, _) = disks[1].join(&first).await;
+    apply_change(&n1, reservation, None).await.unwrap();
+    let (n2, _) = disks[1].join(&n1_address).await;
     assert!(has_key(&n2, "before").await);
     let member = n1.members().await.pop().unwrap().member;
     assert_eq!(
@@ -375,17 +375,17 @@ async fn node_joins_as_reserved_member_without_address() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manually_set_address_of_unreachable_member_is_kept() {
-    let disks = ["n1", "n2", "n3"].map(Disk::new);
-    let (n1, first) = disks[0].bootstrap().await;
-    let (n2, _) = disks[1].join(&first).await;
-    let (n3, _) = disks[2].join(&first).await;
+    let disks = ["n1", "n2", "n3"].map(NodeDir::new);
+    let (n1, n1_address) = disks[0].bootstrap().await;
+    let (n2, _) = disks[1].join(&n1_address).await;
+    let (n3, _) = disks[2].join(&n1_address).await;
     wait_for_voters(&n1, &["n1", "n2", "n3"]).await;
     let address = |member: &str, peer: &str| MemberChange::UpdateAddress {
         member: member.to_owned(),
         peer: Some(peer.to_owned()),
         http: None,
     };
-    let rejection = change(&n1, address("n3", "127.0.0.1:1"), None)
+    let rejection = apply_change(&n1, address("n3", "127.0.0.1:1"), None)
         .await
         .unwrap_err()
         .to_string();
@@ -394,7 +394,7 @@ async fn manually_set_address_of_unreachable_member_is_kept() {
         "{rejection}"
     );
     close(n3).await;
-    change(&n1, address("n3", "127.0.0.1:1"), None)
+    apply_change(&n1, address("n3", "127.0.0.1:1"), None)
         .await
         .unwrap();
     // The leader checks for address changes four times per second.
@@ -413,10 +413,10 @@ async fn manually_set_address_of_unreachable_member_is_kept() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_members_change_address_at_once() {
-    let disks = ["n1", "n2", "n3"].map(Disk::new);
-    let (n1, first) = disks[0].bootstrap().await;
-    let (n2, _) = disks[1].join(&first).await;
-    let (n3, _) = disks[2].join(&first).await;
+    let disks = ["n1", "n2", "n3"].map(NodeDir::new);
+    let (n1, n1_address) = disks[0].bootstrap().await;
+    let (n2, _) = disks[1].join(&n1_address).await;
+    let (n3, _) = disks[2].join(&n1_address).await;
     wait_for_voters(&n1, &["n1", "n2", "n3"]).await;
     put(&n1, "kept").await;
     for store in [n1, n2, n3] {
@@ -427,13 +427,13 @@ async fn all_members_change_address_at_once() {
     for _ in &disks {
         listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
     }
-    let list: Vec<Member> = disks
+    let initial_cluster: Vec<Member> = disks
         .iter()
         .zip(&listeners)
         .map(|(disk, listener)| Member::new(disk.name, listener.local_addr().unwrap().to_string()))
         .collect();
     let opening = disks.iter().zip(listeners).map(|(disk, listener)| {
-        disk.open_at(listener, |options| options.initial_cluster = list.clone())
+        disk.open_at(listener, |options| options.initial_cluster = initial_cluster.clone())
     });
     let opened = futures_util::future::join_all(opening).await;
     for (store, _) in &opened {
@@ -446,7 +446,7 @@ async fn all_members_change_address_at_once() {
         let addresses = members
             .iter()
             .map(|member| (member.member.peer.clone(), member.member.http.clone()));
-        let expected = list
+        let expected = initial_cluster
             .iter()
             .map(|member| (member.peer.clone(), format!("{}:8080", member.name)));
         if addresses.collect::<Vec<_>>() == expected.collect::<Vec<_>>() {

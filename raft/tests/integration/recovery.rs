@@ -12,14 +12,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_raft::{
-    BackupReader, Inventory, Member, Op, OpenError, Store, StoreOptions, Survivor, TokenPolicy,
+    BackupReader, RestoreCounts, Member, Op, OpenError, Store, StoreOptions, SurvivingNode, TokenPolicy,
     rejoin, restore,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
-use crate::setup::{close, single_node};
+use crate::setup::{close, single_node_options};
 
 async fn open(data_dir: &Path) -> Result<Store, OpenError> {
     open_with(data_dir, &Registry::new()).await
@@ -36,7 +36,7 @@ fn options(data_dir: &Path, peer: &str) -> StoreOptions {
         heartbeat_interval: Duration::from_millis(50),
         election_timeout_min: Duration::from_millis(100),
         election_timeout_max: Duration::from_millis(200),
-        ..single_node(data_dir, peer.to_owned())
+        ..single_node_options(data_dir, peer.to_owned())
     }
 }
 
@@ -109,14 +109,14 @@ async fn missing_file_is_reported_or_harmless() {
     let store = open(dir.path()).await.unwrap();
     write(&store, 0..60).await;
     close(store).await;
-    let early = copy_dir(dir.path());
+    let old_copy = copy_dir(dir.path());
     let registry = Registry::new();
     let store = open_with(dir.path(), &registry).await.unwrap();
-    let early_revision = store.revision();
+    let old_revision = store.revision();
     for round in 0.. {
         write(&store, 30..120).await;
         store.refresh_metrics();
-        if purged_index(&registry) > early_revision {
+        if purged_index(&registry) > old_revision {
             break;
         }
         assert!(round < 1000, "the log was not purged");
@@ -129,7 +129,7 @@ async fn missing_file_is_reported_or_harmless() {
         .map(|path| path.strip_prefix(dir.path()).unwrap().to_owned())
         .filter(|name| !name.ends_with("ballast"))
         .collect();
-    let mut refused = Vec::new();
+    let mut required_files = Vec::new();
     for name in &names {
         let copy = copy_dir(dir.path());
         remove(&copy.path().join(name));
@@ -143,7 +143,7 @@ async fn missing_file_is_reported_or_harmless() {
                     name.display()
                 );
                 assert!(error.contains("start it once with --rejoin"), "{error}");
-                refused.push(name.display().to_string());
+                required_files.push(name.display().to_string());
             }
             Ok(store) => {
                 println!("without {}: harmless", name.display());
@@ -171,13 +171,13 @@ async fn missing_file_is_reported_or_harmless() {
         "state/manifest",
     ] {
         assert!(
-            refused.iter().any(|name| name == needed),
+            required_files.iter().any(|name| name == needed),
             "started without {needed}"
         );
     }
     for suffix in [".wal", "state/journal-00000001"] {
         assert!(
-            refused.iter().any(|name| name.ends_with(suffix)),
+            required_files.iter().any(|name| name.ends_with(suffix)),
             "started without {suffix}"
         );
     }
@@ -207,7 +207,7 @@ async fn missing_file_is_reported_or_harmless() {
     // Combine an old copy of the state with a log that has been purged since.
     let copy = copy_dir(dir.path());
     remove(&copy.path().join("state"));
-    fs::rename(early.path().join("state"), copy.path().join("state")).unwrap();
+    fs::rename(old_copy.path().join("state"), copy.path().join("state")).unwrap();
     let error = open(copy.path()).await.err().unwrap().to_string();
     println!("an older state: {error}");
     assert!(
@@ -244,7 +244,7 @@ async fn rejects_outdated_data_directory_without_modifying_it() {
         for error in [
             open(dir).await.err().unwrap().to_string(),
             rejoin(&options(dir, "h:1")).await.unwrap_err().to_string(),
-            Survivor::examine(dir).await.err().unwrap().to_string(),
+            SurvivingNode::inspect(dir).await.err().unwrap().to_string(),
         ] {
             for part in [
                 &format!("has format {format}"),
@@ -259,9 +259,7 @@ async fn rejects_outdated_data_directory_without_modifying_it() {
     }
 }
 
-/// The fixture was saved from a running `hearthd` of that commit and must never be regenerated.
-/// Besides the data checked here, it holds a token and a session with a key and a lock, which a
-/// restore drops. Its TTL and idempotency window end in 2076.
+/// The fixture was saved from a running `hearthd` built at commit 5c7bca9 and must never be regenerated. Besides the data checked here, it holds a token and a session with a key and a lock, which a restore drops. Its TTL and idempotency window expire in 2076.
 #[tokio::test]
 async fn restores_backup_written_by_commit_5c7bca9() {
     let dir = TempDir::new().unwrap();
@@ -286,7 +284,7 @@ async fn restores_backup_written_by_commit_5c7bca9() {
     )
     .await
     .unwrap();
-    let expected = Inventory {
+    let expected = RestoreCounts {
         keys: 3,
         age_lists: 2,
         expired_keys: 0,

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hearth_raft::{Member, MemberOptions, Role, Store, StoreOptions};
+use hearth_raft::{Member, MembershipOptions, Role, Store, StoreOptions};
 
 /// Options for `n1`, the only member of a new cluster, with peer address `peer`.
-pub fn single_node(data_dir: &Path, peer: String) -> StoreOptions {
+pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
     StoreOptions {
         name: "n1".into(),
         data_dir: data_dir.to_owned(),
@@ -17,7 +17,7 @@ pub fn single_node(data_dir: &Path, peer: String) -> StoreOptions {
         peer_security: None,
         join: Vec::new(),
         replace: None,
-        members: MemberOptions {
+        members: MembershipOptions {
             role: Role::Voter,
             auto_promote: true,
             promote_lag_entries: 100,
@@ -41,9 +41,9 @@ pub fn single_node(data_dir: &Path, peer: String) -> StoreOptions {
         idempotency_bytes_max: 1 << 20,
         idempotency_keys_max: 1000,
         verify_interval: Duration::ZERO,
-        history_events: 1000,
-        history_bytes: 1 << 20,
-        backlog_bytes: 0,
+        history_events_max: 1000,
+        history_bytes_max: 1 << 20,
+        backlog_bytes_max: 0,
         tracer: None,
     }
 }

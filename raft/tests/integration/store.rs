@@ -12,12 +12,12 @@ use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
-use crate::setup::{close, single_node};
+use crate::setup::{close, single_node_options};
 
 fn options(dir: &Path, peer: String) -> StoreOptions {
     StoreOptions {
         data_bytes_max: 1000,
-        ..single_node(&dir.join("data"), peer)
+        ..single_node_options(&dir.join("data"), peer)
     }
 }
 
@@ -148,13 +148,13 @@ async fn change_is_readable_when_its_event_arrives() {
             assert_eq!(watched, WatchOutcome::Events);
             for event in events {
                 let (view, _) = reader_store.local_view().unwrap();
-                let found = view
+                let read_revision = view
                     .keys
                     .get(&event.key)
                     .map_or(0, |record| record.revision);
                 assert!(
-                    found >= event.id.revision(),
-                    "received {event:?} but read revision {found}"
+                    read_revision >= event.id.revision(),
+                    "received {event:?} but read revision {read_revision}"
                 );
                 received += 1;
             }

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::TlsConnector;
 
-use crate::attempts::Attempts;
+use crate::attempts::FailedAttempts;
 use crate::connection::{
     ConnectionPool, HttpResponse, StreamResponse, StreamingBody, TransportError,
 };
@@ -44,9 +44,9 @@ pub struct Client {
 
 struct Shared {
     /// One connection pool per endpoint, in the order given. Never empty.
-    endpoints: Vec<Arc<ConnectionPool>>,
+    pools: Vec<Arc<ConnectionPool>>,
     /// Index of the endpoint that responded last. The next call starts there.
-    preferred: AtomicUsize,
+    preferred_index: AtomicUsize,
     /// The `Authorization` header value, marked sensitive.
     authorization: Option<HeaderValue>,
     /// TLS connector shared by all `https://` endpoints. Created for the first one.
@@ -80,8 +80,8 @@ impl Client {
             return Err(Error::Usage("at least one endpoint is required".to_owned()));
         }
         let mut shared = Shared {
-            endpoints: Vec::new(),
-            preferred: AtomicUsize::new(0),
+            pools: Vec::new(),
+            preferred_index: AtomicUsize::new(0),
             authorization: options
                 .token
                 .as_ref()
@@ -92,8 +92,8 @@ impl Client {
         };
         let connections = endpoints
             .into_iter()
-            .map(|endpoint| shared.new_connections(endpoint));
-        shared.endpoints = connections.collect::<Result<_, _>>()?;
+            .map(|endpoint| shared.new_pool(endpoint));
+        shared.pools = connections.collect::<Result<_, _>>()?;
         Ok(Self {
             shared: Arc::new(shared),
             fences: Vec::new(),
@@ -120,7 +120,7 @@ impl Client {
     /// Returns the endpoints in the order given.
     pub fn endpoints(&self) -> impl ExactSizeIterator<Item = &Endpoint> + Clone {
         self.shared
-            .endpoints
+            .pools
             .iter()
             .map(|connections| &connections.endpoint)
     }
@@ -131,17 +131,16 @@ impl Client {
     }
 
     /// Returns the index of the endpoint to try first.
-    pub(crate) fn preferred(&self) -> usize {
-        self.shared.preferred.load(Ordering::Relaxed)
+    pub(crate) fn preferred_endpoint(&self) -> usize {
+        self.shared.preferred_index.load(Ordering::Relaxed)
     }
 
     /// Makes the endpoint at `index` the first to be tried.
-    pub(crate) fn prefer(&self, index: usize) {
-        self.shared.preferred.store(index, Ordering::Relaxed);
+    pub(crate) fn set_preferred_endpoint(&self, index: usize) {
+        self.shared.preferred_index.store(index, Ordering::Relaxed);
     }
 
-    /// Sends the call to each endpoint in turn, retrying until it succeeds, a retry would be
-    /// incorrect, or the request timeout expires.
+    /// Sends the call to each endpoint in turn, retrying until it succeeds, a retry would be unsafe, or the request timeout expires.
     pub async fn call(&self, call: Call) -> Result<HttpResponse, Error> {
         self.call_until(call, Instant::now() + self.options().request_timeout)
             .await
@@ -157,41 +156,41 @@ impl Client {
         let key = key.as_ref();
         let started = Instant::now();
         let mut retry_until = deadline;
-        let mut backoff = EndpointBackoff::new(shared.endpoints.len(), self.preferred(), started);
-        let mut attempts = Attempts::default();
-        while let Some((index, at)) = backoff.next() {
-            let Some(connections) = shared.endpoints.get(index) else {
+        let mut backoff = EndpointBackoff::new(shared.pools.len(), self.preferred_endpoint(), started);
+        let mut attempts = FailedAttempts::default();
+        while let Some((index, attempt_at)) = backoff.next_endpoint() {
+            let Some(connections) = shared.pools.get(index) else {
                 break;
             };
             let all_unreachable = backoff.all_tried() && !attempts.is_retry_worthwhile();
-            if at >= retry_until
-                || all_unreachable && at >= started + shared.options.unreachable_timeout
+            if attempt_at >= retry_until
+                || all_unreachable && attempt_at >= started + shared.options.unreachable_timeout
             {
                 break;
             }
-            sleep_until(at).await;
-            if key.is_some() && attempts.is_unknown() {
+            sleep_until(attempt_at).await;
+            if key.is_some() && attempts.is_outcome_unknown() {
                 // Rounded up.
                 call.headers.insert(
                     IDEMPOTENCY_KEY_AGE,
                     HeaderValue::from(started.elapsed().as_secs() + 1),
                 );
             }
-            let sent = Instant::now();
-            let until = call
+            let sent_at = Instant::now();
+            let attempt_deadline = call
                 .kind
-                .deadline_for_attempt(sent, deadline, shared.endpoints.len());
-            let failure = match self.attempt(connections, &call, until).await {
+                .deadline_for_attempt(sent_at, deadline, shared.pools.len());
+            let failure = match self.attempt(connections, &call, attempt_deadline).await {
                 Ok(response) => {
-                    self.prefer(index);
+                    self.set_preferred_endpoint(index);
                     return Ok(response);
                 }
                 Err(failure) => failure,
             };
-            let next = failure.next(call.kind);
+            let decision = failure.retry_decision(call.kind);
             match failure {
-                AttemptError::NotANode(error) => return Err(error),
-                AttemptError::Rejected(problem) if next == RetryDecision::Stop => {
+                AttemptError::Fatal(error) => return Err(error),
+                AttemptError::Rejected(problem) if decision == RetryDecision::Stop => {
                     return Err(attempts.into_rejection_error(problem, key));
                 }
                 AttemptError::Rejected(problem) => {
@@ -200,7 +199,7 @@ impl Client {
                 AttemptError::NotSent(reason) => {
                     attempts.record_not_sent(&connections.endpoint, reason)
                 }
-                AttemptError::Lost(reason) => {
+                AttemptError::ResponseLost(reason) => {
                     attempts.record_lost_response(
                         &connections.endpoint,
                         reason,
@@ -209,15 +208,15 @@ impl Client {
                 }
             }
             let now = Instant::now();
-            retry_until = retry_until.min(call.kind.latest_retry_time(deadline, now - sent));
-            match next {
+            retry_until = retry_until.min(call.kind.latest_retry_time(deadline, now - sent_at));
+            match decision {
                 RetryDecision::Stop => break,
                 RetryDecision::Failover => backoff.exclude(index),
                 RetryDecision::Retry(after) => {
                     backoff.schedule_retry(index, now, after, rand::random())
                 }
             }
-            if attempts.is_unknown() {
+            if attempts.is_outcome_unknown() {
                 // Measured from the first unknown outcome, because idempotency keys expire on the
                 // cluster.
                 retry_until = retry_until.min(now + RETRY_WINDOW);
@@ -227,7 +226,7 @@ impl Client {
     }
 
     /// Sends a write without a body, using a random idempotency key that is not exposed in errors.
-    pub(crate) async fn write_once(
+    pub(crate) async fn write_idempotent(
         &self,
         method: Method,
         path: String,
@@ -250,15 +249,15 @@ impl Client {
     pub async fn send_to(&self, endpoint: &Endpoint, call: &Call) -> Result<HttpResponse, Error> {
         let shared = &*self.shared;
         let deadline = Instant::now() + shared.options.request_timeout;
-        let connections = self.connections(endpoint)?;
-        let request = self.request(endpoint, call)?;
+        let connections = self.pool_for(endpoint)?;
+        let request = self.build_request(endpoint, call)?;
         connections
             .exchange(request, deadline, &shared.options)
             .await
             .map_err(|failed| {
                 let (TransportError::NotSent(reason)
-                | TransportError::Sent(reason)
-                | TransportError::TooLarge(_, reason)) = failed;
+                | TransportError::MaybeSent(reason)
+                | TransportError::ResponseTooLarge(_, reason)) = failed;
                 Error::Unreachable {
                     tried: vec![EndpointFailure {
                         endpoint: endpoint.clone(),
@@ -268,19 +267,18 @@ impl Client {
             })
     }
 
-    /// Sends the call to `endpoint` once and returns a streaming response. `until` is the deadline
-    /// for the response headers.
-    pub(crate) async fn open(
+    /// Sends the call to `endpoint` once and returns a streaming response. `deadline` applies only to the response headers.
+    pub(crate) async fn open_stream(
         &self,
         endpoint: &Endpoint,
         call: &Call,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<(HeaderMap, StreamingBody), AttemptError> {
-        let connections = self.connections(endpoint).map_err(AttemptError::NotANode)?;
+        let connections = self.pool_for(endpoint).map_err(AttemptError::Fatal)?;
         let request = self
-            .request(endpoint, call)
-            .map_err(AttemptError::NotANode)?;
-        let opening = connections.open(request, until, &self.shared.options);
+            .build_request(endpoint, call)
+            .map_err(AttemptError::Fatal)?;
+        let opening = connections.open_stream(request, deadline, &self.shared.options);
         match self
             .with_liveness_probe(&connections, call.kind, opening)
             .await?
@@ -294,21 +292,21 @@ impl Client {
 
     /// Returns the connection pool for `endpoint`, or a new pool if it is not one of the client's
     /// endpoints.
-    fn connections(&self, endpoint: &Endpoint) -> Result<Arc<ConnectionPool>, Error> {
+    fn pool_for(&self, endpoint: &Endpoint) -> Result<Arc<ConnectionPool>, Error> {
         let existing = self
             .shared
-            .endpoints
+            .pools
             .iter()
             .find(|connections| connections.endpoint == *endpoint);
         existing.map_or_else(
-            || self.shared.new_connections(endpoint.clone()),
+            || self.shared.new_pool(endpoint.clone()),
             |existing| Ok(Arc::clone(existing)),
         )
     }
 
     /// Serializes the request for `endpoint`, for callers that write to the connection themselves.
     pub fn encode_request(&self, endpoint: &Endpoint, call: &Call) -> Result<Vec<u8>, Error> {
-        let request = self.request(endpoint, call)?;
+        let request = self.build_request(endpoint, call)?;
         let mut bytes = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri()).into_bytes();
         for (name, value) in request.headers() {
             bytes.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
@@ -331,12 +329,12 @@ impl Client {
         &self,
         connections: &ConnectionPool,
         call: &Call,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<HttpResponse, AttemptError> {
         let request = self
-            .request(&connections.endpoint, call)
-            .map_err(AttemptError::NotANode)?;
-        let exchange = connections.exchange(request, until, &self.shared.options);
+            .build_request(&connections.endpoint, call)
+            .map_err(AttemptError::Fatal)?;
+        let exchange = connections.exchange(request, deadline, &self.shared.options);
         let response = self
             .with_liveness_probe(connections, call.kind, exchange)
             .await?;
@@ -357,7 +355,7 @@ impl Client {
     ) -> Result<T, TransportError> {
         // Boxed to keep the enclosing futures small.
         let request = Box::pin(request);
-        if self.shared.endpoints.len() <= 1 || !kind.may_abandon_attempt() {
+        if self.shared.pools.len() <= 1 || !kind.may_abandon_attempt() {
             return request.await;
         }
         tokio::select! {
@@ -365,7 +363,7 @@ impl Client {
             result = request => result,
             () = Box::pin(self.wait_until_unresponsive(connections)) => {
                 let reason = "the node stopped responding to liveness probes";
-                Err(TransportError::Sent(reason.to_owned()))
+                Err(TransportError::MaybeSent(reason.to_owned()))
             }
         }
     }
@@ -377,7 +375,7 @@ impl Client {
             // Wait at least the connect timeout, so that a request that cannot connect fails first
             // and is reported as not sent.
             sleep(LIVENESS_TIMEOUT.max(options.connect_timeout)).await;
-            let Ok(request) = self.request(
+            let Ok(request) = self.build_request(
                 &connections.endpoint,
                 &Call::get(RequestKind::Read, "/livez"),
             ) else {
@@ -394,7 +392,7 @@ impl Client {
     }
 
     /// Builds the HTTP request for `endpoint`.
-    fn request(&self, endpoint: &Endpoint, call: &Call) -> Result<Request<Full<Bytes>>, Error> {
+    fn build_request(&self, endpoint: &Endpoint, call: &Call) -> Result<Request<Full<Bytes>>, Error> {
         let mut builder = Request::builder()
             .method(call.method.clone())
             .uri(&call.path)
@@ -425,7 +423,7 @@ impl Client {
 impl Shared {
     /// Creates a connection pool for `endpoint` without connecting. Returns [`Error::Usage`] if a
     /// TLS file cannot be loaded.
-    fn new_connections(&self, endpoint: Endpoint) -> Result<Arc<ConnectionPool>, Error> {
+    fn new_pool(&self, endpoint: Endpoint) -> Result<Arc<ConnectionPool>, Error> {
         let connector = if endpoint.is_tls() {
             Some(self.connector()?.clone())
         } else {
@@ -448,11 +446,11 @@ pub(crate) enum AttemptError {
     /// No part of the request was sent. Contains the reason.
     NotSent(String),
     /// The request was sent, but its outcome is unknown.
-    Lost(String),
+    ResponseLost(String),
     /// The node rejected the request.
     Rejected(Box<Problem>),
-    /// The response did not come from a Hearth node, or the request is invalid.
-    NotANode(Error),
+    /// A non-retryable error: the response did not come from a Hearth node, or the request is invalid.
+    Fatal(Error),
 }
 
 impl AttemptError {
@@ -469,36 +467,36 @@ impl AttemptError {
             }
             // The response came from a proxy, which may have forwarded the request before failing.
             None if status >= 500 => {
-                Self::Lost(format!("received status {status} without error details"))
+                Self::ResponseLost(format!("received status {status} without error details"))
             }
             None => {
                 let detail = response
                     .short_text()
                     .map(|line| format!(": {line}"))
                     .unwrap_or_default();
-                Self::NotANode(response.unexpected(format!("status {status}{detail}")))
+                Self::Fatal(response.protocol_error(format!("status {status}{detail}")))
             }
         }
     }
 
     /// Returns the retry decision for this failure.
-    pub(crate) fn next(&self, kind: RequestKind) -> RetryDecision {
+    pub(crate) fn retry_decision(&self, kind: RequestKind) -> RetryDecision {
         match self {
             Self::NotSent(_) => kind.retry_decision(&FailureKind::NotSent),
-            Self::Lost(_) => kind.retry_decision(&FailureKind::Lost),
+            Self::ResponseLost(_) => kind.retry_decision(&FailureKind::ResponseLost),
             Self::Rejected(problem) => kind.retry_decision(&FailureKind::Rejected(problem)),
-            Self::NotANode(_) => RetryDecision::Stop,
+            Self::Fatal(_) => RetryDecision::Stop,
         }
     }
 }
 
 impl From<TransportError> for AttemptError {
-    fn from(failed: TransportError) -> Self {
-        match failed {
+    fn from(error: TransportError) -> Self {
+        match error {
             TransportError::NotSent(reason) => Self::NotSent(reason),
-            TransportError::Sent(reason) => Self::Lost(reason),
-            TransportError::TooLarge(endpoint, reason) => {
-                Self::NotANode(Error::Protocol { endpoint, reason })
+            TransportError::MaybeSent(reason) => Self::ResponseLost(reason),
+            TransportError::ResponseTooLarge(endpoint, reason) => {
+                Self::Fatal(Error::Protocol { endpoint, reason })
             }
         }
     }
@@ -518,15 +516,15 @@ impl Call {
     }
 
     /// Creates a write request with an empty body.
-    pub fn write(method: Method, path: impl Into<String>, key: Option<&IdempotencyKey>) -> Self {
-        let kind = if key.is_some() {
+    pub fn write(method: Method, path: impl Into<String>, idempotency_key: Option<&IdempotencyKey>) -> Self {
+        let kind = if idempotency_key.is_some() {
             RequestKind::IdempotentWrite
         } else {
             RequestKind::Write
         };
         Self {
             method,
-            idempotency_key: key.cloned(),
+            idempotency_key: idempotency_key.cloned(),
             ..Self::get(kind, path)
         }
     }
@@ -566,11 +564,10 @@ impl HttpResponse {
             true => cbor4ii::serde::from_slice(&self.body).map_err(|error| error.to_string()),
             false => serde_json::from_slice(&self.body).map_err(|error| error.to_string()),
         };
-        decoded.map_err(|error| self.unexpected(format!("invalid response body: {error}")))
+        decoded.map_err(|error| self.protocol_error(format!("invalid response body: {error}")))
     }
 
-    /// Returns the body if it is one short line of plain text. A port that serves something else
-    /// may use it to point to the right one.
+    /// Returns the body if it is one short line of plain text. A server on the wrong port, such as the peer port, may respond with such a hint.
     fn short_text(&self) -> Option<&str> {
         const BYTES_MAX: usize = 200;
         let text = std::str::from_utf8(&self.body).ok()?.trim_end();
@@ -580,7 +577,7 @@ impl HttpResponse {
     }
 
     /// Builds an [`Error::Protocol`] for this response.
-    pub fn unexpected(&self, reason: String) -> Error {
+    pub fn protocol_error(&self, reason: String) -> Error {
         Error::Protocol {
             endpoint: self.endpoint.clone(),
             reason,

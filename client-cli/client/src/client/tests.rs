@@ -8,7 +8,7 @@ use super::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{EndpointFailure, Error, Outcome};
 use crate::idempotency::WriteResult;
-use crate::kv::{Consistency, Delete, Put, PutResponse};
+use crate::kv::{Consistency, DeleteOptions, PutOptions, PutResponse};
 use crate::membership::{ChangeMode, MembershipChange};
 use crate::mock_server::{
     MockServer, Reply, closed_endpoint, json, problem, problem_with_retry_after, text_reply,
@@ -65,7 +65,7 @@ async fn reconnects_after_server_closes_connection() {
     let server = MockServer::start(vec![close(WRITTEN), close(WRITTEN), json(WRITTEN)]).await;
     let client = server.client();
     for _ in 0..3 {
-        client.kv_put("k", "v", &Put::default()).await.unwrap();
+        client.kv_put("k", "v", &PutOptions::default()).await.unwrap();
     }
     let connections: Vec<usize> = server
         .requests()
@@ -81,7 +81,7 @@ async fn fails_over_and_prefers_working_endpoint() {
     let up = MockServer::start(vec![json(WRITTEN), json("5")]).await;
     let client = client(&[&down, &up.endpoint]);
     assert_eq!(
-        client.kv_put("k", "v", &Put::default()).await.unwrap(),
+        client.kv_put("k", "v", &PutOptions::default()).await.unwrap(),
         WriteResult {
             body: PutResponse {
                 key: "k".to_owned(),
@@ -94,19 +94,19 @@ async fn fails_over_and_prefers_working_endpoint() {
     assert_eq!(
         client
             .shared
-            .preferred
+            .preferred_index
             .load(std::sync::atomic::Ordering::Relaxed),
         1
     );
     assert_eq!(client.cpu().await.unwrap(), 5);
-    assert_eq!(up.lines(), ["PUT /v1/kv/k", "GET /cpu"]);
+    assert_eq!(up.request_lines(), ["PUT /v1/kv/k", "GET /cpu"]);
 }
 
 #[tokio::test]
 async fn error_lists_all_unreachable_endpoints() {
     let (first, second) = (closed_endpoint().await, closed_endpoint().await);
     let error = client(&[&first, &second])
-        .kv_put("k", "v", &Put::default())
+        .kv_put("k", "v", &PutOptions::default())
         .await
         .unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
@@ -125,12 +125,12 @@ async fn write_is_not_retried_after_connection_loss() {
     let failing = MockServer::start(vec![Reply::Close]).await;
     let other = MockServer::start(vec![json(WRITTEN)]).await;
     let client = client(&[&failing.endpoint, &other.endpoint]);
-    let error = client.kv_put("k", "v", &Put::default()).await.unwrap_err();
+    let error = client.kv_put("k", "v", &PutOptions::default()).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
     assert!(
         matches!(error, Error::OutcomeUnknown { endpoint, .. } if endpoint == failing.endpoint)
     );
-    assert_eq!((failing.lines().len(), other.lines().len()), (1, 0));
+    assert_eq!((failing.request_lines().len(), other.request_lines().len()), (1, 0));
 }
 
 #[tokio::test]
@@ -138,9 +138,9 @@ async fn write_is_not_retried_after_reused_connection_fails() {
     let server = MockServer::start(vec![json("1"), Reply::Close, json(WRITTEN)]).await;
     let client = server.client();
     client.cpu().await.unwrap();
-    let error = client.kv_put("k", "v", &Put::default()).await.unwrap_err();
+    let error = client.kv_put("k", "v", &PutOptions::default()).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
-    assert_eq!(server.lines(), ["GET /cpu", "PUT /v1/kv/k"]);
+    assert_eq!(server.request_lines(), ["GET /cpu", "PUT /v1/kv/k"]);
 }
 
 #[tokio::test]
@@ -151,9 +151,9 @@ async fn timed_out_write_has_unknown_outcome() {
         &[&hanging.endpoint, &other.endpoint],
         Duration::from_millis(200),
     );
-    let error = client.kv_delete("k", &Delete::default()).await.unwrap_err();
+    let error = client.kv_delete("k", &DeleteOptions::default()).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
-    assert_eq!(other.lines().len(), 0);
+    assert_eq!(other.request_lines().len(), 0);
 }
 
 #[tokio::test]
@@ -167,9 +167,9 @@ async fn write_is_retried_only_if_not_applied() {
             MockServer::start(vec![problem(status, "some_code", retryable, outcome)]).await;
         let other = MockServer::start(vec![json(WRITTEN)]).await;
         let client = client(&[&rejecting.endpoint, &other.endpoint]);
-        let result = client.kv_put("k", "v", &Put::default()).await;
+        let result = client.kv_put("k", "v", &PutOptions::default()).await;
         assert_eq!(result.is_ok(), is_retried, "{status} {retryable} {outcome}");
-        assert_eq!(other.lines().len(), usize::from(is_retried));
+        assert_eq!(other.request_lines().len(), usize::from(is_retried));
         if let Err(error) = result {
             let Error::Api(problem) = error else {
                 panic!("{error:?}")
@@ -186,17 +186,17 @@ async fn write_is_retried_only_if_not_applied() {
 #[tokio::test]
 async fn membership_change_rejected_by_leader_is_not_retried() {
     let member_unreachable = || problem("409 Conflict", "member_unreachable", true, "not_applied");
-    for step in [ChangeMode::Apply, ChangeMode::DryRun] {
+    for mode in [ChangeMode::Apply, ChangeMode::DryRun] {
         let leader = MockServer::start(vec![member_unreachable()]).await;
         let frozen = MockServer::start(vec![Reply::Hang]).await;
         let client = client(&[&leader.endpoint, &frozen.endpoint]);
-        let change = MembershipChange::Transfer(Some("n2".to_owned()));
+        let change = MembershipChange::TransferLeadership(Some("n2".to_owned()));
         let error = client
-            .change_members(&change, step, None)
+            .change_membership(&change, mode, None)
             .await
             .unwrap_err();
         assert!(error.has_code("member_unreachable"), "{error:?}");
-        assert_eq!((leader.lines().len(), frozen.lines().len()), (1, 0));
+        assert_eq!((leader.request_lines().len(), frozen.request_lines().len()), (1, 0));
     }
 }
 
@@ -206,7 +206,7 @@ async fn proxy_error_makes_write_unknown_and_read_fail_over() {
     let proxy = MockServer::start(vec![page(), page()]).await;
     let other = MockServer::start(vec![json("3")]).await;
     let client = client(&[&proxy.endpoint, &other.endpoint]);
-    let error = client.age_delete("n", None).await.unwrap_err();
+    let error = client.delete_ages("n", None).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
     assert_eq!(client.cpu().await.unwrap(), 3);
 }
@@ -223,12 +223,12 @@ async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
         );
         assert_eq!(
             client
-                .age_get("n", Consistency::Linearizable)
+                .list_ages("n", Consistency::Linearizable)
                 .await
                 .unwrap(),
             []
         );
-        assert_eq!((failing.lines().len(), other.lines().len()), (1, 1));
+        assert_eq!((failing.request_lines().len(), other.request_lines().len()), (1, 1));
     }
 }
 
@@ -252,13 +252,13 @@ async fn only_unresponsive_node_is_abandoned_early() {
         let other = MockServer::start(vec![json(WRITTEN)]).await;
         let client =
             client_with_timeout(&[&silent.endpoint, &other.endpoint], Duration::from_secs(5));
-        let put = Put {
+        let put = PutOptions {
             idempotency_key: Some("once".parse().unwrap()),
-            ..Put::default()
+            ..PutOptions::default()
         };
         client.kv_put("k", "v", &put).await.unwrap();
-        assert_eq!(silent.lines(), expected);
-        assert_eq!(other.lines(), ["PUT /v1/kv/k"]);
+        assert_eq!(silent.request_lines(), expected);
+        assert_eq!(other.request_lines(), ["PUT /v1/kv/k"]);
     }
 }
 
@@ -273,7 +273,7 @@ async fn reports_rejection_rather_than_connection_error() {
     .await;
     let down = closed_endpoint().await;
     let error = client(&[&rejecting.endpoint, &down])
-        .kv_put("k", "v", &Put::default())
+        .kv_put("k", "v", &PutOptions::default())
         .await
         .unwrap_err();
     assert!(error.has_code("no_leader"), "{error:?}");
@@ -298,9 +298,9 @@ async fn failed_read_has_outcome_not_applied() {
 #[tokio::test]
 async fn retried_write_sends_idempotency_key_age() {
     let server = MockServer::start(vec![Reply::Close, json(WRITTEN)]).await;
-    let put = Put {
+    let put = PutOptions {
         idempotency_key: Some("k1".parse().unwrap()),
-        ..Put::default()
+        ..PutOptions::default()
     };
     server.client().kv_put("k", "v", &put).await.unwrap();
     let ages: Vec<bool> = server
@@ -337,7 +337,7 @@ async fn local_program_is_not_retried_if_it_may_have_run() {
             Duration::from_secs(5),
         );
         let result = client.local_program().await;
-        assert_eq!(other.lines().len(), retries, "{result:?}");
+        assert_eq!(other.request_lines().len(), retries, "{result:?}");
         assert_eq!(result.err().map(|error| error.outcome()), outcome);
     }
 }
@@ -374,7 +374,7 @@ async fn enforces_response_size_limit() {
             .ends_with("the response exceeds the limit of 100 bytes"),
         "{error}"
     );
-    assert_eq!(server.lines().len(), 1);
+    assert_eq!(server.request_lines().len(), 1);
 }
 
 #[tokio::test]
@@ -458,18 +458,18 @@ async fn health_check_queries_only_the_given_endpoint() {
     .await;
     let other = closed_endpoint().await;
     let client = client(&[&other]);
-    let health = client.ready(&server.endpoint).await.unwrap();
+    let health = client.check_readiness(&server.endpoint).await.unwrap();
     assert!(!health.healthy);
-    assert_eq!(health.failing().collect::<Vec<_>>(), [("leader", "none")]);
-    let health = client.ready(&server.endpoint).await.unwrap();
-    assert_eq!(health.failing().collect::<Vec<_>>(), [("ready", "why")]);
-    assert!(client.live(&server.endpoint).await.unwrap().healthy);
+    assert_eq!(health.failing_checks().collect::<Vec<_>>(), [("leader", "none")]);
+    let health = client.check_readiness(&server.endpoint).await.unwrap();
+    assert_eq!(health.failing_checks().collect::<Vec<_>>(), [("ready", "why")]);
+    assert!(client.check_liveness(&server.endpoint).await.unwrap().healthy);
     assert!(matches!(
-        client.ready(&other).await,
+        client.check_readiness(&other).await,
         Err(Error::Unreachable { .. })
     ));
     assert_eq!(
-        server.lines(),
+        server.request_lines(),
         [
             "GET /readyz?verbose",
             "GET /readyz?verbose",
@@ -489,7 +489,7 @@ async fn local_read_sets_consistency_parameter() {
         .unwrap();
     client.kv_get("a/b", Consistency::Local).await.unwrap();
     assert_eq!(
-        server.lines(),
+        server.request_lines(),
         ["GET /v1/kv/a%2Fb", "GET /v1/kv/a%2Fb?consistency=local"]
     );
 }
@@ -503,9 +503,9 @@ async fn put_once(
         .iter()
         .map(|endpoint| (*endpoint).clone())
         .collect();
-    let put = Put {
+    let put = PutOptions {
         idempotency_key: Some("once".parse().unwrap()),
-        ..Put::default()
+        ..PutOptions::default()
     };
     Client::new(endpoints, options)
         .unwrap()
@@ -578,7 +578,7 @@ async fn retries_same_endpoint_with_backoff() {
         "{:?}",
         started.elapsed()
     );
-    assert_eq!(server.lines(), ["PUT /v1/kv/k"; 4]);
+    assert_eq!(server.request_lines(), ["PUT /v1/kv/k"; 4]);
 }
 
 #[tokio::test]
@@ -588,7 +588,7 @@ async fn honors_retry_after_within_deadline() {
     let started = Instant::now();
     server
         .client()
-        .kv_put("k", "v", &Put::default())
+        .kv_put("k", "v", &PutOptions::default())
         .await
         .unwrap();
     assert!(
@@ -612,7 +612,7 @@ async fn honors_retry_after_within_deadline() {
         started.elapsed() < Duration::from_secs(5),
         "the client waited for a retry that falls after the deadline"
     );
-    assert_eq!((first.lines().len(), second.lines().len()), (1, 1));
+    assert_eq!((first.request_lines().len(), second.request_lines().len()), (1, 1));
 }
 
 #[tokio::test]
@@ -633,7 +633,7 @@ async fn rejection_without_retry_after_is_not_retried_on_same_endpoint() {
         .await
         .unwrap_err();
     assert!(error.has_code("storage_full"), "{error}");
-    assert_eq!((first.lines().len(), second.lines().len()), (1, 1));
+    assert_eq!((first.request_lines().len(), second.request_lines().len()), (1, 1));
 }
 
 #[tokio::test]
@@ -698,5 +698,5 @@ async fn waits_for_node_until_unreachable_timeout() {
     );
     let late = MockServer::start_on(&endpoint.to_string(), vec![json(WRITTEN)]).await;
     waiting.await.unwrap();
-    assert_eq!(late.lines().len(), 1);
+    assert_eq!(late.request_lines().len(), 1);
 }

@@ -46,7 +46,7 @@ pub enum Condition {
 /// Options for a put. By default the write is unconditional, has no TTL, and is not retried after
 /// an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Put {
+pub struct PutOptions {
     /// The media type to store with the value.
     pub content_type: Option<String>,
     /// The key's TTL, from 1 ms to 100 years, rounded up to milliseconds. `None` means no expiry
@@ -61,7 +61,7 @@ pub struct Put {
 /// Options for a delete. By default the delete is unconditional and is not retried after an unknown
 /// outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Delete {
+pub struct DeleteOptions {
     /// A precondition. If it does not hold, the delete fails with 412 `precondition_failed`.
     pub only_if: Option<Condition>,
     /// Makes the delete safe to retry.
@@ -93,7 +93,7 @@ impl Client {
             .finish();
         match self.call(Call::get(RequestKind::Read, path)).await {
             Ok(response) => Ok(Some(Value {
-                revision: etag(&response)?,
+                revision: parse_etag_revision(&response)?,
                 content_type: Some(response.content_type().to_owned())
                     .filter(|text| !text.is_empty()),
                 expires_in: parse_ms(response.header(&HEARTH_EXPIRES_IN)),
@@ -112,7 +112,7 @@ impl Client {
         &self,
         key: &str,
         bytes: impl Into<Bytes>,
-        options: &Put,
+        options: &PutOptions,
     ) -> Result<WriteResult<PutResponse>, Error> {
         let mut path = Query::new(resource_path("/v1/kv", "key", key)?);
         if let Some(ttl) = options.ttl {
@@ -135,7 +135,7 @@ impl Client {
     ///
     /// If the precondition fails, returns [`Error::Api`] with the code `precondition_failed` and
     /// the key's [`current_revision`](crate::error::Problem::current_revision).
-    pub async fn kv_delete(&self, key: &str, options: &Delete) -> Result<bool, Error> {
+    pub async fn kv_delete(&self, key: &str, options: &DeleteOptions) -> Result<bool, Error> {
         let path = resource_path("/v1/kv", "key", key)?;
         let call = Call::write(Method::DELETE, path, options.idempotency_key.as_ref());
         match self
@@ -171,7 +171,7 @@ impl Consistency {
     pub fn add_to_query(self, query: Query) -> Query {
         match self {
             Self::Linearizable => query,
-            Self::MaxStaleness(time) => query.with("max_staleness", &format_ms(time)),
+            Self::MaxStaleness(max_staleness) => query.with("max_staleness", &format_ms(max_staleness)),
             Self::Local => query.with("consistency", "local"),
         }
     }
@@ -200,11 +200,11 @@ fn with_precondition(call: Call, condition: Option<Condition>) -> Result<Call, E
 }
 
 /// Parses the revision from the `ETag` header.
-fn etag(response: &HttpResponse) -> Result<u64, Error> {
+fn parse_etag_revision(response: &HttpResponse) -> Result<u64, Error> {
     let etag = response.header(&ETAG);
     etag.trim_matches('"')
         .parse()
-        .map_err(|_| response.unexpected(format!("the ETag is not a revision: {etag:?}")))
+        .map_err(|_| response.protocol_error(format!("the ETag is not a revision: {etag:?}")))
 }
 
 #[cfg(test)]

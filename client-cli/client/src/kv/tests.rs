@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Condition, Consistency, Delete, DeletePrefixResponse, Put, PutResponse, Value};
+use super::{Condition, Consistency, DeleteOptions, DeletePrefixResponse, PutOptions, PutResponse, Value};
 use crate::age::AppendResponse;
 use crate::error::Error;
 use crate::mock_server::{MockServer, Reply, json, problem, text_reply};
@@ -77,9 +77,9 @@ async fn put_sends_value_verbatim() {
     ])
     .await;
     let client = server.client();
-    let image = Put {
+    let image = PutOptions {
         content_type: Some("image/png".into()),
-        ..Put::default()
+        ..PutOptions::default()
     };
     let written = client
         .kv_put("k", vec![0, 13, 10, 255], &image)
@@ -96,7 +96,7 @@ async fn put_sends_value_verbatim() {
             false
         )
     );
-    let written = client.kv_put("k", "", &Put::default()).await.unwrap();
+    let written = client.kv_put("k", "", &PutOptions::default()).await.unwrap();
     assert_eq!(
         (written.body, written.replayed),
         (
@@ -108,8 +108,8 @@ async fn put_sends_value_verbatim() {
             false
         )
     );
-    assert!(client.kv_delete("k", &Delete::default()).await.unwrap());
-    assert!(!client.kv_delete("k", &Delete::default()).await.unwrap());
+    assert!(client.kv_delete("k", &DeleteOptions::default()).await.unwrap());
+    assert!(!client.kv_delete("k", &DeleteOptions::default()).await.unwrap());
 
     let requests = server.requests();
     assert_eq!(requests[0].body, [0, 13, 10, 255]);
@@ -145,7 +145,7 @@ async fn dots_and_slashes_in_keys_are_percent_encoded() {
     }
     let paths = ["%2E", "%2E%2E", "%2F", "a%2F%2Fb", "a%2F%2E%2E%2Fb"];
     assert_eq!(
-        server.lines(),
+        server.request_lines(),
         paths.map(|path| format!("GET /v1/kv/{path}"))
     );
 }
@@ -159,7 +159,7 @@ async fn ages_are_json() {
     ])
     .await;
     let client = server.client();
-    let written = client.age_put("O'Brien", 41, None).await.unwrap();
+    let written = client.append_age("O'Brien", 41, None).await.unwrap();
     assert_eq!(
         (written.body, written.replayed),
         (
@@ -172,17 +172,17 @@ async fn ages_are_json() {
         )
     );
     let ages = client
-        .age_get("O'Brien", Consistency::Linearizable)
+        .list_ages("O'Brien", Consistency::Linearizable)
         .await
         .unwrap();
     assert_eq!(
         ages,
         [("O'Brien".to_owned(), 41), ("O'Brien".to_owned(), 42)]
     );
-    client.age_delete("O'Brien", None).await.unwrap();
+    client.delete_ages("O'Brien", None).await.unwrap();
 
     assert_eq!(
-        server.lines(),
+        server.request_lines(),
         ["PUT /age", "GET /age/O%27Brien", "DELETE /age/O%27Brien"]
     );
     assert_eq!(server.requests()[0].body, br#"{"name":"O'Brien","age":41}"#);
@@ -196,7 +196,7 @@ async fn compute_responses_are_numbers() {
     let client = server.client();
     assert_eq!(client.cpu().await.unwrap(), 5_000_123);
     assert_eq!(client.cpu_sums(2).await.unwrap(), [1, 2]);
-    assert_eq!(server.lines(), ["GET /cpu", "GET /cpu?count=2"]);
+    assert_eq!(server.request_lines(), ["GET /cpu", "GET /cpu?count=2"]);
     assert_eq!(client.local_program().await.unwrap(), 99);
     assert!(matches!(
         client.local_program().await,
@@ -219,19 +219,19 @@ async fn encodes_preconditions_and_ttl() {
         .await;
         let client = server.client();
         let ttl = Some(Duration::from_micros(1_500_500));
-        let options = Put {
+        let options = PutOptions {
             only_if: Some(only_if),
             ttl,
-            ..Put::default()
+            ..PutOptions::default()
         };
         client.kv_put("k", "v", &options).await.unwrap();
-        let options = Delete {
+        let options = DeleteOptions {
             only_if: Some(only_if),
             idempotency_key: Some("d-1".parse().unwrap()),
         };
         client.kv_delete("k", &options).await.unwrap();
         assert_eq!(
-            server.lines(),
+            server.request_lines(),
             ["PUT /v1/kv/k?ttl=1501ms", "DELETE /v1/kv/k"]
         );
         let received = server.requests();
@@ -267,7 +267,7 @@ async fn failed_precondition_reports_current_revision() {
     let server = MockServer::start(vec![rejection(&["\"9\""]), rejection(&[])]).await;
     let client = server.client();
     for expected in [Some(9), None] {
-        let error = client.kv_delete("k", &Delete::default()).await.unwrap_err();
+        let error = client.kv_delete("k", &DeleteOptions::default()).await.unwrap_err();
         let Error::Api(problem) = error else {
             panic!("{error:?}")
         };
@@ -294,7 +294,7 @@ async fn delete_prefix_rejects_empty_prefix() {
             revision: 9
         }
     );
-    assert_eq!(server.lines(), ["DELETE /v1/kv?prefix=a%2Fb%20c"]);
+    assert_eq!(server.request_lines(), ["DELETE /v1/kv?prefix=a%2Fb%20c"]);
 }
 
 #[tokio::test]
@@ -309,9 +309,9 @@ async fn reads_send_max_staleness_and_return_ttl() {
     let consistency = Consistency::MaxStaleness(Duration::from_millis(500));
     let found = client.kv_get("k", consistency).await.unwrap().unwrap();
     assert_eq!(found.expires_in, Some(Duration::from_millis(1500)));
-    client.age_get("n", consistency).await.unwrap();
+    client.list_ages("n", consistency).await.unwrap();
     assert_eq!(
-        server.lines(),
+        server.request_lines(),
         [
             "GET /v1/kv/k?max_staleness=500ms",
             "GET /age/n?max_staleness=500ms"

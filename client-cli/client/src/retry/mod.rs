@@ -67,7 +67,7 @@ pub(crate) enum FailureKind<'a> {
     /// No part of the request was sent.
     NotSent,
     /// The request may have arrived, at least in part, but no response reported its outcome.
-    Lost,
+    ResponseLost,
     /// The server rejected the request.
     Rejected(&'a Problem),
 }
@@ -89,12 +89,12 @@ impl RequestKind {
     pub(crate) fn retry_decision(self, failure: &FailureKind<'_>) -> RetryDecision {
         match failure {
             FailureKind::NotSent => RetryDecision::Retry(None),
-            FailureKind::Lost
+            FailureKind::ResponseLost
                 if matches!(self, Self::Write | Self::Batch | Self::MembershipChange) =>
             {
                 RetryDecision::Stop
             }
-            FailureKind::Lost => RetryDecision::Retry(None),
+            FailureKind::ResponseLost => RetryDecision::Retry(None),
             FailureKind::Rejected(problem) if !self.may_retry(problem) => RetryDecision::Stop,
             FailureKind::Rejected(problem) if problem.outcome == Outcome::Unknown => {
                 RetryDecision::Retry(problem.retry_after)
@@ -200,7 +200,7 @@ impl RequestKind {
 pub(crate) struct EndpointBackoff {
     endpoints: Vec<BackoffState>,
     /// Index of the endpoint that wins ties.
-    first: usize,
+    preferred_index: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -223,7 +223,7 @@ impl EndpointBackoff {
                 };
                 count
             ],
-            first,
+            preferred_index: first,
         }
     }
 
@@ -239,9 +239,9 @@ impl EndpointBackoff {
 
     /// Returns the index of the next endpoint and the earliest time to try it, or `None` if all are
     /// excluded.
-    pub(crate) fn next(&self) -> Option<(usize, Instant)> {
+    pub(crate) fn next_endpoint(&self) -> Option<(usize, Instant)> {
         let count = self.endpoints.len();
-        let ring = (0..count).map(|step| (self.first + step) % count);
+        let ring = (0..count).map(|step| (self.preferred_index + step) % count);
         let candidates =
             ring.filter_map(|index| Some((index, self.endpoints.get(index)?.ready_at?)));
         // `min_by_key` returns the first of equal elements.

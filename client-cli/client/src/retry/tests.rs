@@ -52,7 +52,7 @@ fn problem(
 #[test]
 fn retry_decision_for_every_code_and_request_kind() {
     for problem in problems() {
-        let next = |kind: RequestKind| kind.retry_decision(&FailureKind::Rejected(&problem));
+        let decide = |kind: RequestKind| kind.retry_decision(&FailureKind::Rejected(&problem));
         // The decision is the same for all kinds unless the outcome is unknown.
         let (read, write, idempotent) = match problem.code.as_str() {
             "overloaded"
@@ -78,9 +78,9 @@ fn retry_decision_for_every_code_and_request_kind() {
             RequestKind::Write,
             RequestKind::IdempotentWrite,
         ]
-        .map(next);
+        .map(decide);
         assert_eq!(actual, [read, read, write, idempotent], "{problem:?}");
-        assert_eq!(next(RequestKind::AcquireLock), idempotent, "{problem:?}");
+        assert_eq!(decide(RequestKind::AcquireLock), idempotent, "{problem:?}");
         // A rejection by the leader is final, even if it is marked as retryable.
         let change = if problem.code == "no_leader" {
             Retry(SECOND)
@@ -88,7 +88,7 @@ fn retry_decision_for_every_code_and_request_kind() {
             Stop
         };
         assert_eq!(
-            [RequestKind::MembershipChange, RequestKind::DryRun].map(next),
+            [RequestKind::MembershipChange, RequestKind::DryRun].map(decide),
             [change, change],
             "{problem:?}"
         );
@@ -182,10 +182,10 @@ fn every_code_is_classified_as_definitive_or_not() {
 fn contradictory_problem_is_handled_conservatively() {
     // An error that is retryable but has an unknown outcome is retried only where that is safe.
     let problem = problem(504, "new_code", true, Outcome::Unknown, true);
-    let next = |kind: RequestKind| kind.retry_decision(&FailureKind::Rejected(&problem));
-    assert_eq!(next(RequestKind::Read), Retry(SECOND));
-    assert_eq!(next(RequestKind::Write), Stop);
-    assert_eq!(next(RequestKind::IdempotentWrite), Retry(SECOND));
+    let decide = |kind: RequestKind| kind.retry_decision(&FailureKind::Rejected(&problem));
+    assert_eq!(decide(RequestKind::Read), Retry(SECOND));
+    assert_eq!(decide(RequestKind::Write), Stop);
+    assert_eq!(decide(RequestKind::IdempotentWrite), Retry(SECOND));
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn retry_without_response_depends_on_whether_request_was_sent() {
             Retry(None),
             "{kind:?}"
         );
-        assert_eq!(kind.retry_decision(&FailureKind::Lost), lost, "{kind:?}");
+        assert_eq!(kind.retry_decision(&FailureKind::ResponseLost), lost, "{kind:?}");
     }
 }
 
@@ -224,7 +224,7 @@ fn tries_each_endpoint_immediately_then_after_backoff() {
     let mut backoff = EndpointBackoff::new(3, 1, now);
     for (step, expected) in [1, 2, 0].into_iter().enumerate() {
         assert!(!backoff.all_tried());
-        assert_eq!(backoff.next(), Some((expected, now)));
+        assert_eq!(backoff.next_endpoint(), Some((expected, now)));
         // `Retry-After` overrides the backoff only if it is longer.
         let retry_after = [
             Some(Duration::from_secs(2)),
@@ -235,15 +235,15 @@ fn tries_each_endpoint_immediately_then_after_backoff() {
     }
     assert!(backoff.all_tried());
     let after = |ms| now + Duration::from_millis(ms);
-    assert_eq!(backoff.next(), Some((2, after(50))));
+    assert_eq!(backoff.next_endpoint(), Some((2, after(50))));
     backoff.schedule_retry(2, after(50), None, 1.0);
-    assert_eq!(backoff.next(), Some((0, after(50))));
+    assert_eq!(backoff.next_endpoint(), Some((0, after(50))));
     backoff.exclude(0);
-    assert_eq!(backoff.next(), Some((2, after(150))));
+    assert_eq!(backoff.next_endpoint(), Some((2, after(150))));
     backoff.exclude(2);
-    assert_eq!(backoff.next(), Some((1, after(2000))));
+    assert_eq!(backoff.next_endpoint(), Some((1, after(2000))));
     backoff.exclude(1);
-    assert_eq!(backoff.next(), None);
+    assert_eq!(backoff.next_endpoint(), None);
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn overflowing_retry_after_excludes_endpoint() {
     let now = Instant::now();
     let mut backoff = EndpointBackoff::new(1, 0, now);
     backoff.schedule_retry(0, now, Some(Duration::MAX), 0.0);
-    assert_eq!(backoff.next(), None);
+    assert_eq!(backoff.next_endpoint(), None);
 }
 
 #[test]

@@ -52,12 +52,12 @@ impl Tls {
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(setup_error)?
-            .with_root_certificates(self.roots()?);
+            .with_root_certificates(self.load_roots()?);
         let config = match &self.identity {
             None => config.with_no_client_auth(),
             Some(Identity { cert, key }) => {
                 let chain = read_certificates(cert)?;
-                let private_key = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| {
+                let private_key = PrivateKeyDer::from_pem_slice(&read_file(key)?).map_err(|_| {
                     Error::Usage(format!(
                         "{} contains no unencrypted private key",
                         key.display()
@@ -77,7 +77,7 @@ impl Tls {
     }
 
     /// Loads the trusted CA certificates.
-    fn roots(&self) -> Result<RootCertStore, Error> {
+    fn load_roots(&self) -> Result<RootCertStore, Error> {
         let mut roots = RootCertStore::empty();
         if let Some(file) = &self.ca {
             for certificate in read_certificates(file)? {
@@ -111,7 +111,7 @@ impl Tls {
 
 /// Reads all certificates from a PEM file. Fails if there are none.
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let bytes = read(file)?;
+    let bytes = read_file(file)?;
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     match parsed {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
@@ -126,7 +126,7 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error>
     }
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, Error> {
+fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
     std::fs::read(file)
         .map_err(|error| Error::Usage(format!("cannot read {}: {error}", file.display())))
 }
@@ -155,17 +155,17 @@ pub async fn connect_tls(
 
 /// Describes a handshake failure and its remedy.
 fn describe_handshake_error(error: &io::Error, endpoint: &Endpoint) -> String {
-    let plain = format!("http://{}", endpoint.authority());
+    let http_url = format!("http://{}", endpoint.authority());
     match as_rustls_error(error) {
         Some(rustls::Error::InvalidCertificate(error)) => describe_certificate_error(error),
         Some(rustls::Error::InvalidMessage(_)) => {
-            format!("the server does not use TLS: use {plain}")
+            format!("the server does not use TLS: use {http_url}")
         }
         Some(rustls::Error::AlertReceived(alert)) => describe_client_auth_alert(*alert)
             .unwrap_or_else(|| format!("the server rejected the TLS handshake: {alert:?}")),
         Some(error) => format!("TLS handshake failed: {error}"),
         None => format!(
-            "connection lost during the TLS handshake: if the server does not use TLS, use {plain}"
+            "connection lost during the TLS handshake: if the server does not use TLS, use {http_url}"
         ),
     }
 }

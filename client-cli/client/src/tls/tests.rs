@@ -19,11 +19,11 @@ use super::{Identity, Tls};
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Outcome};
-use crate::kv::Put;
+use crate::kv::PutOptions;
 use crate::mock_server::{MockServer, json};
 use crate::options::Options;
 
-const WRITTEN: &str = r#"{"key":"k","revision":7,"created":true}"#;
+const PUT_RESPONSE: &str = r#"{"key":"k","revision":7,"created":true}"#;
 
 /// A test CA whose certificate is stored in a file.
 struct Ca {
@@ -42,13 +42,13 @@ impl Ca {
         Self { issuer, dir }
     }
 
-    fn file(&self) -> PathBuf {
+    fn cert_path(&self) -> PathBuf {
         self.dir.path().join("ca.crt")
     }
 
     /// Returns a certificate for `name` and its key. It is valid until the end of 2099, or of 2020
     /// if `is_expired` is set.
-    fn sign(&self, name: &str, is_expired: bool) -> (String, String) {
+    fn issue(&self, name: &str, is_expired: bool) -> (String, String) {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         params.not_after = date_time_ymd(if is_expired { 2021 } else { 2100 }, 1, 1);
         let key = KeyPair::generate().unwrap();
@@ -64,16 +64,16 @@ impl Ca {
             self.dir.path().join("me.crt"),
             self.dir.path().join("me.key"),
         );
-        let (certificate, secret) = self.sign("me", false);
+        let (certificate, key_pem) = self.issue("me", false);
         std::fs::write(&cert, certificate).unwrap();
-        std::fs::write(&key, secret).unwrap();
+        std::fs::write(&key, key_pem).unwrap();
         Identity { cert, key }
     }
 }
 
 /// Returns the configuration of a server that presents the given certificate and, if `client_ca` is
 /// set, requires a client certificate from that CA.
-fn server(
+fn server_config(
     (certificate, key): (String, String),
     client_ca: Option<&Ca>,
     version: &'static SupportedProtocolVersion,
@@ -120,11 +120,11 @@ fn client(endpoints: Vec<Endpoint>, ca: &Path, identity: Option<Identity>) -> Cl
 #[tokio::test]
 async fn reuses_one_connection_to_trusted_server() {
     let ca = Ca::new();
-    let config = server(ca.sign("127.0.0.1", false), None, &TLS13);
-    let node = MockServer::start_tls(config, vec![json("1"), json(WRITTEN)]).await;
-    let client = client(vec![node.endpoint.clone()], &ca.file(), None);
+    let config = server_config(ca.issue("127.0.0.1", false), None, &TLS13);
+    let node = MockServer::start_tls(config, vec![json("1"), json(PUT_RESPONSE)]).await;
+    let client = client(vec![node.endpoint.clone()], &ca.cert_path(), None);
     assert_eq!(client.cpu().await.unwrap(), 1);
-    client.kv_put("k", "v", &Put::default()).await.unwrap();
+    client.kv_put("k", "v", &PutOptions::default()).await.unwrap();
     let host = format!("host: 127.0.0.1:{}", node.endpoint.port());
     for request in node.requests() {
         assert_eq!(request.connection, 0);
@@ -137,7 +137,7 @@ async fn reuses_one_connection_to_trusted_server() {
         );
     }
     assert!(
-        client.ready(&node.endpoint).await.is_err(),
+        client.check_readiness(&node.endpoint).await.is_err(),
         "no third reply was scripted"
     );
 }
@@ -150,7 +150,7 @@ async fn write_failure_reason(
     identity: Option<Identity>,
 ) -> String {
     let error = client(vec![endpoint.clone()], ca, identity)
-        .kv_put("k", "v", &Put::default())
+        .kv_put("k", "v", &PutOptions::default())
         .await
         .unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}");
@@ -166,25 +166,25 @@ async fn reports_invalid_server_certificate_without_sending_request() {
     let (ca, other) = (Ca::new(), Ca::new());
     for (certificate, expected) in [
         (
-            other.sign("127.0.0.1", false),
+            other.issue("127.0.0.1", false),
             "the server certificate was issued by an untrusted CA: specify the cluster's CA with \
              --ca FILE",
         ),
         (
-            ca.sign("n1.example", false),
+            ca.issue("n1.example", false),
             "the server certificate is not valid for 127.0.0.1: connect with https:// to one of \
              n1.example",
         ),
         (
-            ca.sign("127.0.0.1", true),
+            ca.issue("127.0.0.1", true),
             "the server certificate expired at 2021-01-01T00:00:00Z: issue a new one with `hearth \
              security issue`",
         ),
     ] {
         let node =
-            MockServer::start_tls(server(certificate, None, &TLS13), vec![json(WRITTEN)]).await;
+            MockServer::start_tls(server_config(certificate, None, &TLS13), vec![json(PUT_RESPONSE)]).await;
         assert_eq!(
-            write_failure_reason(&node, &node.endpoint, &ca.file(), None).await,
+            write_failure_reason(&node, &node.endpoint, &ca.cert_path(), None).await,
             expected
         );
     }
@@ -194,20 +194,20 @@ async fn reports_invalid_server_certificate_without_sending_request() {
 async fn server_can_require_client_certificate() {
     let (ca, other) = (Ca::new(), Ca::new());
     for version in [&TLS12, &TLS13] {
-        let config = || server(ca.sign("127.0.0.1", false), Some(&ca), version);
+        let config = || server_config(ca.issue("127.0.0.1", false), Some(&ca), version);
         let node = MockServer::start_tls(config(), vec![json("5")]).await;
-        let reason = write_failure_reason(&node, &node.endpoint, &ca.file(), None).await;
+        let reason = write_failure_reason(&node, &node.endpoint, &ca.cert_path(), None).await;
         assert_eq!(
             reason, "the server requires a client certificate: specify --cert FILE --key FILE",
             "{version:?}"
         );
         let reason =
-            write_failure_reason(&node, &node.endpoint, &ca.file(), Some(other.identity())).await;
+            write_failure_reason(&node, &node.endpoint, &ca.cert_path(), Some(other.identity())).await;
         assert!(
             reason.starts_with("the server rejected the client certificate ("),
             "{version:?}: {reason}"
         );
-        let client = client(vec![node.endpoint.clone()], &ca.file(), Some(ca.identity()));
+        let client = client(vec![node.endpoint.clone()], &ca.cert_path(), Some(ca.identity()));
         assert_eq!(client.cpu().await.unwrap(), 5, "{version:?}");
     }
 }
@@ -228,10 +228,10 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
     });
     let client = client(
         vec![format!("https://{plain}").parse().unwrap()],
-        &ca.file(),
+        &ca.cert_path(),
         None,
     );
-    let error = client.kv_put("k", "v", &Put::default()).await.unwrap_err();
+    let error = client.kv_put("k", "v", &PutOptions::default()).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
     let expected = format!(
         "no endpoint is reachable: https://{plain} (the server does not use TLS: use \
@@ -240,12 +240,12 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
     assert_eq!(error.to_string(), expected);
 
     let node = MockServer::start_tls(
-        server(ca.sign("127.0.0.1", false), None, &TLS13),
+        server_config(ca.issue("127.0.0.1", false), None, &TLS13),
         Vec::new(),
     )
     .await;
     let authority = node.endpoint.authority();
-    let reason = write_failure_reason(&node, &authority.parse().unwrap(), &ca.file(), None).await;
+    let reason = write_failure_reason(&node, &authority.parse().unwrap(), &ca.cert_path(), None).await;
     assert_eq!(
         reason,
         format!("the endpoint requires TLS: use https://{authority}")
@@ -256,21 +256,21 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
 async fn fails_over_from_untrusted_server() {
     let (ca, other) = (Ca::new(), Ca::new());
     let bad = MockServer::start_tls(
-        server(other.sign("127.0.0.1", false), None, &TLS13),
+        server_config(other.issue("127.0.0.1", false), None, &TLS13),
         Vec::new(),
     )
     .await;
     let good = MockServer::start_tls(
-        server(ca.sign("127.0.0.1", false), None, &TLS13),
-        vec![json(WRITTEN)],
+        server_config(ca.issue("127.0.0.1", false), None, &TLS13),
+        vec![json(PUT_RESPONSE)],
     )
     .await;
     let client = client(
         vec![bad.endpoint.clone(), good.endpoint.clone()],
-        &ca.file(),
+        &ca.cert_path(),
         None,
     );
-    client.kv_put("k", "v", &Put::default()).await.unwrap();
+    client.kv_put("k", "v", &PutOptions::default()).await.unwrap();
     assert!(bad.requests().is_empty());
 }
 
@@ -279,7 +279,7 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
     let (ca, other) = (Ca::new(), Ca::new());
     let identity = ca.identity();
     let Identity { cert, key } = other.identity();
-    let (ca_file, missing) = (ca.file(), ca.dir.path().join("missing"));
+    let (ca_file, missing) = (ca.cert_path(), ca.dir.path().join("missing"));
     let path_text = |path: &Path| path.display().to_string();
     for (ca, identity, expected) in [
         (

@@ -85,9 +85,9 @@ impl Txn {
         let mut txn = Self::default();
         for (name, value) in fields {
             match name.as_str() {
-                "if" => txn.conditions = parse_array("if", value, Condition::check)?,
-                "then" => txn.then = parse_array("then", value, Op::check)?,
-                "else" => txn.or_else = parse_array("else", value, Op::check)?,
+                "if" => txn.conditions = parse_array("if", value, Condition::validate)?,
+                "then" => txn.then = parse_array("then", value, Op::validate)?,
+                "else" => txn.or_else = parse_array("else", value, Op::validate)?,
                 _ => {
                     return Err(format!(
                         "the transaction has an unknown field {name:?}: expected if, then or else"
@@ -111,7 +111,7 @@ impl Condition {
         }
     }
 
-    fn check(&self) -> Result<(), &'static str> {
+    fn validate(&self) -> Result<(), &'static str> {
         let present = [
             self.exists.is_some(),
             self.revision.is_some(),
@@ -144,7 +144,7 @@ impl Op {
         }
     }
 
-    fn check(&self) -> Result<(), &'static str> {
+    fn validate(&self) -> Result<(), &'static str> {
         match self {
             Self::Put { value, text, .. } if value.is_some() == text.is_some() => {
                 Err("specify exactly one of value, text")

@@ -1,4 +1,4 @@
-//! Following the leader of an election: `GET /v1/elections/{name}?watch=true`.
+//! Watches the leader of an election: `GET /v1/elections/{name}?watch=true`.
 
 use hyper::header::ACCEPT;
 
@@ -25,7 +25,7 @@ pub enum ElectionUpdate {
     },
 }
 
-/// An election stream that resumes on another endpoint when it ends.
+/// A watch on an election. It reconnects to another endpoint when its stream ends.
 pub struct ElectionWatch {
     client: Client,
     name: String,
@@ -34,7 +34,7 @@ pub struct ElectionWatch {
 }
 
 impl Client {
-    /// Follows the leader of an election, or the oldest holder of the lock of the same name.
+    /// Watches the leader of an election, or the oldest holder of the lock of the same name.
     pub fn watch_election(&self, name: &str) -> ElectionWatch {
         ElectionWatch {
             client: self.clone(),
@@ -79,7 +79,7 @@ impl ElectionWatch {
                 ReadOutcome::Malformed(reason) => Err(Error::Protocol { endpoint, reason }),
             };
             self.opener
-                .resume(stream.index, stream.quality(), RECONNECT_TIMEOUT);
+                .prepare_reconnect(stream.endpoint_index, stream.quality(), RECONNECT_TIMEOUT);
             self.stream = None;
             return result;
         }

@@ -66,7 +66,7 @@ pub(super) enum Message {
 impl Message {
     /// Parses a server-sent event. The error describes why it is malformed.
     pub(super) fn parse(message: &MessageEvent) -> Result<Self, String> {
-        let removal = |change| {
+        let parse_removal = |change| {
             let data: DeleteEventData<'_> = parse_data(message)?;
             Event::new(message, data.key.into(), data.revision, change)
         };
@@ -84,8 +84,8 @@ impl Message {
                 Event::new(message, data.key.into(), data.revision, Change::Put(put))
                     .map(Self::Event)
             }
-            "delete" => removal(Change::Delete).map(Self::Event),
-            "expire" => removal(Change::Expire).map(Self::Event),
+            "delete" => parse_removal(Change::Delete).map(Self::Event),
+            "expire" => parse_removal(Change::Expire).map(Self::Event),
             "leader" => Ok(Self::Leader(Some(parse_data(message)?))),
             "vacant" => Ok(Self::Leader(None)),
             "overflow" => {

@@ -68,13 +68,12 @@ pub enum WatchUpdate {
 
 /// A watch on a key prefix.
 ///
-/// Invariant: `last_id` identifies the last event returned to the caller, or a later position with
-/// no matching events in between.
+/// Invariant: `last_event_id` identifies the last event returned to the caller, or a later position with no matching events in between.
 pub struct Watch {
     client: Client,
     options: WatchOptions,
     /// Position to resume from. `None` until a node reports where its stream starts.
-    last_id: Option<String>,
+    last_event_id: Option<String>,
     /// The open stream, if any.
     stream: Option<Box<EventStream>>,
     /// Reconnection state, used while there is no stream.
@@ -88,7 +87,7 @@ impl Client {
         Watch {
             client: self.clone(),
             options,
-            last_id,
+            last_event_id: last_id,
             stream: None,
             opener,
         }
@@ -109,15 +108,15 @@ impl Watch {
             };
             let result = match stream.read(self.options.idle_timeout).await {
                 ReadOutcome::Event(event) => {
-                    self.last_id = Some(event.id.clone());
+                    self.last_event_id = Some(event.id.clone());
                     return Ok(WatchUpdate::Event(event));
                 }
                 ReadOutcome::Skipped | ReadOutcome::Leader(_) => {
-                    self.last_id = stream.last_id().or(self.last_id.take());
+                    self.last_event_id = stream.last_event_id().or(self.last_event_id.take());
                     continue;
                 }
                 ReadOutcome::End(reason) => {
-                    self.last_id = stream.last_id().or(self.last_id.take());
+                    self.last_event_id = stream.last_event_id().or(self.last_event_id.take());
                     Ok(WatchUpdate::Disconnected {
                         endpoint: stream.endpoint.clone(),
                         reason,
@@ -134,8 +133,8 @@ impl Watch {
                     reason,
                 }),
             };
-            self.opener.resume(
-                stream.index,
+            self.opener.prepare_reconnect(
+                stream.endpoint_index,
                 stream.quality(),
                 self.options.reconnect_timeout,
             );
@@ -156,20 +155,20 @@ impl Watch {
 
     /// Returns the value to pass as [`WatchOptions::after`] to resume from this position in a new
     /// watch, or `None` before the first stream is opened.
-    pub fn last_id(&self) -> Option<&str> {
-        self.last_id.as_deref()
+    pub fn last_event_id(&self) -> Option<&str> {
+        self.last_event_id.as_deref()
     }
 
     /// Tries the endpoints in turn until one opens the stream.
     async fn open(&mut self) -> Result<WatchUpdate, Error> {
-        let call = self.call()?;
+        let call = self.build_call()?;
         let (index, endpoint, headers, body) = self
             .opener
             .open(&self.client, &call, self.options.reconnect_timeout)
             .await?;
         let revision = store_revision(&headers);
-        self.last_id = self
-            .last_id
+        self.last_event_id = self
+            .last_event_id
             .take()
             .or(revision.map(|revision| revision.to_string()));
         self.stream = Some(Box::new(EventStream::new(
@@ -181,7 +180,7 @@ impl Watch {
         Ok(WatchUpdate::Opened { endpoint, revision })
     }
 
-    fn call(&self) -> Result<Call, Error> {
+    fn build_call(&self) -> Result<Call, Error> {
         let mut query = Query::new("/v1/watch").with("prefix", &self.options.prefix);
         if let Some(after) = &self.options.after {
             query = query.with("after", after);
@@ -191,9 +190,9 @@ impl Watch {
         }
         let call =
             Call::get(RequestKind::Read, query.finish()).header(ACCEPT, "text/event-stream")?;
-        match &self.last_id {
+        match &self.last_event_id {
             // The header takes precedence over `after`.
-            Some(id) if self.last_id != self.options.after => call.header(LAST_EVENT_ID, id),
+            Some(id) if self.last_event_id != self.options.after => call.header(LAST_EVENT_ID, id),
             _ => Ok(call),
         }
     }

@@ -25,17 +25,17 @@ pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Invariant: event revisions never decrease.
 pub(super) struct EventStream {
     /// Index of the endpoint in the client's endpoint list.
-    pub(super) index: usize,
+    pub(super) endpoint_index: usize,
     /// Endpoint that serves the stream.
     pub(super) endpoint: Endpoint,
     body: StreamingBody,
     decoder: SseDecoder,
     /// Received bytes that have not been decoded yet.
-    bytes: Bytes,
+    buffer: Bytes,
     event_bytes_max: NonZeroUsize,
-    opened: Instant,
+    opened_at: Instant,
     /// Revision of the last event.
-    revision: Option<u64>,
+    last_revision: Option<u64>,
 }
 
 /// The result of reading from a stream.
@@ -56,27 +56,27 @@ pub(super) enum ReadOutcome {
 
 impl EventStream {
     pub(super) fn new(
-        index: usize,
+        endpoint_index: usize,
         endpoint: Endpoint,
         body: StreamingBody,
         event_bytes_max: NonZeroUsize,
     ) -> Self {
         Self {
-            index,
+            endpoint_index,
             endpoint,
             body,
             decoder: SseDecoder::with_limit(event_bytes_max),
-            bytes: Bytes::new(),
+            buffer: Bytes::new(),
             event_bytes_max,
-            opened: Instant::now(),
-            revision: None,
+            opened_at: Instant::now(),
+            last_revision: None,
         }
     }
 
     /// Reads the next message. This method is cancel safe.
     pub(super) async fn read(&mut self, idle_timeout: Duration) -> ReadOutcome {
         loop {
-            match self.decoder.next(&mut self.bytes) {
+            match self.decoder.next(&mut self.buffer) {
                 Some(Ok(SseEvent::Message(message))) => {
                     return self.handle_message(Message::parse(&message));
                 }
@@ -87,8 +87,8 @@ impl EventStream {
                         self.event_bytes_max
                     ));
                 }
-                None => match self.body.next(idle_timeout).await {
-                    Ok(Some(bytes)) => self.bytes = bytes,
+                None => match self.body.next_chunk(idle_timeout).await {
+                    Ok(Some(bytes)) => self.buffer = bytes,
                     Ok(None) => return ReadOutcome::End("the stream ended".to_owned()),
                     Err(reason) => return ReadOutcome::End(reason),
                 },
@@ -98,7 +98,7 @@ impl EventStream {
 
     fn handle_message(&mut self, message: Result<Message, String>) -> ReadOutcome {
         match message {
-            Ok(Message::Event(event)) => match self.revision.replace(event.revision) {
+            Ok(Message::Event(event)) => match self.last_revision.replace(event.revision) {
                 Some(previous) if previous > event.revision => ReadOutcome::Malformed(format!(
                     "event out of order: revision {} arrived after revision {previous}",
                     event.revision
@@ -113,14 +113,13 @@ impl EventStream {
         }
     }
 
-    /// Returns the last ID received, with or without an event. An ID takes effect only once its
-    /// block is complete.
-    pub(super) fn last_id(&self) -> Option<String> {
+    /// Returns the last SSE ID received, with or without an event. An ID takes effect only once its whole SSE block has arrived.
+    pub(super) fn last_event_id(&self) -> Option<String> {
         self.decoder.last_event_id().map(|id| id.to_string())
     }
 
     /// Classifies the stream, which determines whether the next attempt needs a backoff.
     pub(super) fn quality(&self) -> stream_opener::StreamQuality {
-        stream_opener::StreamQuality::classify(self.opened, self.revision.is_some())
+        stream_opener::StreamQuality::classify(self.opened_at, self.last_revision.is_some())
     }
 }

@@ -14,7 +14,7 @@ fn revision_header(revision: u64) -> String {
     format!("Hearth-Revision: {revision}\r\n\r\n")
 }
 
-fn put(id: &str, key: &str) -> String {
+fn put_event(id: &str, key: &str) -> String {
     let revision = id.split('.').next().unwrap();
     format!(
         "event: put\n\
@@ -25,18 +25,18 @@ fn put(id: &str, key: &str) -> String {
     )
 }
 
-fn removal(event: &str, id: &str, key: &str) -> String {
+fn removal_event(event: &str, id: &str, key: &str) -> String {
     format!("event: {event}\nid: {id}\ndata: {{\"key\":\"{key}\",\"revision\":{id}}}\n\n")
 }
 
-fn stream(parts: &[&str], stream_end: StreamEnd) -> Reply {
+fn stream_reply(parts: &[&str], stream_end: StreamEnd) -> Reply {
     Reply::Stream(
         parts.iter().map(|part| (*part).to_owned()).collect(),
         stream_end,
     )
 }
 
-fn compacted(oldest: u64) -> Reply {
+fn compacted_reply(oldest: u64) -> Reply {
     let body = format!(
         r#"{{"title":"Title","status":410,"code":"compacted","detail":"oldest is {oldest}","retryable":false,"outcome":"not_applied"}}"#
     );
@@ -62,7 +62,7 @@ fn client(endpoints: &[&Endpoint]) -> Client {
     .unwrap()
 }
 
-fn after(id: &str) -> WatchOptions {
+fn options_after(id: &str) -> WatchOptions {
     WatchOptions {
         after: Some(id.to_owned()),
         ..WatchOptions::default()
@@ -79,7 +79,7 @@ async fn next_events(watch: &mut super::Watch, count: usize) -> Vec<(String, Str
     events
 }
 
-fn resumed_after(server: &MockServer) -> Vec<Option<String>> {
+fn last_event_id_headers(server: &MockServer) -> Vec<Option<String>> {
     let header = |line: &String| line.strip_prefix("last-event-id: ").map(str::to_owned);
     server
         .requests()
@@ -99,8 +99,8 @@ async fn decodes_events_in_order() {
         &revision_header(5),
         ": hello\n\n",
         set,
-        &removal("delete", "8", "k"),
-        &removal("expire", "9", "l"),
+        &removal_event("delete", "8", "k"),
+        &removal_event("expire", "9", "l"),
     ]
     .concat();
     // Send the stream both in one chunk and byte by byte.
@@ -113,13 +113,13 @@ async fn decodes_events_in_order() {
             ..WatchOptions::default()
         };
         let mut watch = server.client().watch(options);
-        assert_eq!(watch.last_id(), None);
+        assert_eq!(watch.last_event_id(), None);
         let opened = WatchUpdate::Opened {
             endpoint: server.endpoint.clone(),
             revision: Some(5),
         };
         assert_eq!(watch.next().await.unwrap(), opened);
-        assert_eq!(watch.last_id(), Some("5"));
+        assert_eq!(watch.last_event_id(), Some("5"));
         let set = PutEvent {
             created: true,
             created_revision: 7,
@@ -141,31 +141,31 @@ async fn decodes_events_in_order() {
                 change,
             };
             assert_eq!(watch.next().await.unwrap(), WatchUpdate::Event(event));
-            assert_eq!(watch.last_id(), Some(id));
+            assert_eq!(watch.last_event_id(), Some(id));
         }
         assert_eq!(
-            server.lines(),
+            server.request_lines(),
             ["GET /v1/watch?prefix=a%2Fb%20c&values=false"]
         );
-        assert_eq!(resumed_after(&server), [None]);
+        assert_eq!(last_event_id_headers(&server), [None]);
     }
 }
 
 #[tokio::test]
 async fn resumes_on_another_node_after_last_event() {
     // The third event of the first stream is truncated, so its ID must be ignored.
-    let truncated = put("8", "c");
+    let truncated = put_event("8", "c");
     let truncated = truncated.split_at(truncated.len() - 1).0;
-    let first = stream(
+    let first = stream_reply(
         &[
             &revision_header(5),
-            &put("6.1", "a"),
-            &put("6", "b"),
+            &put_event("6.1", "a"),
+            &put_event("6", "b"),
             truncated,
         ],
         StreamEnd::Close,
     );
-    let second = stream(&[&revision_header(6), &put("8", "c")], StreamEnd::Hang);
+    let second = stream_reply(&[&revision_header(6), &put_event("8", "c")], StreamEnd::Hang);
     let (first_server, second_server) = (
         MockServer::start(vec![first]).await,
         MockServer::start(vec![second]).await,
@@ -194,38 +194,38 @@ async fn resumes_on_another_node_after_last_event() {
     assert_eq!(watch.next().await.unwrap(), reopened);
     assert_eq!(watch.next_event().await.unwrap().id, "8");
     assert_eq!(
-        (resumed_after(&first_server), resumed_after(&second_server)),
+        (last_event_id_headers(&first_server), last_event_id_headers(&second_server)),
         (vec![None], vec![Some("6".to_owned())])
     );
 }
 
 #[tokio::test]
 async fn heartbeat_advances_resume_position() {
-    let first = stream(
+    let first = stream_reply(
         &[&revision_header(5), ": heartbeat\nid: 17\n\n"],
         StreamEnd::Close,
     );
-    let second = stream(&[&revision_header(17), &put("20", "a")], StreamEnd::Hang);
+    let second = stream_reply(&[&revision_header(17), &put_event("20", "a")], StreamEnd::Hang);
     let server = MockServer::start(vec![first, second]).await;
-    let mut watch = server.client().watch(after("4.2"));
+    let mut watch = server.client().watch(options_after("4.2"));
     assert_eq!(
         next_events(&mut watch, 1).await,
         [("20".to_owned(), "a".to_owned())]
     );
     let line = "GET /v1/watch?prefix=&after=4.2";
-    assert_eq!(server.lines(), [line, line]);
-    assert_eq!(resumed_after(&server), [None, Some("17".to_owned())]);
+    assert_eq!(server.request_lines(), [line, line]);
+    assert_eq!(last_event_id_headers(&server), [None, Some("17".to_owned())]);
 }
 
 #[tokio::test]
 async fn abandons_idle_stream() {
-    let silent = MockServer::start(vec![stream(
-        &[&revision_header(5), &put("6", "a")],
+    let silent = MockServer::start(vec![stream_reply(
+        &[&revision_header(5), &put_event("6", "a")],
         StreamEnd::Hang,
     )])
     .await;
-    let other = MockServer::start(vec![stream(
-        &[&revision_header(6), &put("7", "b")],
+    let other = MockServer::start(vec![stream_reply(
+        &[&revision_header(6), &put_event("7", "b")],
         StreamEnd::Hang,
     )])
     .await;
@@ -270,13 +270,13 @@ async fn slow_reader_resumes_after_last_received_event() {
     let overflow = "event: overflow\n\
         id: 99\n\
         data: {\"code\":\"overflow\",\"detail\":\"too slow\",\"resume_after\":\"99\"}\n\n";
-    let first = stream(
-        &[&revision_header(5), &put("6", "a"), overflow],
+    let first = stream_reply(
+        &[&revision_header(5), &put_event("6", "a"), overflow],
         StreamEnd::Close,
     );
     let server = MockServer::start(vec![
         first,
-        stream(&[&revision_header(6), &put("7", "b")], StreamEnd::Hang),
+        stream_reply(&[&revision_header(6), &put_event("7", "b")], StreamEnd::Hang),
     ])
     .await;
     let mut watch = server.client().watch(WatchOptions::default());
@@ -290,44 +290,44 @@ async fn slow_reader_resumes_after_last_received_event() {
         }
     );
     assert_eq!(next_events(&mut watch, 1).await.len(), 1);
-    assert_eq!(resumed_after(&server), [None, Some("6".to_owned())]);
+    assert_eq!(last_event_id_headers(&server), [None, Some("6".to_owned())]);
 }
 
 #[tokio::test]
 async fn tries_every_node_once_after_compaction() {
     let (first, second) = (
-        MockServer::start(vec![compacted(70)]).await,
-        MockServer::start(vec![compacted(50)]).await,
+        MockServer::start(vec![compacted_reply(70)]).await,
+        MockServer::start(vec![compacted_reply(50)]).await,
     );
-    let longer = MockServer::start(vec![stream(
-        &[&revision_header(5), &put("6", "a")],
+    let longer_history = MockServer::start(vec![stream_reply(
+        &[&revision_header(5), &put_event("6", "a")],
         StreamEnd::Hang,
     )])
     .await;
     let mut watch =
-        client(&[&first.endpoint, &second.endpoint, &longer.endpoint]).watch(after("5"));
+        client(&[&first.endpoint, &second.endpoint, &longer_history.endpoint]).watch(options_after("5"));
     assert_eq!(next_events(&mut watch, 1).await.len(), 1);
 
-    let start_compacted = || async { MockServer::start(vec![compacted(70)]).await };
+    let start_compacted = || async { MockServer::start(vec![compacted_reply(70)]).await };
     let (first, second, down) = (
         start_compacted().await,
-        MockServer::start(vec![compacted(50)]).await,
+        MockServer::start(vec![compacted_reply(50)]).await,
         closed_endpoint().await,
     );
-    let mut watch = client(&[&first.endpoint, &second.endpoint, &down]).watch(after("5"));
+    let mut watch = client(&[&first.endpoint, &second.endpoint, &down]).watch(options_after("5"));
     let error = watch.next().await.unwrap_err();
     assert!(
         matches!(
             &error,
             Error::Compacted {
-                oldest: Some(50),
+                oldest_revision: Some(50),
                 ..
             }
         ),
         "{error:?}"
     );
     assert_eq!(error.to_string(), "events were missed: oldest is 50");
-    assert_eq!((first.lines().len(), second.lines().len()), (1, 1));
+    assert_eq!((first.request_lines().len(), second.request_lines().len()), (1, 1));
 }
 
 #[tokio::test]
@@ -339,8 +339,8 @@ async fn fails_over_from_overloaded_or_unreachable_node() {
     )])
     .await;
     let down = closed_endpoint().await;
-    let good = MockServer::start(vec![stream(
-        &[&revision_header(5), &put("6", "a")],
+    let good = MockServer::start(vec![stream_reply(
+        &[&revision_header(5), &put_event("6", "a")],
         StreamEnd::Hang,
     )])
     .await;
@@ -349,7 +349,7 @@ async fn fails_over_from_overloaded_or_unreachable_node() {
 }
 
 #[tokio::test]
-async fn fails_immediately_if_unreachable_and_after_reconnect_timeout() {
+async fn fails_if_initially_unreachable_or_reconnect_times_out() {
     let down = closed_endpoint().await;
     let error = client(&[&down])
         .watch(WatchOptions::default())
@@ -359,7 +359,7 @@ async fn fails_immediately_if_unreachable_and_after_reconnect_timeout() {
     assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
 
     let server = MockServer::start(vec![
-        stream(&[&revision_header(5)], StreamEnd::Close),
+        stream_reply(&[&revision_header(5)], StreamEnd::Close),
         Reply::Close,
         Reply::Close,
     ])
@@ -381,7 +381,7 @@ async fn fails_immediately_if_unreachable_and_after_reconnect_timeout() {
 #[tokio::test]
 async fn backs_off_after_short_lived_streams() {
     let server =
-        MockServer::start(vec![stream(&[&revision_header(5)], StreamEnd::Close); 100]).await;
+        MockServer::start(vec![stream_reply(&[&revision_header(5)], StreamEnd::Close); 100]).await;
     let mut watch = server.client().watch(WatchOptions::default());
     let steps = async {
         loop {
@@ -392,9 +392,9 @@ async fn backs_off_after_short_lived_streams() {
     assert!(result.is_err());
     // One immediate attempt, then backoffs of at least 25, 50, 100 and 200 ms.
     assert!(
-        (2..=6).contains(&server.lines().len()),
+        (2..=6).contains(&server.request_lines().len()),
         "{:?}",
-        server.lines()
+        server.request_lines()
     );
 }
 
@@ -403,7 +403,7 @@ async fn malformed_stream_error_names_the_node() {
     let large = format!("event: put\nid: 6\ndata: {}\n\n", "x".repeat(200));
     for (events, expected) in [
         (
-            format!("{}{}", put("7", "a"), put("6", "b")),
+            format!("{}{}", put_event("7", "a"), put_event("6", "b")),
             "event out of order: revision 6 arrived after revision 7",
         ),
         (
@@ -416,7 +416,7 @@ async fn malformed_stream_error_names_the_node() {
         ),
         (large, "event exceeds the limit of 150 bytes"),
     ] {
-        let server = MockServer::start(vec![stream(
+        let server = MockServer::start(vec![stream_reply(
             &[&revision_header(5), &events],
             StreamEnd::Hang,
         )])
@@ -446,9 +446,9 @@ async fn malformed_stream_error_names_the_node() {
 async fn skips_unknown_event_types() {
     let events = format!(
         "event: lease\nid: 6\ndata: [1]\n\nretry: 5\n\n{}",
-        put("7", "a")
+        put_event("7", "a")
     );
-    let server = MockServer::start(vec![stream(
+    let server = MockServer::start(vec![stream_reply(
         &[&revision_header(5), &events],
         StreamEnd::Hang,
     )])
@@ -462,9 +462,9 @@ async fn skips_unknown_event_types() {
 
 #[tokio::test]
 async fn next_event_is_cancel_safe() {
-    let (first, rest) = (put("6", "a"), put("7", "b"));
+    let (first, rest) = (put_event("6", "a"), put_event("7", "b"));
     let (start, end) = rest.split_at(20);
-    let server = MockServer::start(vec![stream(
+    let server = MockServer::start(vec![stream_reply(
         &[&revision_header(5), &first, start, end],
         StreamEnd::Hang,
     )])
@@ -481,21 +481,21 @@ async fn next_event_is_cancel_safe() {
         }
     }
     assert_eq!(ids, ["6", "7"]);
-    assert_eq!(server.lines().len(), 1);
+    assert_eq!(server.request_lines().len(), 1);
 }
 
-const STALE: &str =
+const STALE_ERROR_EVENT: &str =
     "event: error\ndata: {\"code\":\"no_leader\",\"detail\":\"stale\",\"retryable\":true}\n\n";
 
 #[tokio::test]
 async fn watch_reports_error_event_and_resumes_on_another_node() {
-    let stale = MockServer::start(vec![stream(
-        &[&revision_header(4), "id: 6\n\n", STALE],
+    let stale = MockServer::start(vec![stream_reply(
+        &[&revision_header(4), "id: 6\n\n", STALE_ERROR_EVENT],
         StreamEnd::Hang,
     )])
     .await;
-    let current = MockServer::start(vec![stream(
-        &[&revision_header(6), &put("7", "k")],
+    let current = MockServer::start(vec![stream_reply(
+        &[&revision_header(6), &put_event("7", "k")],
         StreamEnd::Hang,
     )])
     .await;
@@ -521,12 +521,12 @@ async fn watch_reports_error_event_and_resumes_on_another_node() {
 async fn election_stream_reports_error_event_and_resumes_on_another_node() {
     let leader =
         "event: leader\ndata: {\"name\":\"e\",\"session\":2,\"token\":3,\"value\":\"v\"}\n\n";
-    let stale = MockServer::start(vec![stream(
-        &[&revision_header(4), leader, STALE],
+    let stale = MockServer::start(vec![stream_reply(
+        &[&revision_header(4), leader, STALE_ERROR_EVENT],
         StreamEnd::Hang,
     )])
     .await;
-    let current = MockServer::start(vec![stream(
+    let current = MockServer::start(vec![stream_reply(
         &[&revision_header(6), "event: vacant\ndata: {}\n\n"],
         StreamEnd::Hang,
     )])

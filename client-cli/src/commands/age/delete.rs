@@ -32,9 +32,9 @@ struct DeleteOutput<'a> {
 impl Delete {
     /// Deletes the age list and prints a confirmation.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let client = &self.fencing.apply(client)?;
+        let client = &self.fencing.fenced_client(client)?;
         client
-            .age_delete(&self.name, Some(&self.idempotency.key()))
+            .delete_ages(&self.name, Some(&self.idempotency.key_or_random()))
             .await?;
         match output.format {
             Format::Json => output.json(&DeleteOutput {

@@ -21,7 +21,7 @@ impl Get {
     /// Fetches and prints the age list.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let ages = client
-            .age_get(&self.name, self.read_args.consistency())
+            .list_ages(&self.name, self.read_args.consistency())
             .await?;
         match output.format {
             Format::Json => output.json(&ages),

@@ -31,9 +31,9 @@ fn age(text: &str) -> Result<u8, &'static str> {
 impl Put {
     /// Appends the age and prints the revision of the write.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let client = &self.fencing.apply(client)?;
+        let client = &self.fencing.fenced_client(client)?;
         let written = client
-            .age_put(&self.name, self.age, Some(&self.idempotency.key()))
+            .append_age(&self.name, self.age, Some(&self.idempotency.key_or_random()))
             .await?;
         match output.format {
             Format::Json => output.json(&written),

@@ -33,12 +33,12 @@ impl Inspect {
     /// Verifies the backup and prints its summary.
     pub async fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let header = if let Some(object) = s3_object(&self.file)? {
-            download(&object).await
+            verify_object(&object).await
         } else if self.file.as_os_str() == "-" {
-            read(io::stdin(), Path::new("stdin"))
+            verify_reader(io::stdin(), Path::new("stdin"))
         } else {
             let path = resolve_path(&self.file).map_err(|error| read_error(&self.file, &error))?;
-            read(
+            verify_reader(
                 File::open(&path).map_err(|error| read_error(&path, &error))?,
                 &path,
             )
@@ -47,9 +47,9 @@ impl Inspect {
     }
 }
 
-async fn download(object: &Location) -> Result<Header, Failure> {
+async fn verify_object(object: &Location) -> Result<Header, Failure> {
     let (mut download, mut verifier) = (object.download_backup().await?, BackupVerifier::default());
-    while let Some(chunk) = download.next().await? {
+    while let Some(chunk) = download.next_part().await? {
         verifier.update(&chunk);
     }
     verifier
@@ -57,7 +57,7 @@ async fn download(object: &Location) -> Result<Header, Failure> {
         .map_err(|error| Failure::Failed(format!("{} {error}", download.url())))
 }
 
-fn read(mut input: impl Read, name: &Path) -> Result<Header, Failure> {
+fn verify_reader(mut input: impl Read, name: &Path) -> Result<Header, Failure> {
     let (mut verifier, mut buffer) = (BackupVerifier::default(), vec![0; 1 << 18]);
     loop {
         match input.read(&mut buffer) {

@@ -21,7 +21,7 @@ pub struct Restore {
     /// Name of the new node
     #[arg(long, env = "HEARTH_NAME", value_name = "NAME")]
     pub name: String,
-    /// Keep API tokens. A token that the old cluster revoked later becomes valid again
+    /// Keep API tokens. Tokens revoked after the backup was taken become valid again
     #[arg(long)]
     pub keep_tokens: bool,
 }

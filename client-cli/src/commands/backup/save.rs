@@ -49,7 +49,7 @@ impl Save {
                 require_stdout_write(output.bytes(chunk))
             })
             .await?;
-            return require_stdout_write(output.finish());
+            return require_stdout_write(output.flush());
         }
         let (header, bytes) = match s3_object(&self.file)? {
             Some(object) => self.upload(client, &object).await?,
@@ -68,12 +68,12 @@ impl Save {
     /// Returns the header and size of the backup. The object appears only if the backup is
     /// complete.
     async fn upload(&self, client: &Client, object: &Location) -> Result<(Header, u64), Failure> {
-        if !self.force && object.download().await?.is_some() {
+        if !self.force && object.start_download().await?.is_some() {
             return Err(Failure::Failed(format!(
                 "{object} exists: pass --force to replace it"
             )));
         }
-        let (mut upload, mut bytes) = (object.upload().await?, 0);
+        let (mut upload, mut bytes) = (object.start_upload().await?, 0);
         let write = async |chunk: &[u8]| {
             bytes += chunk.len() as u64;
             Ok(upload.write(chunk).await?)
@@ -125,10 +125,10 @@ impl Save {
         let mut download = client.backup(self.read_args.consistency()).await?;
         let (mut verifier, progress) = (
             BackupVerifier::default(),
-            ProgressBar::new(0).with_style(style()),
+            ProgressBar::new(0).with_style(progress_style()),
         );
         loop {
-            let chunk = download.next().await;
+            let chunk = download.next_chunk().await;
             let chunk = chunk.map_err(|reason| {
                 Failure::Failed(format!("the backup download was interrupted: {reason}"))
             })?;
@@ -141,7 +141,7 @@ impl Save {
                 progress.set_length(header.data_bytes.max(1));
             }
             // The expected length excludes the framing around the data.
-            progress.set_position(verifier.bytes().min(progress.length().unwrap_or_default()));
+            progress.set_position(verifier.bytes_processed().min(progress.length().unwrap_or_default()));
         }
         progress.finish_and_clear();
         verifier
@@ -161,7 +161,7 @@ fn require_stdout_write(written: Result<(), Failure>) -> Result<(), Failure> {
     })
 }
 
-fn style() -> ProgressStyle {
+fn progress_style() -> ProgressStyle {
     let style = "{bar:30} {bytes} of about {total_bytes}, {bytes_per_sec}, {eta} left";
     ProgressStyle::with_template(style).unwrap_or_else(|_| ProgressStyle::default_bar())
 }

@@ -6,20 +6,20 @@ use hearth_client::backup::Header;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::{format_size, printable};
+use crate::support::text::{format_size, escape_control_chars};
 
 /// Prints the backup header, either one field per line or as JSON.
 pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {
     if output.format == Format::Json {
         return output.json(header);
     }
-    let taken = UNIX_EPOCH.checked_add(Duration::from_millis(header.clock_ms));
-    let taken = taken.map(|time| humantime::format_rfc3339_seconds(time).to_string());
+    let taken_at = UNIX_EPOCH.checked_add(Duration::from_millis(header.clock_ms));
+    let taken_at = taken_at.map(|time| humantime::format_rfc3339_seconds(time).to_string());
     let fields = [
         ("cluster", header.cluster_id.clone()),
         ("node", header.node.clone()),
         ("version", header.hearth.clone()),
-        ("taken", taken.unwrap_or_else(|| "-".to_owned())),
+        ("taken", taken_at.unwrap_or_else(|| "-".to_owned())),
         ("revision", header.revision.to_string()),
         ("term", header.term.to_string()),
         ("keys", header.keys.to_string()),
@@ -29,5 +29,5 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
     ];
     fields
         .iter()
-        .try_for_each(|(name, value)| output.line(&format!("{name}: {}", printable(value))))
+        .try_for_each(|(name, value)| output.line(&format!("{name}: {}", escape_control_chars(value))))
 }

@@ -22,7 +22,7 @@ pub struct Compare {
 impl Compare {
     /// Reads both reports and prints the comparison.
     pub(super) fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
-        let (before, after) = (read(&self.before)?, read(&self.after)?);
+        let (before, after) = (read_report(&self.before)?, read_report(&self.after)?);
         if before.workload != after.workload {
             let (before, after) = (before.workload, after.workload);
             return Err(Failure::Failed(format!(
@@ -81,7 +81,7 @@ impl Compare {
                 output.json(&comparisons.into_iter().map(json).collect::<Vec<_>>())?;
             }
         }
-        output.finish()?;
+        output.flush()?;
         if before.settings != after.settings {
             output.note(&format!(
                 "the runs used different settings: first ({}), second ({})",
@@ -111,7 +111,7 @@ fn describe_settings(report: &Report) -> String {
     }
 }
 
-fn read(path: &Path) -> Result<Report, Failure> {
+fn read_report(path: &Path) -> Result<Report, Failure> {
     let (name, failed) = (path.display(), Failure::Failed);
     let bytes =
         std::fs::read(path).map_err(|error| failed(format!("cannot read {name}: {error}")))?;

@@ -41,14 +41,13 @@ impl HdrLog {
         Ok(log)
     }
 
-    /// Appends the samples of the interval of `length` that starts at `since`, relative to the
-    /// start of the measurement.
+    /// Appends the samples of one interval. `start_offset` is relative to the start of the measurement.
     pub(super) fn write(
         &mut self,
         samples: &Samples,
         names: &[&str],
-        since: Duration,
-        length: Duration,
+        start_offset: Duration,
+        duration: Duration,
     ) -> Result<(), Failure> {
         let Self {
             path,
@@ -67,7 +66,7 @@ impl HdrLog {
                     .filter(|(latency, _)| !latency.is_empty());
                 non_empty
                     .try_for_each(|(latency, name)| {
-                        lines.write_histogram(latency, since, length, Tag::new(name))
+                        lines.write_histogram(latency, start_offset, duration, Tag::new(name))
                     })
                     .map_err(|error| error.to_string())
             });

@@ -10,7 +10,7 @@ use plotters::prelude::*;
 use super::report::{IntervalStats, Report, format_ms};
 use crate::support::failure::Failure;
 
-const SIZE: (u32, u32) = (900, 300);
+const CHART_SIZE: (u32, u32) = (900, 300);
 const STYLE: &str = "body{font:16px sans-serif;max-width:900px;margin:2em auto;padding:0 1em;\
     color:#222;background:#fff}table{border-collapse:collapse}td,th{padding:.3em .8em;\
     border-bottom:1px solid #ccc;text-align:right}td:first-child,th:first-child{text-align:left}\
@@ -20,7 +20,7 @@ const STYLE: &str = "body{font:16px sans-serif;max-width:900px;margin:2em auto;p
 type Series<'a> = (&'a str, RGBColor, Vec<(f64, f64)>);
 
 /// Checks that `path` is writable before the run starts.
-pub(super) fn check(path: &Path) -> Result<(), Failure> {
+pub(super) fn check_writable(path: &Path) -> Result<(), Failure> {
     with_context(path, fs::write(path, ""))
 }
 
@@ -143,7 +143,7 @@ fn plot(
         .iter()
         .flat_map(|(_, _, points)| points)
         .fold(0.0_f64, |max, (_, y)| max.max(*y));
-    let root = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
+    let root = SVGBackend::with_string(&mut svg, CHART_SIZE).into_drawing_area();
     let mut chart = ChartBuilder::on(&root)
         .caption(title, ("sans-serif", 18))
         .margin(10)

@@ -24,7 +24,7 @@ use crate::support::scratch;
 use crate::support::scratch::reachable_endpoints;
 
 /// Number of connections used to write the keys before a run and to remove them afterwards.
-const WRITERS: u32 = 64;
+const SETUP_CONNECTIONS: u32 = 64;
 /// Interval at which statistics are collected during a run.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -40,10 +40,10 @@ pub(super) async fn run(
     let client = &Client::new(endpoints.clone(), client.options().clone())?;
     let result = measure_workload(&workload, &load, client, &endpoints).await;
     // Clean up even if the run failed.
-    let removed = remove(&workload, client, &endpoints).await;
+    let cleanup_result = clean_up(&workload, client, &endpoints).await;
     let report = result?;
     report.write(output)?;
-    removed?;
+    cleanup_result?;
     if let Some(path) = &load.html {
         html::write(&report, path)?;
     }
@@ -59,11 +59,11 @@ async fn measure_workload(
     // Open the output files first, so that an invalid path does not waste a run.
     let mut log = load.hdr_log.as_deref().map(HdrLog::create).transpose()?;
     if let Some(path) = &load.html {
-        html::check(path)?;
+        html::check_writable(path)?;
     }
     prepare(workload, client, endpoints).await?;
 
-    let requesters = requesters(client, endpoints, load.connections, &workload.requests)?;
+    let requesters = create_requesters(client, endpoints, load.connections, &workload.requests)?;
     let (wall_start, begin) = (SystemTime::now(), Instant::now() + load.warm_up);
     let end = begin + load.duration;
     let plan = Plan {
@@ -72,14 +72,14 @@ async fn measure_workload(
             .iter()
             .map(|request| request.weight)
             .collect(),
-        keys: workload.keys,
+        keys: workload.key_distribution,
         timeout: client.options().request_timeout,
         begin,
         end,
     };
     let pace = |number| match load.rate {
         None => Some(Pace::Closed),
-        Some(rate) => Pace::open(
+        Some(rate) => Pace::open_loop(
             f64::from(rate),
             number,
             load.connections,
@@ -88,13 +88,13 @@ async fn measure_workload(
     };
     let paces = (0..load.connections).map(|number| pace(number).unwrap_or(Pace::Closed));
     let (connections, seed) = (requesters.into_iter().zip(paces).collect(), load.seed);
-    let running = LoadRunner::start(
+    let runner = LoadRunner::start(
         plan,
         connections,
         load.threads,
         seed.unwrap_or_else(rand::random),
     );
-    let running = running.map_err(|error| {
+    let runner = runner.map_err(|error| {
         Failure::Failed(format!("cannot spawn a load generator thread: {error}"))
     })?;
     let names: Vec<_> = workload
@@ -102,14 +102,14 @@ async fn measure_workload(
         .iter()
         .map(|request| request.name)
         .collect();
-    let observed = observe(running, begin..end, &names, log.as_mut()).await?;
+    let measurements = collect_measurements(runner, begin..end, &names, log.as_mut()).await?;
     let settings = Settings::new(load, workload.data.as_ref(), endpoints);
     Ok(Report::new(
         workload.name,
         &names,
         settings,
         wall_start,
-        observed,
+        measurements,
     ))
 }
 
@@ -119,16 +119,16 @@ async fn prepare(
     client: &Client,
     endpoints: &[Endpoint],
 ) -> Result<(), Failure> {
-    let first = KEY_PLACEHOLDER.replace('-', "0");
-    if let (Some(fill), Some(data)) = (&workload.fill, &workload.data) {
-        client.call(fill(&first)?).await?;
+    let first_key = KEY_PLACEHOLDER.replace('-', "0");
+    if let (Some(fill), Some(data)) = (&workload.setup, &workload.data) {
+        client.call(fill(&first_key)?).await?;
         let (fill, done) = (
             setup_connections(client, endpoints, fill)?,
             Arc::new(AtomicU32::new(0)),
         );
         let filling = send_per_key(fill, 0..data.keys, &done);
         let bar = ProgressBar::new(data.keys.into())
-            .with_style(style("{bar:30} {pos} of {len} keys written"));
+            .with_style(progress_style("{bar:30} {pos} of {len} keys written"));
         let progress = async {
             loop {
                 bar.set_position(done.load(Ordering::Relaxed).into());
@@ -146,13 +146,13 @@ async fn prepare(
         filled.map_err(Failure::Failed)?;
     }
     for request in &workload.requests {
-        client.call((request.call)(&first)?).await?;
+        client.call((request.make_call)(&first_key)?).await?;
     }
     Ok(())
 }
 
 /// Removes the data that a workload wrote.
-async fn remove(
+async fn clean_up(
     workload: &Workload,
     client: &Client,
     endpoints: &[Endpoint],
@@ -160,7 +160,7 @@ async fn remove(
     let Some(data) = &workload.data else {
         return Ok(());
     };
-    if let Some(remove) = &workload.remove {
+    if let Some(remove) = &workload.cleanup {
         let removed = send_per_key(
             setup_connections(client, endpoints, remove)?,
             0..data.keys,
@@ -172,7 +172,7 @@ async fn remove(
         });
     }
     match &workload.prefix {
-        Some(prefix) => scratch::remove(client, prefix).await,
+        Some(prefix) => scratch::delete_prefix(client, prefix).await,
         None => Ok(()),
     }
 }
@@ -183,7 +183,7 @@ fn setup_connections(
     endpoints: &[Endpoint],
     call: &dyn Fn(&str) -> Result<Call, Error>,
 ) -> Result<Vec<request::PreparedRequester>, Failure> {
-    (0..WRITERS)
+    (0..SETUP_CONNECTIONS)
         .zip(endpoints.iter().cycle())
         .map(|(_, endpoint)| {
             let request = Request::new(
@@ -200,7 +200,7 @@ fn setup_connections(
 }
 
 /// Creates the load connections and assigns them to the endpoints round-robin.
-fn requesters(
+fn create_requesters(
     client: &Client,
     endpoints: &[Endpoint],
     connections: u32,
@@ -210,7 +210,7 @@ fn requesters(
         .zip(endpoints.iter().cycle())
         .map(|(_, endpoint)| {
             let encoded = requests.iter().map(|request| {
-                let bytes = client.encode_request(endpoint, &(request.call)(KEY_PLACEHOLDER)?)?;
+                let bytes = client.encode_request(endpoint, &(request.make_call)(KEY_PLACEHOLDER)?)?;
                 Ok::<_, Error>(
                     Request::new(bytes, request.body_bytes)
                         .with_forbidden_text(request.forbidden_text),
@@ -235,7 +235,7 @@ pub(super) trait Observable {
 
 impl Observable for LoadRunner {
     fn take(&self) -> Samples {
-        LoadRunner::take(self)
+        LoadRunner::take_samples(self)
     }
 
     async fn ended(&mut self) -> Option<f64> {
@@ -243,58 +243,57 @@ impl Observable for LoadRunner {
     }
 }
 
-/// Collects statistics from `running` until it finishes or is interrupted. `measured` is the
-/// measurement window.
-pub(super) async fn observe(
-    mut running: impl Observable,
-    measured: Range<Instant>,
+/// Collects statistics from `runner` until it finishes or is interrupted. `window` is the measurement window, which excludes the warm-up.
+pub(super) async fn collect_measurements(
+    mut runner: impl Observable,
+    window: Range<Instant>,
     names: &[&'static str],
     mut log: Option<&mut HdrLog>,
 ) -> Result<Measurements, Failure> {
-    let bar = ProgressBar::new((measured.end - measured.start).as_secs())
-        .with_style(style("{bar:30} {msg}"));
+    let bar = ProgressBar::new((window.end - window.start).as_secs())
+        .with_style(progress_style("{bar:30} {msg}"));
     bar.set_message("warming up");
-    let mut observed = Measurements {
-        all: Samples::new(names.len()),
-        seconds: Vec::new(),
+    let mut measurements = Measurements {
+        samples: Samples::new(names.len()),
+        intervals: Vec::new(),
         elapsed: Duration::ZERO,
         busy: None,
     };
-    let mut ticks = interval_at((measured.start + SAMPLE_INTERVAL).into(), SAMPLE_INTERVAL);
+    let mut ticks = interval_at((window.start + SAMPLE_INTERVAL).into(), SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut is_over = false;
-    while !is_over {
+    let mut is_finished = false;
+    while !is_finished {
         tokio::select! {
             _ = ticks.tick() => {}
-            busy = running.ended() => (observed.busy, is_over) = (busy, true),
-            _ = ctrl_c() => is_over = true,
+            busy = runner.ended() => (measurements.busy, is_finished) = (busy, true),
+            _ = ctrl_c() => is_finished = true,
         }
-        let samples = running.take();
+        let samples = runner.take();
         let until = Instant::now()
-            .min(measured.end)
-            .saturating_duration_since(measured.start);
+            .min(window.end)
+            .saturating_duration_since(window.start);
         if let Some(log) = &mut log {
             log.write(
                 &samples,
                 names,
-                observed.elapsed,
-                until.saturating_sub(observed.elapsed),
+                measurements.elapsed,
+                until.saturating_sub(measurements.elapsed),
             )?;
         }
         // Late responses count toward the last second.
-        if until > observed.elapsed {
-            let second = IntervalStats::new(&samples, observed.elapsed, until);
+        if until > measurements.elapsed {
+            let second = IntervalStats::new(&samples, measurements.elapsed, until);
             bar.set_position(until.as_secs());
             bar.set_message(second.to_string());
-            observed.seconds.push(second);
+            measurements.intervals.push(second);
         }
-        observed.all.add(&samples);
-        observed.elapsed = until;
+        measurements.samples.merge(&samples);
+        measurements.elapsed = until;
     }
     bar.finish_and_clear();
-    Ok(observed)
+    Ok(measurements)
 }
 
-fn style(template: &str) -> ProgressStyle {
+fn progress_style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }

@@ -105,7 +105,7 @@ pub enum Bench {
     },
     /// Write keys watched by many streams, and measure the latency from each write to its event
     Watch(watch::Watch),
-    /// Request sums of random numbers from the nodes
+    /// Call the /cpu endpoint, which sums random numbers
     Cpu {
         /// Load options.
         #[command(flatten)]

@@ -15,15 +15,15 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
 /// Utilization of the busiest thread above which the load generator is considered the bottleneck.
-const BUSY_MAX: f64 = 0.9;
+const UTILIZATION_MAX: f64 = 0.9;
 /// Fraction of the target rate below which a run is considered to have fallen behind.
-const RATE_MIN: f64 = 0.98;
+const RATE_FRACTION_MIN: f64 = 0.98;
 const NS_PER_MS: f64 = 1e6;
 
 /// The raw measurements from which a report is built.
 pub(super) struct Measurements {
-    pub(super) all: Samples,
-    pub(super) seconds: Vec<IntervalStats>,
+    pub(super) samples: Samples,
+    pub(super) intervals: Vec<IntervalStats>,
     /// Measured duration. Shorter than planned if the run was interrupted.
     pub(super) elapsed: Duration,
     /// Fraction of the time that the load generator was busy, if known.
@@ -130,14 +130,14 @@ impl Report {
         names: &[&str],
         settings: Settings,
         started: SystemTime,
-        observed: Measurements,
+        measurements: Measurements,
     ) -> Self {
         let Measurements {
-            all,
-            seconds,
+            samples: all,
+            intervals: seconds,
             elapsed,
             busy,
-        } = observed;
+        } = measurements;
         let request = |(operation, name): (usize, &&str)| RequestStats {
             name: (*name).to_owned(),
             answers: all.successes_of(operation),
@@ -215,7 +215,7 @@ impl Report {
                 }
             }
         }
-        output.finish()?;
+        output.flush()?;
         self.warnings()
             .iter()
             .for_each(|warning| output.note(warning));
@@ -240,14 +240,14 @@ impl Report {
         if let Some(rate) = self
             .settings
             .rate
-            .filter(|rate| achieved < f64::from(*rate) * RATE_MIN)
+            .filter(|rate| achieved < f64::from(*rate) * RATE_FRACTION_MIN)
         {
             warnings.push(format!(
                 "achieved {achieved:.0} requests per second, below the target of {rate}: the \
                  latencies include queueing delay"
             ));
         }
-        if let Some(busy) = self.load_busy.filter(|busy| *busy > BUSY_MAX) {
+        if let Some(busy) = self.load_busy.filter(|busy| *busy > UTILIZATION_MAX) {
             warnings.push(format!(
                 "the load generator was busy {:.0} % of the time and may be the bottleneck. \
                  Increase --threads or run it on another machine",
@@ -325,14 +325,14 @@ impl fmt::Display for IntervalStats {
 
 impl Latency {
     fn from_histogram(histogram: &Histogram<u64>) -> Self {
-        let at = |quantile| quantile_ms(histogram, quantile);
+        let at_quantile = |quantile| quantile_ms(histogram, quantile);
         Self {
             mean: (!histogram.is_empty()).then(|| round_ms(histogram.mean() / NS_PER_MS)),
-            p50: at(0.5),
-            p90: at(0.9),
-            p99: at(0.99),
-            p99_9: at(0.999),
-            max: at(1.0),
+            p50: at_quantile(0.5),
+            p90: at_quantile(0.9),
+            p99: at_quantile(0.99),
+            p99_9: at_quantile(0.999),
+            max: at_quantile(1.0),
         }
     }
 }
@@ -342,8 +342,7 @@ fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> Option<f64> {
         .then(|| round_ms(histogram.value_at_quantile(quantile) as f64 / NS_PER_MS))
 }
 
-/// Samples the latency distribution at ten points per nine, until less than one request remains in
-/// the tail.
+/// Samples the latency distribution on a logarithmic scale (ten points from p90 to p99, and so on), until less than one request remains in the tail.
 fn distribution(histogram: &Histogram<u64>) -> Vec<QuantilePoint> {
     let quantiles = (0..).map(|step| 1.0 - 10_f64.powf(-0.1 * f64::from(step)));
     let quantile_max = 1.0 - 1.0 / (histogram.len().max(1) as f64);

@@ -70,7 +70,7 @@ async fn aborts_if_cluster_rejects_first_request() {
     let rejection = problem("401 Unauthorized", "unauthenticated", false, "not_applied");
     let (server, text, _, is_ok) = run(&["ping"], vec![json("{}"), rejection]).await;
     assert!(!is_ok && text.is_empty(), "{text}");
-    assert_eq!(server.lines(), ["GET /livez", "GET /livez"]);
+    assert_eq!(server.request_lines(), ["GET /livez", "GET /livez"]);
 }
 
 #[tokio::test]
@@ -79,7 +79,7 @@ async fn unwritable_report_path_fails_before_run() {
         let (server, text, _, is_ok) =
             run(&["ping", flag, "/nowhere/report"], vec![json("{}")]).await;
         assert!(
-            !is_ok && text.is_empty() && server.lines().len() == 1,
+            !is_ok && text.is_empty() && server.request_lines().len() == 1,
             "{flag}: {text}"
         );
     }

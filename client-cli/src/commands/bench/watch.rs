@@ -8,7 +8,7 @@ use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::idempotency::IdempotencyKey;
-use hearth_client::kv::Put;
+use hearth_client::kv::PutOptions;
 use hearth_client::watch::{Watch as Stream, WatchOptions};
 use hearth_workload::check::record::client_per_endpoint;
 use hearth_workload::load::{Pace, Recorder, Samples};
@@ -56,7 +56,7 @@ struct Shared {
     /// Key prefix. Each key ends with the sequence number of its write.
     prefix: String,
     /// Send time of each write.
-    sent: Mutex<Vec<Instant>>,
+    send_times: Mutex<Vec<Instant>>,
     recorder: Recorder,
 }
 
@@ -67,15 +67,15 @@ impl Watch {
         let prefix = unique_prefix(&self.prefix);
         let shared = Arc::new(Shared {
             prefix,
-            sent: Mutex::default(),
+            send_times: Mutex::default(),
             recorder: Recorder::new(1),
         });
         // The total number of events, once the writer has finished.
         let (total_tx, total_rx) = watch::channel(None);
-        let mut tasks = self.open(client, &endpoints, &shared, &total_rx).await?;
+        let mut tasks = self.open_streams(client, &endpoints, &shared, &total_rx).await?;
         let (wall_start, begin) = (SystemTime::now(), Instant::now());
         let end = begin + self.duration;
-        let writer = self.write(client.clone(), Arc::clone(&shared), begin..end);
+        let writer = self.write_keys(client.clone(), Arc::clone(&shared), begin..end);
         tasks.spawn(async move {
             // Sending fails only if all streams have already ended.
             let _ = total_tx.send(Some(writer.await));
@@ -84,8 +84,8 @@ impl Watch {
             shared: Arc::clone(&shared),
             tasks,
         };
-        let observed = measure::observe(fan_out, begin..end, &["event"], None).await;
-        let removed = scratch::remove(client, &shared.prefix).await;
+        let observed = measure::collect_measurements(fan_out, begin..end, &["event"], None).await;
+        let removed = scratch::delete_prefix(client, &shared.prefix).await;
         let settings = Settings {
             endpoints: endpoints.iter().map(Endpoint::to_string).collect(),
             connections: self.streams,
@@ -99,7 +99,7 @@ impl Watch {
     }
 
     /// Opens all streams, spread evenly across the endpoints.
-    async fn open(
+    async fn open_streams(
         &self,
         client: &Client,
         endpoints: &[Endpoint],
@@ -116,7 +116,7 @@ impl Watch {
                 values: false,
                 ..WatchOptions::default()
             });
-            tasks.spawn(follow(
+            tasks.spawn(consume_stream(
                 stream,
                 Arc::clone(shared),
                 opened_tx.clone(),
@@ -130,23 +130,23 @@ impl Watch {
     }
 
     /// Writes keys sequentially and returns the number written.
-    fn write(
+    fn write_keys(
         &self,
         client: Client,
         shared: Arc<Shared>,
-        time: Range<Instant>,
+        window: Range<Instant>,
     ) -> impl Future<Output = u32> + use<> {
-        let pace = Pace::open(f64::from(self.rate), 0, 1, time.start);
+        let pace = Pace::open_loop(f64::from(self.rate), 0, 1, window.start);
         let value = "v".repeat(self.value_bytes as usize);
         async move {
-            let (mut pace, mut now, mut number) = (pace.unwrap_or(Pace::Closed), time.start, 0);
-            while pace.next(now, time.end).await.is_some() {
-                shared.sent().push(Instant::now());
+            let (mut pace, mut now, mut number) = (pace.unwrap_or(Pace::Closed), window.start, 0);
+            while pace.wait_until_due(now, window.end).await.is_some() {
+                shared.send_times().push(Instant::now());
                 // The idempotency key allows a retry after a lost response. Events must stay in
                 // write order.
-                let put = Put {
+                let put = PutOptions {
                     idempotency_key: Some(IdempotencyKey::random()),
-                    ..Put::default()
+                    ..PutOptions::default()
                 };
                 let key = format!("{}k{number:08}", shared.prefix);
                 if let Err(error) = client.kv_put(&key, value.clone(), &put).await {
@@ -164,9 +164,9 @@ impl Watch {
 }
 
 impl Shared {
-    fn sent(&self) -> MutexGuard<'_, Vec<Instant>> {
+    fn send_times(&self) -> MutexGuard<'_, Vec<Instant>> {
         // A panic cannot leave the vector half-updated.
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.send_times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the arrival of an event and returns its sequence number.
@@ -181,7 +181,7 @@ impl Shared {
                 .record_failure("an event was missing, duplicated or out of order");
         }
         let number = number.unwrap_or(expected);
-        match self.sent().get(number as usize) {
+        match self.send_times().get(number as usize) {
             Some(sent) => self.recorder.record_success(0, now - *sent, false),
             None => self
                 .recorder
@@ -210,7 +210,7 @@ impl Observable for FanOut {
 
 /// Reads a stream until all events have arrived. First reports on `opened_tx` whether the stream
 /// could be opened.
-async fn follow(
+async fn consume_stream(
     mut stream: Stream,
     shared: Arc<Shared>,
     opened_tx: mpsc::Sender<Result<(), Error>>,
@@ -223,10 +223,10 @@ async fn follow(
         return;
     }
     drop(opened_tx);
-    let mut next = 0;
+    let mut next_sequence = 0;
     loop {
         let count = *total_rx.borrow_and_update();
-        if count.is_some_and(|count| next >= count) {
+        if count.is_some_and(|count| next_sequence >= count) {
             return;
         }
         let wait_limit = if count.is_some() {
@@ -236,7 +236,7 @@ async fn follow(
         };
         tokio::select! {
             event = timeout(wait_limit, stream.next_event()) => match event {
-                Ok(Ok(event)) => next = shared.record_event(&event.key, next) + 1,
+                Ok(Ok(event)) => next_sequence = shared.record_event(&event.key, next_sequence) + 1,
                 Ok(Err(error)) => {
                     let reason = format!("a watch stream failed: {error}");
                     return shared.recorder.record_failure(&reason);

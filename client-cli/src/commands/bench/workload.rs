@@ -24,14 +24,14 @@ pub(super) struct Workload {
     pub(super) name: &'static str,
     pub(super) requests: Vec<RequestSpec>,
     /// Request sent once per key before the run, to create the keys that will be read.
-    pub(super) fill: Option<MakeCall>,
+    pub(super) setup: Option<MakeCall>,
     /// Request sent once per key after the run, to clean up.
-    pub(super) remove: Option<MakeCall>,
+    pub(super) cleanup: Option<MakeCall>,
     /// Prefix of all the workload's keys, deleted after the run.
     pub(super) prefix: Option<String>,
     /// `None` if the workload uses no keys.
     pub(super) data: Option<DataArgs>,
-    pub(super) keys: KeyDistribution,
+    pub(super) key_distribution: KeyDistribution,
 }
 
 /// One type of request in a workload.
@@ -39,7 +39,7 @@ pub(super) struct RequestSpec {
     pub(super) name: &'static str,
     /// Weight relative to the other request types.
     pub(super) weight: u32,
-    pub(super) call: MakeCall,
+    pub(super) make_call: MakeCall,
     /// Expected size of the response body, if known.
     pub(super) body_bytes: Option<usize>,
     /// Text that must not appear in a successful response.
@@ -52,7 +52,7 @@ pub(super) fn put(data: DataArgs) -> Result<Workload, Failure> {
     let put = RequestSpec {
         name: "put",
         weight: 1,
-        call: put_call(&data, &run_prefix),
+        make_call: put_call(&data, &run_prefix),
         body_bytes: None,
         forbidden_text: None,
     };
@@ -62,10 +62,10 @@ pub(super) fn put(data: DataArgs) -> Result<Workload, Failure> {
 /// Writes `operations` keys per request, encoded as CBOR unless `is_json` is set.
 pub(super) fn batch(data: DataArgs, operations: u16, is_json: bool) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
-    let (value, start) = ("v".repeat(data.value_bytes), run_prefix.clone());
+    let (value, key_prefix) = ("v".repeat(data.value_bytes), run_prefix.clone());
     let call: MakeCall = Box::new(move |key| {
-        let put = |number| Operation::put(format!("{start}{key}/{number}"), value.clone());
-        batch::request(&(0..operations).map(put).collect::<Vec<_>>(), None, is_json)
+        let put = |number| Operation::put(format!("{key_prefix}{key}/{number}"), value.clone());
+        batch::build_request(&(0..operations).map(put).collect::<Vec<_>>(), None, is_json)
     });
     // The body reports each operation's result, and a failure has a `code` field. In CBOR, a
     // four-byte string starts with 0x64 (`d`).
@@ -73,7 +73,7 @@ pub(super) fn batch(data: DataArgs, operations: u16, is_json: bool) -> Result<Wo
     let batch = RequestSpec {
         name: "batch",
         weight: 1,
-        call,
+        make_call: call,
         body_bytes: None,
         forbidden_text,
     };
@@ -101,7 +101,7 @@ pub(super) fn mixed(
     let put = RequestSpec {
         name: "put",
         weight: 100 - reads,
-        call: put_call(&data, &run_prefix),
+        make_call: put_call(&data, &run_prefix),
         body_bytes: None,
         forbidden_text: None,
     };
@@ -124,7 +124,7 @@ pub(super) fn txn(data: DataArgs) -> Result<Workload, Failure> {
         vec![RequestSpec {
             name: "txn",
             weight: 1,
-            call,
+            make_call: call,
             body_bytes: None,
             forbidden_text: None,
         }],
@@ -137,9 +137,9 @@ pub(super) fn txn(data: DataArgs) -> Result<Workload, Failure> {
 /// Appends to age lists.
 pub(super) fn age(data: DataArgs) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
-    let names = run_prefix.clone();
+    let name_prefix = run_prefix.clone();
     let call: MakeCall = Box::new(move |key| {
-        let body = json!({"name": format!("{names}{key}"), "age": 42});
+        let body = json!({"name": format!("{name_prefix}{key}"), "age": 42});
         Call::write(Method::PUT, "/age", None).json(&body)
     });
     let remove: MakeCall = Box::new(move |key| {
@@ -152,19 +152,19 @@ pub(super) fn age(data: DataArgs) -> Result<Workload, Failure> {
     let requests = vec![RequestSpec {
         name: "age",
         weight: 1,
-        call,
+        make_call: call,
         body_bytes: None,
         forbidden_text: None,
     }];
-    let keys = keys(&data)?;
+    let keys = key_distribution(&data)?;
     Ok(Workload {
         name: "age",
         requests,
-        fill: None,
-        remove: Some(remove),
+        setup: None,
+        cleanup: Some(remove),
         prefix: None,
         data: Some(data),
-        keys,
+        key_distribution: keys,
     })
 }
 
@@ -174,7 +174,7 @@ pub(super) fn simple(name: &'static str, path: &'static str) -> Result<Workload,
     let requests = vec![RequestSpec {
         name,
         weight: 1,
-        call,
+        make_call: call,
         body_bytes: None,
         forbidden_text: None,
     }];
@@ -182,11 +182,11 @@ pub(super) fn simple(name: &'static str, path: &'static str) -> Result<Workload,
     Ok(Workload {
         name,
         requests,
-        fill: None,
-        remove: None,
+        setup: None,
+        cleanup: None,
         prefix: None,
         data: None,
-        keys,
+        key_distribution: keys,
     })
 }
 
@@ -197,19 +197,19 @@ fn key_workload(
     prefix: String,
     data: DataArgs,
 ) -> Result<Workload, Failure> {
-    let keys = keys(&data)?;
+    let keys = key_distribution(&data)?;
     Ok(Workload {
         name,
         requests,
-        fill,
-        remove: None,
+        setup: fill,
+        cleanup: None,
         prefix: Some(prefix),
         data: Some(data),
-        keys,
+        key_distribution: keys,
     })
 }
 
-fn keys(data: &DataArgs) -> Result<KeyDistribution, Failure> {
+fn key_distribution(data: &DataArgs) -> Result<KeyDistribution, Failure> {
     let Some(exponent) = data.zipf else {
         return Ok(KeyDistribution::Uniform(data.keys));
     };
@@ -250,7 +250,7 @@ fn get_request(
     RequestSpec {
         name: "get",
         weight,
-        call,
+        make_call: call,
         body_bytes: Some(data.value_bytes),
         forbidden_text: None,
     }

@@ -21,10 +21,10 @@ use crate::support::failure::Failure;
 use crate::support::hearthd::hearthd_path;
 use crate::sys;
 
-const NODES: u16 = 3;
+const NODE_COUNT: u16 = 3;
 /// Range searched for free ports. Lies below the ephemeral port range.
 const PORTS: std::ops::Range<u16> = 20_000..30_000;
-const PORT_TRIES: usize = 100;
+const PORT_ATTEMPTS_MAX: usize = 100;
 /// Maximum time for all nodes to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for all nodes to stop.
@@ -89,7 +89,7 @@ impl Cluster {
                 error,
             )
         })?;
-        let port = free_ports().ok_or_else(|| {
+        let port = find_free_ports().ok_or_else(|| {
             Failure::Failed("cannot find free ports for the local cluster".to_owned())
         })?;
         let log = File::create(directory.path().join("log"));
@@ -99,13 +99,13 @@ impl Cluster {
             .args([
                 "dev",
                 "--nodes",
-                &NODES.to_string(),
+                &NODE_COUNT.to_string(),
                 "--base-port",
                 &port.to_string(),
             ])
             .args([
                 "--peer-base-port",
-                &(port + NODES).to_string(),
+                &(port + NODE_COUNT).to_string(),
                 "--data-dir",
             ])
             .arg(directory.path().join("data"))
@@ -116,7 +116,7 @@ impl Cluster {
             .spawn();
         let supervisor = supervisor
             .map_err(|error| failed(&format!("cannot run {}", hearthd_path().display()), error))?;
-        let endpoints = (port..port + NODES)
+        let endpoints = (port..port + NODE_COUNT)
             .map(|port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port))))
             .collect();
         let mut cluster = Self {
@@ -151,7 +151,7 @@ impl Cluster {
         let (client, started) = (self.client()?, Instant::now());
         for endpoint in &self.endpoints {
             while !client
-                .ready(endpoint)
+                .check_readiness(endpoint)
                 .await
                 .is_ok_and(|health| health.healthy)
             {
@@ -172,7 +172,7 @@ impl Cluster {
     }
 
     /// Kills and pauses nodes, one at a time, until `until`. Times are relative to `started`.
-    pub(super) async fn inject(
+    pub(super) async fn inject_faults(
         &self,
         client: &Client,
         started: Instant,
@@ -182,17 +182,17 @@ impl Cluster {
         let (mut rng, mut faults) = (StdRng::seed_from_u64(seed), Vec::new());
         for kind in FaultKind::ALL.into_iter().cycle() {
             sleep(Duration::from_millis(rng.random_range(FAULT_INTERVAL_MS))).await;
-            let length = match kind {
+            let pause_duration = match kind {
                 FaultKind::KillLeader | FaultKind::KillFollower => Duration::ZERO,
                 FaultKind::PauseLeader | FaultKind::PauseFollower => {
                     Duration::from_millis(rng.random_range(PAUSE_DURATION_MS))
                 }
             };
             // A fault at the very end would not affect any operation.
-            if started.elapsed() + length + Duration::from_secs(1) > until {
+            if started.elapsed() + pause_duration + Duration::from_secs(1) > until {
                 break;
             }
-            let Some(leader) = self.leader(client).await else {
+            let Some(leader) = self.find_leader(client).await else {
                 continue;
             };
             let offset = rng.random_range(1..self.endpoints.len());
@@ -203,16 +203,16 @@ impl Cluster {
                 }
             };
             // A node that was just killed may not have restarted yet.
-            let Some(process) = self.process(node)? else {
+            let Some(process) = self.find_process(node)? else {
                 continue;
             };
             let begin = started.elapsed();
             let signal = |signal| kill_process(process, signal).map_err(std::io::Error::from);
-            if length.is_zero() {
+            if pause_duration.is_zero() {
                 signal(Signal::KILL)?;
             } else {
                 signal(Signal::STOP)?;
-                sleep(length).await;
+                sleep(pause_duration).await;
                 signal(Signal::CONT)?;
             }
             faults.push(Fault {
@@ -224,7 +224,7 @@ impl Cluster {
         Ok(faults)
     }
 
-    async fn leader(&self, client: &Client) -> Option<usize> {
+    async fn find_leader(&self, client: &Client) -> Option<usize> {
         for (node, endpoint) in self.endpoints.iter().enumerate() {
             let response = client
                 .send_to(endpoint, &Call::get(RequestKind::Read, "/leader"))
@@ -237,7 +237,7 @@ impl Cluster {
     }
 
     /// Finds a node's process: the supervisor's child that was started with the node's name.
-    fn process(&self, node: usize) -> std::io::Result<Option<Pid>> {
+    fn find_process(&self, node: usize) -> std::io::Result<Option<Pid>> {
         let Some(supervisor) = self.supervisor.id() else {
             return Ok(None);
         };
@@ -246,10 +246,10 @@ impl Cluster {
 }
 
 /// Returns the first port of a free range that is large enough for all client and peer ports.
-fn free_ports() -> Option<u16> {
+fn find_free_ports() -> Option<u16> {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let candidates = std::iter::repeat_with(|| rand::rng().random_range(PORTS));
     candidates
-        .take(PORT_TRIES)
-        .find(|first| (*first..first + 2 * NODES).all(is_free))
+        .take(PORT_ATTEMPTS_MAX)
+        .find(|first| (*first..first + 2 * NODE_COUNT).all(is_free))
 }

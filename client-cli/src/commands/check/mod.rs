@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
-use hearth_workload::check::record::Record;
+use hearth_workload::check::record::History;
 use hearth_workload::check::{clients, lists};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::unix::SignalKind;
@@ -38,13 +38,7 @@ const DURATION_MAX: Duration = Duration::from_secs(3600);
 /// history: reads return the latest value, each write is applied once, and no event is missing.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Exits with code 0 only if the check is conclusive. It is inconclusive if there \
-        are too few responses, a member does not respond at the end, or the injected faults have \
-        no effect.\n\
-        The check writes under its own prefix and removes its data afterwards. It needs a token \
-        that covers this prefix.\n\
-        With -o json: \
-        {\"linearizable\",\"answers\",\"violations\":[{\"what\",\"operations\"}],…}."
+    after_help = "Exits with code 0 only if the check is conclusive and finds no violations. It is inconclusive if there are too few responses, a member does not respond at the end, or the injected faults have no effect.\nThe check writes under its own prefix and removes its data afterwards. It needs a token that covers this prefix.\nWith -o json: {\"linearizable\",\"answers\",\"violations\":[{\"what\",\"operations\"}],…}."
 )]
 pub struct Check {
     /// Number of concurrent clients. Each sends one request at a time
@@ -59,7 +53,7 @@ pub struct Check {
     /// Also send requests to the compute endpoints, /cpu and /local_program
     #[arg(long)]
     pub compute: bool,
-    /// Read consistency options. Any level other than linearizable should fail the check.
+    /// Read consistency options. Any level other than linearizable is expected to fail the check.
     #[command(flatten)]
     pub read_args: ConsistencyArgs,
     /// Random seed. The same seed generates the same requests [default: random]
@@ -124,7 +118,7 @@ impl Check {
         let checked = self
             .record_history(client, &endpoints, cluster, seed, &prefix)
             .await;
-        let removed = scratch::remove(client, &prefix).await;
+        let removed = scratch::delete_prefix(client, &prefix).await;
         let lists_removed = lists::remove(client, &prefix).await;
         // An error from the check is more useful than an error from the cleanup.
         let history = checked?;
@@ -150,31 +144,31 @@ impl Check {
             seed,
             prefix: prefix.to_owned(),
         };
-        let done = Arc::new(AtomicU32::new(0));
+        let completed = Arc::new(AtomicU32::new(0));
         let injecting = async {
             match cluster {
                 Some(cluster) => cluster
-                    .inject(client, started, options.duration, seed)
+                    .inject_faults(client, started, options.duration, seed)
                     .await
                     .map(Some),
                 None => Ok(None),
             }
         };
-        let recorded = Record::collect(
+        let recorded = History::record(
             client,
             endpoints,
             &options,
             started,
-            Arc::clone(&done),
+            Arc::clone(&completed),
             injecting,
         );
         let (record, faults) = tokio::select! {
             recorded = recorded => recorded?,
-            () = show_progress(&done, started, options.duration) => return Err(interrupted()),
+            () = show_progress(&completed, started, options.duration) => return Err(interrupted()),
             () = shutdown_signal() => return Err(interrupted()),
         };
         Ok(CheckRun {
-            record,
+            history: record,
             faults: faults?,
         })
     }
@@ -201,13 +195,13 @@ fn interrupted() -> Failure {
 }
 
 /// Displays a progress bar. Never completes.
-async fn show_progress(done: &AtomicU32, started: Instant, until: Duration) {
+async fn show_progress(completed: &AtomicU32, started: Instant, until: Duration) {
     let style = ProgressStyle::with_template("{bar:30} {msg}");
     let bar = ProgressBar::new(until.as_secs())
         .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     loop {
         bar.set_position(started.elapsed().as_secs());
-        bar.set_message(format!("{} operations", done.load(Ordering::Relaxed)));
+        bar.set_message(format!("{} operations", completed.load(Ordering::Relaxed)));
         sleep(Duration::from_millis(500)).await;
     }
 }

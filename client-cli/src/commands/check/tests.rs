@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hearth_client::mock_server::closed_endpoint;
-use hearth_workload::check::record::Record;
+use hearth_workload::check::record::History;
 
 use super::faults::{Fault, FaultKind};
 use super::verdict::{CheckRun, Verdict};
@@ -36,13 +36,13 @@ fn missing_member_is_reported_unless_faults_were_injected() {
     let error_text = |faults| {
         let (operations, streams, lists, missing) =
             (vec![], vec![], BTreeMap::new(), vec!["n2".to_owned()]);
-        let record = Record {
+        let record = History {
             operations,
             streams,
             lists,
-            missing,
+            missing_members: missing,
         };
-        Verdict::new(CheckRun { record, faults }, 0)
+        Verdict::new(CheckRun { history: record, faults }, 0)
             .ensure_success()
             .unwrap_err()
             .to_string()

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use hearth_workload::check::record::Record;
+use hearth_workload::check::record::History;
 use hearth_workload::check::{
     Change, Key, Operation, Request, Response, Violation, search, timeline,
 };
-use hearth_workload::load::recorder::histogram;
+use hearth_workload::load::recorder::new_histogram;
 use serde_json::json;
 
 use super::faults::{Fault, FaultKind};
@@ -38,7 +38,7 @@ const CATEGORIES: [(&str, u64); 6] = [
 
 /// The history and faults recorded during a check.
 pub(super) struct CheckRun {
-    pub(super) record: Record,
+    pub(super) history: History,
     /// The injected faults, or `None` if fault injection was disabled.
     pub(super) faults: Option<Vec<Fault>>,
 }
@@ -50,7 +50,7 @@ pub(super) struct Verdict {
     categories: Vec<CategoryStats>,
     /// Number of single-key histories that the search-based checker found linearizable, and number
     /// that were too large for it.
-    searched: (usize, usize),
+    search_counts: (usize, usize),
     violations: Vec<Violation>,
     /// Reasons why the check is inconclusive even without violations.
     inconclusive_reasons: Vec<String>,
@@ -72,16 +72,16 @@ struct CategoryStats {
 impl Verdict {
     pub(super) fn new(run: CheckRun, seed: u64) -> Self {
         let started = std::time::Instant::now();
-        let mut violations = run.record.violations();
-        let searched = search_keys(&run.record.operations, &mut violations);
-        let categories = category_stats(&run.record.operations);
+        let mut violations = run.history.violations();
+        let searched = check_key_histories(&run.history.operations, &mut violations);
+        let categories = category_stats(&run.history.operations);
         let inconclusive_reasons =
-            find_inconclusive_reasons(&categories, run.record.changes(), &run);
+            find_inconclusive_reasons(&categories, run.history.changes(), &run);
         Self {
             run,
             seed,
             categories,
-            searched,
+            search_counts: searched,
             violations,
             inconclusive_reasons,
             elapsed: started.elapsed(),
@@ -91,7 +91,7 @@ impl Verdict {
     pub(super) fn write(&self, output: &mut Output<'_>) -> Result<(), Failure> {
         if output.format == Format::Json {
             output.json(&self.to_json())?;
-            return output.finish();
+            return output.flush();
         }
         let ms = |latency: &Histogram<u64>, quantile| {
             format!("{:.1}", latency.value_at_quantile(quantile) as f64 / 1e6)
@@ -145,11 +145,11 @@ impl Verdict {
         output.line(&format!("\n{}", self.summary()))?;
         for violation in self.violations.iter().take(PRINTED_VIOLATIONS_MAX) {
             output.line(&format!("\n{}", violation.description))?;
-            for line in timeline::text(&self.operations_of(violation)).lines() {
+            for line in timeline::render_text(&self.operations_of(violation)).lines() {
                 output.line(&format!("  {line}"))?;
             }
         }
-        output.finish()
+        output.flush()
     }
 
     /// Renders the verdict as a self-contained HTML page.
@@ -179,7 +179,7 @@ impl Verdict {
         }
         page.push_str("</table>");
         for violation in self.violations.iter().take(PRINTED_VIOLATIONS_MAX) {
-            let timeline_html = timeline::html(&self.operations_of(violation));
+            let timeline_html = timeline::render_html(&self.operations_of(violation));
             let _ = write!(
                 page,
                 "<h2>{}</h2>{timeline_html}",
@@ -209,9 +209,9 @@ impl Verdict {
             .iter()
             .map(|category| category.completed)
             .sum();
-        let changes = self.run.record.changes().len();
-        let (linearizable, undecided) = self.searched;
-        let nodes = self.run.record.streams.len();
+        let changes = self.run.history.changes().len();
+        let (linearizable, undecided) = self.search_counts;
+        let nodes = self.run.history.streams.len();
         let verdict = match (
             self.violations.is_empty(),
             self.inconclusive_reasons.is_empty(),
@@ -221,7 +221,7 @@ impl Verdict {
                  changes reported by {nodes} nodes. Each write was applied once, no key expired \
                  early, and no event was missing. {} have identical age lists.",
                 self.run
-                    .record
+                    .history
                     .lists
                     .keys()
                     .map(String::as_str)
@@ -292,7 +292,7 @@ impl Verdict {
         violation
             .operations
             .iter()
-            .map(|i| &self.run.record.operations[*i])
+            .map(|i| &self.run.history.operations[*i])
             .collect()
     }
 }
@@ -307,7 +307,7 @@ impl CheckRun {
                 .filter(|fault| fault.kind == kind)
         };
         let is_effective = |fault: &&Fault| {
-            self.record.operations.iter().any(|operation| {
+            self.history.operations.iter().any(|operation| {
                 let is_concurrent = operation.end >= fault.begin
                     && operation.begin <= fault.end + FAULT_LATENCY_THRESHOLD;
                 let has_failed =
@@ -327,7 +327,7 @@ fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
         completed: 0,
         rejected: 0,
         unknown: 0,
-        latency: histogram(),
+        latency: new_histogram(),
     });
     for operation in operations {
         let Some(category) = categories
@@ -348,10 +348,10 @@ fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
             }
         }
     }
-    let has_computed = operations
+    let has_compute_requests = operations
         .iter()
-        .any(|operation| matches!(operation.request, Request::Sum | Request::Program));
-    let count = if has_computed {
+        .any(|operation| matches!(operation.request, Request::ComputeSum | Request::RunLocalProgram));
+    let count = if has_compute_requests {
         CATEGORIES.len()
     } else {
         CATEGORIES.len() - COMPUTE_CATEGORIES
@@ -389,7 +389,7 @@ fn find_inconclusive_reasons(
     }
     // A node that was killed deliberately may not have restarted yet.
     if run.faults.is_none() {
-        for member in &run.record.missing {
+        for member in &run.history.missing_members {
             reasons.push(format!(
                 "{member} did not respond at the end: check that it is running and listed in \
                  --endpoints"
@@ -401,7 +401,7 @@ fn find_inconclusive_reasons(
 
 /// Runs the search-based checker on the history of each register. Returns the numbers of
 /// linearizable and undecided histories.
-fn search_keys(operations: &[Operation], violations: &mut Vec<Violation>) -> (usize, usize) {
+fn check_key_histories(operations: &[Operation], violations: &mut Vec<Violation>) -> (usize, usize) {
     let mut by_key = BTreeMap::<Key, Vec<usize>>::new();
     for (i, operation) in operations.iter().enumerate() {
         if let Some(key @ Key::Register(_)) = operation.request.key() {

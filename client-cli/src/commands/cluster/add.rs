@@ -6,18 +6,14 @@ use hearth_client::membership::{MembershipChange, MembershipChangeResponse, NewM
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_change};
-use super::start::{NewNode, cannot_reach_members, issue_command, start_command};
+use super::start::{NewNode, cannot_reach_members, issue_credentials_command, start_command};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
 /// Reserves a member ID for a new node and prints the command that starts it.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The new member first catches up with the cluster. It is then promoted \
-        automatically if that gives an odd number of voters. Otherwise it remains a standby \
-        learner and is promoted together with the next new member.\n\
-        With -o json: the response of POST /v1/cluster/members, plus the command for the new \
-        machine in \"start\" if the join addresses could be retrieved."
+    after_help = "The new member first catches up with the cluster. It is then promoted automatically if doing so results in an odd number of voters. Otherwise it remains a standby learner and is promoted together with the next new member.\nWith -o json: the response of POST /v1/cluster/members, plus the command for the new machine in \"start\" if the join addresses could be retrieved."
 )]
 pub struct Add {
     /// Name of the new member. Must be unique in the cluster
@@ -59,12 +55,12 @@ impl Add {
             replaces: None,
             is_secured: client.endpoints().any(Endpoint::is_tls),
         };
-        add(&node, &self.confirm_args, client, output).await
+        reserve_member(&node, &self.confirm_args, client, output).await
     }
 }
 
 /// Reserves a member ID for `node` and prints how to start it.
-pub(super) async fn add(
+pub(super) async fn reserve_member(
     node: &NewNode<'_>,
     confirm_args: &ConfirmArgs,
     client: &Client,
@@ -81,7 +77,7 @@ pub(super) async fn add(
         },
         replaces: node.replaces.map(str::to_owned),
     });
-    let Some(changed) = apply_change(&change, confirm_args, client, output).await? else {
+    let Some(response) = apply_change(&change, confirm_args, client, output).await? else {
         return Ok(());
     };
     if output.format == Format::Table {
@@ -96,7 +92,7 @@ pub(super) async fn add(
             "\nreserved a member ID for {}; {pending}",
             node.name
         ))?;
-        output.finish()?;
+        output.flush()?;
     }
     // The member ID is already reserved, so a failure of this request must not be reported as a
     // failure of the change.
@@ -117,7 +113,7 @@ pub(super) async fn add(
     let start = cluster.map(|cluster| start_command(node, &cluster));
     match (output.format, start) {
         (Format::Json, start) => output.json(&AddOutput {
-            changed: &changed,
+            changed: &response,
             start: start.ok().as_deref(),
         }),
         (Format::Table, Ok(start)) if node.is_secured => output.line(&format!(
@@ -125,7 +121,7 @@ pub(super) async fn add(
              CAs:\n\n  {}\n\n\
              copy the node's directory to its machine, then run this from the parent \
              directory:\n\n  {start}",
-            issue_command(node)
+            issue_credentials_command(node)
         )),
         (Format::Table, Ok(start)) => {
             output.line(&format!("run this on the new machine:\n\n  {start}"))
@@ -176,7 +172,7 @@ mod tests {
             );
             assert!(notes.contains("the member ID is reserved"), "{notes}");
             assert_eq!(
-                server.lines(),
+                server.request_lines(),
                 ["POST /v1/cluster/members", "GET /v1/cluster"]
             );
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::support::failure::Failure;
 use crate::support::hearthd::exec_hearthd;
 
-/// Permits an empty node with `bootstrap = "manual"` to create a new cluster, once.
+/// Authorizes a one-time bootstrap of a new cluster on an empty node with `bootstrap = "manual"`.
 ///
 /// Runs `hearthd bootstrap`. Looks for `hearthd` next to this executable, then in PATH.
 #[derive(Debug, clap::Args)]

@@ -22,7 +22,7 @@ pub struct ConfirmArgs {
     /// Skip the confirmation prompt
     #[arg(long)]
     pub yes: bool,
-    /// Apply the change despite this risk, as named in the rejection
+    /// Apply the change despite the named risk (shown in the error message)
     #[arg(long, value_name = "RISK")]
     pub force: Option<String>,
 }
@@ -38,21 +38,21 @@ pub(super) async fn apply_change(
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<Option<MembershipChangeResponse>, Failure> {
-    let accepted = confirm_args.force.as_deref();
+    let accepted_risk = confirm_args.force.as_deref();
     if confirm_args.yes {
-        let changed = client
-            .change_members(change, ChangeMode::Apply, accepted)
+        let response = client
+            .change_membership(change, ChangeMode::Apply, accepted_risk)
             .await?;
         if output.format == Format::Table {
-            print_change(&changed, output)?;
+            print_change(&response, output)?;
         }
-        return Ok(Some(changed));
+        return Ok(Some(response));
     }
     if !confirm_args.dry_run {
         require_terminal("a membership change requires confirmation")?;
     }
     let planned = client
-        .change_members(change, ChangeMode::DryRun, accepted)
+        .change_membership(change, ChangeMode::DryRun, accepted_risk)
         .await?;
     if confirm_args.dry_run {
         match output.format {
@@ -65,7 +65,7 @@ pub(super) async fn apply_change(
     confirm(&prompt_for(&planned.change))?;
     Ok(Some(
         client
-            .change_members(change, ChangeMode::Apply, accepted)
+            .change_membership(change, ChangeMode::Apply, accepted_risk)
             .await?,
     ))
 }
@@ -77,22 +77,22 @@ pub(super) async fn apply_and_report(
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let Some(changed) = apply_change(change, confirm_args, client, output).await? else {
+    let Some(response) = apply_change(change, confirm_args, client, output).await? else {
         return Ok(());
     };
     match output.format {
-        Format::Json => output.json(&changed),
-        Format::Table => print_done(&changed, output),
+        Format::Json => output.json(&response),
+        Format::Table => print_done(&response, output),
     }
 }
 
 /// Prints a line such as `done: remove n2, revision 7`.
-fn print_done(changed: &MembershipChangeResponse, output: &mut Output<'_>) -> Result<(), Failure> {
-    let revision = changed
+fn print_done(response: &MembershipChangeResponse, output: &mut Output<'_>) -> Result<(), Failure> {
+    let revision = response
         .revision
         .map(|revision| format!(", revision {revision}"))
         .unwrap_or_default();
-    output.line(&format!("\ndone: {}{revision}", changed.change))
+    output.line(&format!("\ndone: {}{revision}", response.change))
 }
 
 /// Turns a change description into a prompt such as `Remove n2?`.
@@ -119,15 +119,15 @@ pub(super) fn print_preview(
         )?,
         Format::Table => print_change(planned, output)?,
     }
-    output.finish()
+    output.flush()
 }
 
 /// Prints the members, the leader and the quorum, before and after the change.
 fn print_change(
-    changed: &MembershipChangeResponse,
+    response: &MembershipChangeResponse,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let (before, after) = (&changed.before, &changed.after);
+    let (before, after) = (&response.before, &response.after);
     let mut members: Vec<&MemberSummary> = before.members.iter().chain(&after.members).collect();
     members.sort_by_key(|member| member.id);
     members.dedup_by_key(|member| member.id);
@@ -136,23 +136,23 @@ fn print_change(
         .map(|member| {
             [
                 member.name.clone(),
-                cell(before, member.id),
-                cell(after, member.id),
+                format_role(before, member.id),
+                format_role(after, member.id),
             ]
         })
         .collect();
-    let both = |name: &str, value_of: fn(&Membership) -> String| {
+    let comparison_row = |name: &str, value_of: fn(&Membership) -> String| {
         [name.to_owned(), value_of(before), value_of(after)]
     };
     rows.push(Default::default());
-    rows.push(both("quorum", |membership| {
-        format!("{} of {}", membership.quorum, membership.voters())
+    rows.push(comparison_row("quorum", |membership| {
+        format!("{} of {}", membership.quorum, membership.voter_count())
     }));
-    rows.push(both("failure tolerance", |membership| {
+    rows.push(comparison_row("failure tolerance", |membership| {
         membership.failures_left.to_string()
     }));
     output.table(["NODE", "BEFORE", "AFTER"], rows)?;
-    if after.voters() != before.voters() && after.voters().is_multiple_of(2) {
+    if after.voter_count() != before.voter_count() && after.voter_count().is_multiple_of(2) {
         output
             .line("\nan even number of voters tolerates no more failures than one voter fewer")?;
     }
@@ -161,12 +161,12 @@ fn print_change(
 
 /// Formats a member's role, such as `leader`, `voter` or `learner, unreachable`. Returns `-` for a
 /// non-member.
-fn cell(members: &Membership, id: u64) -> String {
-    let Some(member) = members.members.iter().find(|member| member.id == id) else {
+fn format_role(membership: &Membership, id: u64) -> String {
+    let Some(member) = membership.members.iter().find(|member| member.id == id) else {
         return "-".to_owned();
     };
     let role = match member.role {
-        Role::Voter if members.leader.as_ref() == Some(&member.name) => "leader",
+        Role::Voter if membership.leader.as_ref() == Some(&member.name) => "leader",
         Role::Voter => "voter",
         Role::Learner => "learner",
         Role::Unknown => "unknown",

@@ -28,7 +28,7 @@ pub mod verify;
 pub enum Cluster {
     /// Show the members, leader and quorum (same as `hearth status`)
     Status(Status),
-    /// Permit an empty node to create a new cluster, once
+    /// Authorize a one-time bootstrap of a new cluster on an empty node
     Bootstrap(bootstrap::Bootstrap),
     /// Reserve a member ID for a new node and print its start command
     Add(add::Add),
@@ -38,13 +38,13 @@ pub enum Cluster {
     Demote(demote::Demote),
     /// Permanently remove a member
     Remove(remove::Remove),
-    /// Replace a member with a new node, atomically once the new node has caught up
+    /// Atomically replace a member once its replacement has caught up
     Replace(replace::Replace),
     /// Transfer leadership to another voter
     Transfer(transfer::Transfer),
-    /// Update the address of a member that cannot announce it itself
+    /// Manually update a member's address
     UpdateAddress(update_address::UpdateAddress),
-    /// Show the features available in the cluster's release, and enable them with --commit
+    /// Show whether the cluster's feature level can be raised, and raise it with --commit
     Upgrade(upgrade::Upgrade),
     /// Verify that all members hold the same data
     Verify(verify::Verify),

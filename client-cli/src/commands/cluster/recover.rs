@@ -19,7 +19,7 @@ pub struct Recover {
     /// Skip the confirmation prompt
     #[arg(long)]
     pub yes: bool,
-    /// Keep API tokens. A token that the old cluster revoked later becomes valid again
+    /// Keep API tokens. Tokens revoked after this data was written become valid again
     #[arg(long)]
     pub keep_tokens: bool,
 }

@@ -3,7 +3,7 @@
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 
-use super::add::add;
+use super::add::reserve_member;
 use super::change::ConfirmArgs;
 use super::start::NewNode;
 use crate::support::failure::Failure;
@@ -46,6 +46,6 @@ impl Replace {
             replaces: Some(&self.old),
             is_secured: client.endpoints().any(Endpoint::is_tls),
         };
-        add(&node, &self.confirm_args, client, output).await
+        reserve_member(&node, &self.confirm_args, client, output).await
     }
 }

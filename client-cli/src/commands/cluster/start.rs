@@ -4,7 +4,7 @@ use hearth_client::cluster::{ClusterStatus, Member};
 use hearth_client::endpoint::{Endpoint, is_loopback};
 
 /// The first client port tried for a new node when none is specified.
-const HTTP_PORT: u16 = 8080;
+const DEFAULT_HTTP_PORT: u16 = 8080;
 
 /// A node that is being added to the cluster.
 pub(super) struct NewNode<'a> {
@@ -21,7 +21,7 @@ pub(super) struct NewNode<'a> {
 
 /// Returns the command that issues the node's TLS credentials. It must be run on the machine that
 /// holds the CAs.
-pub(super) fn issue_command(node: &NewNode<'_>) -> String {
+pub(super) fn issue_credentials_command(node: &NewNode<'_>) -> String {
     format!("hearth security issue {}={}", node.name, node.peer.host())
 }
 
@@ -31,8 +31,8 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     let join: Vec<&str> = joinable_members(cluster)
         .map(|member| member.peer.as_str())
         .collect();
-    let mut words = vec!["hearthd".to_owned()];
-    let mut flag = |name: &str, value: &str| words.extend([format!("--{name}"), value.to_owned()]);
+    let mut args = vec!["hearthd".to_owned()];
+    let mut flag = |name: &str, value: &str| args.extend([format!("--{name}"), value.to_owned()]);
     if node.is_secured {
         // The flags that follow override this file.
         flag("config", &format!("{}/hearthd.toml", node.name));
@@ -60,16 +60,16 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
         flag("data-dir", &format!("hearth-data-{}", node.name));
         flag("peer-listen", &peer);
         flag("http-listen", &http);
-        return words.join(" ");
+        return args.join(" ");
     }
     flag("peer-listen", &format!("0.0.0.0:{port}"));
     flag("peer-advertise", &peer);
     flag("http-listen", &format!("0.0.0.0:{http_port}"));
     flag("http-advertise", &http);
     if !node.is_secured {
-        words.extend(["--insecure", "--no-auth"].map(str::to_owned));
+        args.extend(["--insecure", "--no-auth"].map(str::to_owned));
     }
-    words.join(" ")
+    args.join(" ")
 }
 
 /// Returns the members that a new node can join through.
@@ -91,7 +91,7 @@ pub(super) fn cannot_reach_members(node: &NewNode<'_>, cluster: &ClusterStatus) 
     !is_loopback(node.peer.host()) && joinable_members(cluster).all(is_local)
 }
 
-/// Returns the first port, starting at [`HTTP_PORT`], that no member on `host` uses for clients.
+/// Returns the first port, starting at [`DEFAULT_HTTP_PORT`], that no member on `host` uses for clients.
 fn free_http_port(host: &str, cluster: &ClusterStatus) -> u16 {
     let http = cluster
         .members
@@ -100,14 +100,14 @@ fn free_http_port(host: &str, cluster: &ClusterStatus) -> u16 {
     let same_host =
         http.filter(|http| http.host() == host || is_loopback(http.host()) && is_loopback(host));
     let taken: Vec<u16> = same_host.map(|http| http.port()).collect();
-    (HTTP_PORT..=u16::MAX)
+    (DEFAULT_HTTP_PORT..=u16::MAX)
         .find(|port| !taken.contains(port))
-        .unwrap_or(HTTP_PORT)
+        .unwrap_or(DEFAULT_HTTP_PORT)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{NewNode, issue_command, start_command};
+    use super::{NewNode, issue_credentials_command, start_command};
 
     #[test]
     fn start_command_matches_cluster_security() {
@@ -130,7 +130,7 @@ mod tests {
         let expected =
             format!("hearthd --config n4/hearthd.toml --name n4 --join host1:7080 {addresses}");
         assert_eq!(start_command(&node(true), &cluster), expected);
-        assert_eq!(issue_command(&node(true)), "hearth security issue n4=host4");
+        assert_eq!(issue_credentials_command(&node(true)), "hearth security issue n4=host4");
         let expected =
             format!("hearthd --name n4 --join host1:7080 {addresses} --insecure --no-auth");
         assert_eq!(start_command(&node(false), &cluster), expected);

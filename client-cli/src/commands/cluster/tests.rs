@@ -61,7 +61,7 @@ fn rejection(code: &str, detail: &str, risk: Option<&str>) -> Reply {
     }
 }
 
-fn status(level: u16, levels: &[Option<u16>], host: &str) -> Reply {
+fn status_reply(level: u16, levels: &[Option<u16>], host: &str) -> Reply {
     let member = |(levels, id): (&Option<u16>, u64)| {
         json!({"id": id, "name": format!("n{id}"), "role": "voter", "awaited": false, "state": "follower",
             "peer": format!("{host}{id}:7080"), "version": levels.map(|_| "0.1.0"), "level_max": levels})
@@ -94,14 +94,14 @@ fn cases() -> Vec<(&'static str, Vec<Reply>)> {
             "add n4 --peer host4:7080 --yes",
             vec![
                 change_reply("add n4", &three, &with_fourth),
-                status(5, &all, "host"),
+                status_reply(5, &all, "host"),
             ],
         ),
         (
             "add n4 --peer host4:7080 --http host4:80 --learner --yes -o json",
             vec![
                 change_reply("add n4", &three, &with_fourth),
-                status(5, &all, "host"),
+                status_reply(5, &all, "host"),
             ],
         ),
         (
@@ -116,7 +116,7 @@ fn cases() -> Vec<(&'static str, Vec<Reply>)> {
             "replace n3 n4 --peer 127.0.0.4:7080 --yes",
             vec![
                 change_reply("replace n3 by n4", &three, &with_fourth),
-                status(5, &all, "127.0.0."),
+                status_reply(5, &all, "127.0.0."),
             ],
         ),
         (
@@ -231,14 +231,14 @@ fn cases() -> Vec<(&'static str, Vec<Reply>)> {
         (
             "upgrade",
             vec![
-                status(4, &all, "host"),
+                status_reply(4, &all, "host"),
                 change_reply("upgrade", &three, &three),
             ],
         ),
         (
             "upgrade",
             vec![
-                status(4, &[Some(5), Some(4), None], "host"),
+                status_reply(4, &[Some(5), Some(4), None], "host"),
                 rejection(
                     "level_too_low",
                     "n2, n3: unreachable or running an older release",
@@ -249,7 +249,7 @@ fn cases() -> Vec<(&'static str, Vec<Reply>)> {
         (
             "upgrade -o json",
             vec![
-                status(5, &[Some(5)], "host"),
+                status_reply(5, &[Some(5)], "host"),
                 rejection(
                     "pointless_change",
                     "the cluster is already at the latest feature level, 5",
@@ -278,7 +278,7 @@ async fn output_matches_transcript() {
     for (line, replies) in cases() {
         transcript.add(&format!("cluster {line}"), replies).await;
     }
-    transcript.compare("cluster/transcript.txt", include_str!("transcript.txt"));
+    transcript.assert_matches_golden("cluster/transcript.txt", include_str!("transcript.txt"));
 }
 
 #[test]

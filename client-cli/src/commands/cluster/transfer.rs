@@ -30,11 +30,11 @@ impl Transfer {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         // Choose the target on the client, so that the confirmation prompt can name it.
         let to = match self.to {
-            None if !self.confirm_args.yes => successor(&client.cluster().await?),
+            None if !self.confirm_args.yes => choose_transfer_target(&client.cluster().await?),
             to => to,
         };
-        let Some(changed) = apply_change(
-            &MembershipChange::Transfer(to),
+        let Some(response) = apply_change(
+            &MembershipChange::TransferLeadership(to),
             &self.confirm_args,
             client,
             output,
@@ -44,10 +44,10 @@ impl Transfer {
             return Ok(());
         };
         match output.format {
-            Format::Json => output.json(&changed),
+            Format::Json => output.json(&response),
             Format::Table => output.line(&format!(
                 "\ndone: the leader is {}",
-                changed.after.leader.as_deref().unwrap_or("unknown")
+                response.after.leader.as_deref().unwrap_or("unknown")
             )),
         }
     }
@@ -55,7 +55,7 @@ impl Transfer {
 
 /// Returns the reachable voter with the longest log, excluding the leader. If there is none, the
 /// server's rejection explains why.
-fn successor(cluster: &ClusterStatus) -> Option<String> {
+fn choose_transfer_target(cluster: &ClusterStatus) -> Option<String> {
     let voters = cluster
         .members
         .iter()

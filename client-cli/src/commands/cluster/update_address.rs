@@ -8,7 +8,7 @@ use super::change::{ConfirmArgs, apply_and_report};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
-/// Updates the address of a member that cannot announce it itself.
+/// Manually updates a member's address.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "A node announces its addresses automatically when it starts. Use this command \

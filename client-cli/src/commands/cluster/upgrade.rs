@@ -11,7 +11,7 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
 /// The risk that `--commit` accepts implicitly.
-const NO_DOWNGRADE: &str = "no-downgrade";
+const NO_DOWNGRADE_RISK: &str = "no-downgrade";
 
 /// Shows whether the cluster's feature level can be raised, and raises it with --commit.
 #[derive(Debug, clap::Args)]
@@ -56,7 +56,7 @@ impl Upgrade {
             let confirm_args = ConfirmArgs {
                 dry_run: false,
                 yes: self.yes,
-                force: Some(NO_DOWNGRADE.to_owned()),
+                force: Some(NO_DOWNGRADE_RISK.to_owned()),
             };
             return match apply_and_report(&MembershipChange::Upgrade, &confirm_args, client, output)
                 .await
@@ -74,10 +74,10 @@ impl Upgrade {
         }
         let cluster = client.cluster().await?;
         let reason = match client
-            .change_members(
+            .change_membership(
                 &MembershipChange::Upgrade,
                 ChangeMode::DryRun,
-                Some(NO_DOWNGRADE),
+                Some(NO_DOWNGRADE_RISK),
             )
             .await
         {
@@ -129,19 +129,19 @@ fn print_status(
         cluster.members.iter().map(row).collect(),
     )?;
     output.line("")?;
-    let newest = cluster
+    let highest_level = cluster
         .members
         .iter()
         .filter_map(|member| member.level_max)
         .max()
         .unwrap_or(cluster.level);
-    if newest > cluster.level {
+    if highest_level > cluster.level {
         output.line(&format!(
             "the cluster is at feature level {}",
             cluster.level
         ))?;
         output.line(&format!(
-            "feature level {newest} is available: see the release notes for details"
+            "feature level {highest_level} is available: see the release notes for details"
         ))?;
     }
     match reason {

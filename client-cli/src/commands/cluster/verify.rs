@@ -33,9 +33,9 @@ impl Verify {
                 verification.members.iter().map(row).collect(),
             )?;
             output.line("")?;
-            let is_bad = verification.has_mismatch();
+            let has_mismatch = verification.has_mismatch();
             let summary = output.paint(
-                if is_bad { Colour::Red } else { Colour::Green },
+                if has_mismatch { Colour::Red } else { Colour::Green },
                 summary(&verification),
             );
             output.line(&format!(
@@ -85,14 +85,14 @@ mod tests {
     use crate::commands::tests::{hearth, stdout_of};
     use crate::support::failure::Failure;
 
-    const DIFFERENT: &str = r#"{"equal":false,"complete":true,"revision":77,"members":[
+    const MISMATCH_RESPONSE: &str = r#"{"equal":false,"complete":true,"revision":77,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},
 {"id":2,"name":"n2","finding":"differs","hash":"00000000000000ab","detail":"out of service: replace this member"},
 {"id":3,"name":"n3","finding":"equal","hash":"00000000000000aa","detail":null}]}"#;
 
     #[tokio::test]
     async fn mismatch_is_printed_and_fails_command() {
-        let server = MockServer::start(vec![json(DIFFERENT)]).await;
+        let server = MockServer::start(vec![json(MISMATCH_RESPONSE)]).await;
         let (text, result) = hearth(&server.endpoint.to_string(), &["cluster", "verify"]).await;
         assert!(matches!(result, Err(Failure::Reported)), "{result:?}");
         let expected = "\

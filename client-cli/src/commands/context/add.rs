@@ -10,7 +10,7 @@ use crate::support::connection::ConnectionArgs;
 use crate::support::context_file::{Context, Contexts};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::private_files::absolute;
+use crate::support::private_files::absolute_path;
 
 /// Saves a cluster's endpoints and credentials as a named context.
 ///
@@ -59,7 +59,7 @@ impl Add {
             );
             return Err(Failure::Failed(message));
         }
-        let to_absolute = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
+        let to_absolute = |path: &Option<PathBuf>| path.as_deref().map(absolute_path).transpose();
         let context = Context {
             endpoints: connection.endpoints.clone(),
             ca: to_absolute(&connection.ca)?,

@@ -4,7 +4,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use crate::commands::tests::{Transcript, run_parsed, without_environment};
+use crate::commands::tests::{Transcript, run_parsed, parser_without_env};
 use crate::support::context_file::Contexts;
 use crate::usage::parse;
 
@@ -13,7 +13,7 @@ async fn output_matches_transcript() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("hearth/contexts.toml");
     let mut transcript = Transcript {
-        contexts: Some(file.clone()),
+        contexts_path: Some(file.clone()),
         ..Transcript::default()
     };
     for line in [
@@ -37,7 +37,7 @@ async fn output_matches_transcript() {
     ] {
         transcript.add(line, Vec::new()).await;
     }
-    transcript.compare("context/transcript.txt", include_str!("transcript.txt"));
+    transcript.assert_matches_golden("context/transcript.txt", include_str!("transcript.txt"));
 
     let text = fs::read_to_string(&file).unwrap();
     assert_eq!(
@@ -75,10 +75,10 @@ async fn stores_absolute_paths() {
         "--key",
         "k",
     ];
-    let mut cli = parse(without_environment(), args).unwrap();
+    let mut cli = parse(parser_without_env(), args).unwrap();
     cli.connection.contexts = Some(file.clone());
     run_parsed(cli).await.2.unwrap();
-    let context = Contexts::read(&file).unwrap().take(None).unwrap().unwrap();
+    let context = Contexts::read(&file).unwrap().into_context(None).unwrap().unwrap();
     let cwd = std::env::current_dir().unwrap();
     assert_eq!(
         (context.ca, context.key),

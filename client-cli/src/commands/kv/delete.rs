@@ -4,7 +4,7 @@ use clap::ArgGroup;
 use hearth_client::client::Client;
 use hearth_client::kv;
 use hearth_client::kv::Condition;
-use hearth_client::list::{List, PAGE_KEYS_MAX};
+use hearth_client::list::{ListOptions, PAGE_KEYS_MAX};
 use serde::Serialize;
 
 use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
@@ -58,7 +58,7 @@ struct DeletePrefixOutput<'a> {
 impl Delete {
     /// Deletes the key or prefix and prints the result.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let client = &self.fencing.apply(client)?;
+        let client = &self.fencing.fenced_client(client)?;
         match (&self.key, &self.prefix) {
             (Some(key), _) => self.delete_key(key, client, output).await,
             (None, Some(prefix)) => self.delete_prefix(prefix, client, output).await,
@@ -72,9 +72,9 @@ impl Delete {
         client: &Client,
         output: &mut Output<'_>,
     ) -> Result<(), Failure> {
-        let options = kv::Delete {
+        let options = kv::DeleteOptions {
             only_if: self.if_match,
-            idempotency_key: Some(self.idempotency.key()),
+            idempotency_key: Some(self.idempotency.key_or_random()),
         };
         if !client.kv_delete(key, &options).await? {
             return Err(Failure::KeyNotFound(key.to_owned()));
@@ -98,7 +98,7 @@ impl Delete {
             confirm(&delete_prompt(prefix, client).await?)?;
         }
         let result = client
-            .kv_delete_prefix(prefix, Some(&self.idempotency.key()))
+            .kv_delete_prefix(prefix, Some(&self.idempotency.key_or_random()))
             .await?;
         match output.format {
             Format::Json => output.json(&DeletePrefixOutput {
@@ -111,12 +111,12 @@ impl Delete {
     }
 }
 
-/// Builds a prompt such as `Delete the 3 keys that begin with "a/"?`.
+/// Builds a prompt such as `Delete the 3 keys that verb with "a/"?`.
 async fn delete_prompt(prefix: &str, client: &Client) -> Result<String, Failure> {
-    let list = List {
+    let list = ListOptions {
         prefix: prefix.to_owned(),
-        page_keys: Some(PAGE_KEYS_MAX),
-        ..List::default()
+        page_keys_max: Some(PAGE_KEYS_MAX),
+        ..ListOptions::default()
     };
     let page = client.kv_list(&list).await?;
     if page.next.is_some() {
@@ -126,12 +126,12 @@ async fn delete_prompt(prefix: &str, client: &Client) -> Result<String, Failure>
         ));
     }
     let count = format_key_count(page.items.len() as u64);
-    let begin = if page.items.len() == 1 {
+    let verb = if page.items.len() == 1 {
         "begins"
     } else {
         "begin"
     };
-    Ok(format!("Delete the {count} that {begin} with {prefix:?}?"))
+    Ok(format!("Delete the {count} that {verb} with {prefix:?}?"))
 }
 
 fn format_key_count(count: u64) -> String {

@@ -6,10 +6,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 
-use crate::support::text::{format_size, printable};
+use crate::support::text::{format_size, escape_control_chars};
 
 /// Maximum number of characters of a value shown in a table.
-const TEXT_CHARS_MAX: usize = 60;
+const PREVIEW_CHARS_MAX: usize = 60;
 
 /// A value in JSON output: text if it is valid UTF-8, otherwise base64. Both fields are omitted if
 /// there is no value.
@@ -41,12 +41,12 @@ impl<'a> ValueOutput<'a> {
 }
 
 /// Formats a value for a table: truncated text, or the size of a binary value.
-pub(super) fn preview(bytes: &[u8]) -> String {
+pub(super) fn preview_value(bytes: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return format!("({}, binary)", format_size(bytes.len() as u64));
     };
-    let mut truncated: String = printable(&text.chars().take(TEXT_CHARS_MAX).collect::<String>());
-    if text.chars().nth(TEXT_CHARS_MAX).is_some() {
+    let mut truncated: String = escape_control_chars(&text.chars().take(PREVIEW_CHARS_MAX).collect::<String>());
+    if text.chars().nth(PREVIEW_CHARS_MAX).is_some() {
         truncated.push('…');
     }
     truncated
@@ -59,17 +59,17 @@ pub(super) fn to_millis(time: Option<Duration>) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::preview;
+    use super::preview_value;
 
     #[test]
     fn abbreviates_long_and_binary_values() {
-        assert_eq!(preview(b"text"), "text");
-        assert_eq!(preview("é\n".as_bytes()), "é\\n");
-        assert_eq!(preview("é".repeat(60).as_bytes()), "é".repeat(60));
+        assert_eq!(preview_value(b"text"), "text");
+        assert_eq!(preview_value("é\n".as_bytes()), "é\\n");
+        assert_eq!(preview_value("é".repeat(60).as_bytes()), "é".repeat(60));
         assert_eq!(
-            preview("é".repeat(61).as_bytes()),
+            preview_value("é".repeat(61).as_bytes()),
             format!("{}…", "é".repeat(60))
         );
-        assert_eq!(preview(&[0xff; 2048]), "(2.0 KiB, binary)");
+        assert_eq!(preview_value(&[0xff; 2048]), "(2.0 KiB, binary)");
     }
 }

@@ -26,10 +26,9 @@ const LINE_BYTES_MAX: u64 = 8 << 20;
 /// Conventional exit code of a process terminated by Ctrl-C.
 const EXIT_INTERRUPTED: u8 = 130;
 /// JSON size of an operation, excluding its key, value and content type.
-const OPERATION_BYTES: usize = 200;
+const OPERATION_OVERHEAD_BYTES: usize = 200;
 
-/// Writes keys from JSON lines in the format of `hearth kv export`. Continues if a node fails.
-/// After any other error, prints the line from which to resume.
+/// Writes keys from JSON lines in the format of `hearth kv export`. Fails over to another node if one fails. After any other error, prints the line from which to resume.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Each line is an object with key and either value (text) or value_base64, and \
@@ -76,7 +75,7 @@ struct ImportLine {
 
 impl ImportLine {
     /// Parses a line. Returns the operation and its approximate size as JSON.
-    fn parse(text: &[u8], keep: bool) -> Result<(Operation, usize), String> {
+    fn parse(text: &[u8], skip_existing: bool) -> Result<(Operation, usize), String> {
         let line: Self = serde_json::from_slice(text).map_err(|error| {
             // The parser sees a single line, so its line number is meaningless.
             let reason = error.to_string().replace("at line 1 column", "at column");
@@ -95,7 +94,7 @@ impl ImportLine {
             _ => return Err("expected exactly one of value and value_base64".to_owned()),
         };
         let text_bytes = 6 * line.key.len() + 2 * line.content_type.as_ref().map_or(0, String::len);
-        let bytes = OPERATION_BYTES + text_bytes + value.len().div_ceil(3) * 4;
+        let bytes = OPERATION_OVERHEAD_BYTES + text_bytes + value.len().div_ceil(3) * 4;
         let mut operation = Operation::put(line.key, value);
         if let Some(content_type) = line.content_type {
             operation = operation.content_type(content_type);
@@ -104,7 +103,7 @@ impl ImportLine {
             // A key that is about to expire must still get a TTL.
             operation = operation.ttl(Duration::from_millis(ms.max(1)));
         }
-        if keep {
+        if skip_existing {
             operation = operation.only_if(Condition::Absent);
         }
         Ok((operation, bytes))
@@ -122,16 +121,16 @@ struct PendingBatch {
 /// Progress of the import.
 #[derive(Default)]
 struct Progress {
-    set: u64,
-    kept: u64,
+    imported: u64,
+    skipped: u64,
     /// All lines up to and including this one have been imported.
-    line: u64,
+    last_line: u64,
 }
 
 impl Import {
     /// Reads and sends all lines.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let client = &self.fencing.apply(client)?;
+        let client = &self.fencing.fenced_client(client)?;
         let name = self.file.display().to_string();
         let (source, length): (Box<dyn Read>, Option<u64>) = if name == "-" {
             (Box::new(io::stdin()), None)
@@ -145,15 +144,15 @@ impl Import {
         let bar = length.map_or_else(ProgressBar::hidden, ProgressBar::new);
         bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
         let mut progress = Progress {
-            line: self.after_line,
+            last_line: self.after_line,
             ..Progress::default()
         };
         let sent = tokio::select! {
-            sent = self.send(client, BufReader::new(source), &bar, &mut progress) => sent,
+            sent = self.import_lines(client, BufReader::new(source), &bar, &mut progress) => sent,
             _ = tokio::signal::ctrl_c() => Err(Failure::Exit(EXIT_INTERRUPTED)),
         };
         bar.finish_and_clear();
-        let Progress { set, kept, line } = progress;
+        let Progress { imported: set, skipped: kept, last_line: line } = progress;
         if let Err(error) = sent {
             output.note(&format!(
                 "{set} keys were set; resume with --after-line {line}"
@@ -169,7 +168,7 @@ impl Import {
         }
     }
 
-    async fn send(
+    async fn import_lines(
         &self,
         client: &Client,
         mut source: impl BufRead,
@@ -177,14 +176,14 @@ impl Import {
         progress: &mut Progress,
     ) -> Result<(), Failure> {
         let (mut batch, mut text) = (PendingBatch::default(), Vec::new());
-        for number in 1u64.. {
+        for line_number in 1u64.. {
             text.clear();
             let read = source
                 .by_ref()
                 .take(LINE_BYTES_MAX)
                 .read_until(b'\n', &mut text);
             let read = read
-                .map_err(|error| Failure::Failed(format!("cannot read line {number}: {error}")))?;
+                .map_err(|error| Failure::Failed(format!("cannot read line {line_number}: {error}")))?;
             if read == 0 {
                 break;
             }
@@ -192,24 +191,24 @@ impl Import {
             if read as u64 == LINE_BYTES_MAX && text.last() != Some(&b'\n') {
                 batch.send(client, progress).await?;
                 return Err(Failure::Failed(format!(
-                    "line {number}: longer than {LINE_BYTES_MAX} bytes"
+                    "line {line_number}: longer than {LINE_BYTES_MAX} bytes"
                 )));
             }
-            if number <= self.after_line || text.trim_ascii().is_empty() {
+            if line_number <= self.after_line || text.trim_ascii().is_empty() {
                 continue;
             }
             let (operation, bytes) = match ImportLine::parse(&text, self.keep) {
                 Ok(read) => read,
                 Err(reason) => {
                     batch.send(client, progress).await?;
-                    return Err(Failure::Failed(format!("line {number}: {reason}")));
+                    return Err(Failure::Failed(format!("line {line_number}: {reason}")));
                 }
             };
             if batch.operations.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {
                 batch.send(client, progress).await?;
             }
             batch.operations.push(operation);
-            batch.lines.push(number);
+            batch.lines.push(line_number);
             batch.bytes += bytes;
         }
         batch.send(client, progress).await
@@ -227,9 +226,8 @@ impl PendingBatch {
         if operations.is_empty() {
             return Ok(());
         }
-        // One invalid operation makes the node reject the entire request. Resend the operations
-        // before it.
-        let mut invalid = None;
+        // One invalid operation makes the node reject the entire request. In that case, resend only the operations that precede it.
+        let mut validation_error = None;
         let results = loop {
             let batch_error = match client
                 .batch(&operations, Some(&IdempotencyKey::random()))
@@ -239,11 +237,11 @@ impl PendingBatch {
                 Err(error) => error,
             };
             let Some((index, reason)) =
-                rejected_operation(&batch_error).filter(|_| invalid.is_none())
+                rejected_operation(&batch_error).filter(|_| validation_error.is_none())
             else {
                 return Err(strip_idempotency_key(batch_error).into());
             };
-            invalid = lines
+            validation_error = lines
                 .get(index)
                 .map(|line| format!("line {line}: {reason}"));
             operations.truncate(index);
@@ -255,19 +253,19 @@ impl PendingBatch {
         for (result, line) in results.into_iter().zip(lines) {
             match result {
                 BatchOpResult::Failed { code, .. } if code == "precondition_failed" => {
-                    progress.kept += 1
+                    progress.skipped += 1
                 }
                 result => match line_failure(line, result) {
                     Some(failed) => _ = first_failure.get_or_insert(failed),
-                    None => progress.set += 1,
+                    None => progress.imported += 1,
                 },
             }
             if first_failure.is_none() {
-                progress.line = line;
+                progress.last_line = line;
             }
         }
         first_failure
-            .or(invalid.map(Failure::Failed))
+            .or(validation_error.map(Failure::Failed))
             .map_or(Ok(()), Err)
     }
 }
@@ -356,12 +354,12 @@ mod tests {
             outcome: Outcome::Unknown,
         };
         for failed in [Failure::from(timed_out), line_failure(7, unknown).unwrap()] {
-            let text = report.text(&failed);
+            let text = report.format_failure(&failed);
             assert!(
                 text.contains(r#""outcome":"unknown""#) && !text.contains("idempotency"),
                 "{text}"
             );
-            assert_eq!(report.code(&failed), 4);
+            assert_eq!(report.exit_code_for(&failed), 4);
         }
     }
 

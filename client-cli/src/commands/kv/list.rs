@@ -5,10 +5,10 @@ use hearth_client::list;
 use hearth_client::list::{Item, PAGE_KEYS_MAX};
 use serde::Serialize;
 
-use super::format::{ValueOutput, preview, to_millis};
+use super::format::{ValueOutput, preview_value, to_millis};
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
-use crate::support::output::{Columns, Format, Output};
+use crate::support::output::{StreamingTable, Format, Output};
 use crate::support::text::{format_size, format_ttl};
 
 /// Lists keys in byte order.
@@ -72,15 +72,15 @@ impl List {
         let page_keys = u16::try_from(remaining)
             .unwrap_or(PAGE_KEYS_MAX)
             .min(PAGE_KEYS_MAX);
-        let mut paginator = client.kv_paginate(list::List {
+        let mut paginator = client.kv_paginate(list::ListOptions {
             prefix: self.prefix,
             after: self.after,
-            page_keys: Some(page_keys),
+            page_keys_max: Some(page_keys),
             values: self.values,
             reverse: self.reverse,
             consistency: self.read_args.consistency(),
         });
-        let mut table = Columns::new([
+        let mut table = StreamingTable::new([
             "KEY",
             "REVISION",
             "CREATED",
@@ -92,7 +92,7 @@ impl List {
         if output.format == Format::Table && !self.values {
             table.hide_last();
         }
-        let mut last = None;
+        let mut last_key = None;
         while let Some(page) = paginator.next_page().await? {
             let mut items = page.items;
             let is_truncated = remaining < items.len() as u64;
@@ -105,12 +105,12 @@ impl List {
             } else {
                 write_page(&items, &mut table, output)?;
             }
-            last = items.pop().map(|item| item.key).or(last);
+            last_key = items.pop().map(|item| item.key).or(last_key);
             if remaining == 0 && (is_truncated || page.next.is_some()) {
-                output.finish()?;
+                output.flush()?;
                 output.note(&format!(
                     "more keys are available: continue with --after {:?}, or use --all",
-                    last.unwrap_or_default()
+                    last_key.unwrap_or_default()
                 ));
                 break;
             }
@@ -125,13 +125,13 @@ impl List {
 fn write_key(key: &str, output: &mut Output<'_>) -> Result<(), Failure> {
     match output.format {
         Format::Json => output.json(&key),
-        Format::Table => output.key(key),
+        Format::Table => output.write_key(key),
     }
 }
 
 fn write_page(
     items: &[Item],
-    table: &mut Columns<7>,
+    table: &mut StreamingTable<7>,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
     match output.format {
@@ -162,6 +162,6 @@ fn row(item: &Item) -> [String; 7] {
         format_size(item.size),
         format_ttl(item.expires_in),
         item.content_type.clone().unwrap_or_default(),
-        item.value.as_deref().map(preview).unwrap_or_default(),
+        item.value.as_deref().map(preview_value).unwrap_or_default(),
     ]
 }

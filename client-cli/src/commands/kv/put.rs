@@ -61,13 +61,13 @@ struct PutOutput<'a> {
 impl Put {
     /// Reads the value, stores it, and prints the new revision.
     pub async fn run(mut self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let client = &self.fencing.apply(client)?;
+        let client = &self.fencing.fenced_client(client)?;
         let bytes = self.read_value()?;
         let content_type = self
             .content_type
             .take()
             .unwrap_or_else(|| guess_content_type(&bytes).to_owned());
-        let options = kv::Put {
+        let options = kv::PutOptions {
             content_type: Some(content_type),
             ttl: self.ttl,
             only_if: if self.if_absent {
@@ -75,7 +75,7 @@ impl Put {
             } else {
                 self.if_match
             },
-            idempotency_key: Some(self.idempotency.key()),
+            idempotency_key: Some(self.idempotency.key_or_random()),
         };
         let written =
             client

@@ -5,7 +5,7 @@ use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, problem};
 use crate::commands::tests::{hearth, hearth_with_stderr, stdout_of};
 use crate::support::failure::Failure;
 
-fn value(bytes: &[u8]) -> Reply {
+fn value_reply(bytes: &[u8]) -> Reply {
     let headers = vec![
         "ETag: \"5\"".to_owned(),
         "Content-Type: text/plain".to_owned(),
@@ -15,14 +15,14 @@ fn value(bytes: &[u8]) -> Reply {
 
 #[tokio::test]
 async fn kv_get_prints_value() {
-    assert_eq!(stdout_of(value(b"text"), &["kv", "get", "k"]).await, "text");
+    assert_eq!(stdout_of(value_reply(b"text"), &["kv", "get", "k"]).await, "text");
     assert_eq!(
-        stdout_of(value(b"text"), &["kv", "get", "k", "-o", "json"]).await,
+        stdout_of(value_reply(b"text"), &["kv", "get", "k", "-o", "json"]).await,
         "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":4,\"value\":\"text\"}\n\
          "
     );
     assert_eq!(
-        stdout_of(value(&[0, 255]), &["kv", "get", "k", "-o", "json"]).await,
+        stdout_of(value_reply(&[0, 255]), &["kv", "get", "k", "-o", "json"]).await,
         "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":2,\"value_base64\":\"AP8=\"}\n\
          "
     );
@@ -33,11 +33,11 @@ async fn kv_get_writes_a_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("value");
     let file = path.to_str().unwrap();
-    let text = stdout_of(value(&[0, 255]), &["kv", "get", "k", "--out-file", file]).await;
+    let text = stdout_of(value_reply(&[0, 255]), &["kv", "get", "k", "--out-file", file]).await;
     assert_eq!(text, format!("wrote 2 bytes of revision 5 to {file}\n"));
     assert_eq!(std::fs::read(&path).unwrap(), [0, 255]);
     let text = stdout_of(
-        value(b"x"),
+        value_reply(b"x"),
         &["kv", "get", "k", "--out-file", file, "-o", "json"],
     )
     .await;
@@ -46,7 +46,7 @@ async fn kv_get_writes_a_file() {
         "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":1}\n"
     );
     assert_eq!(
-        stdout_of(value(b"x"), &["kv", "get", "k", "--out-file", "-"]).await,
+        stdout_of(value_reply(b"x"), &["kv", "get", "k", "--out-file", "-"]).await,
         "x"
     );
 }
@@ -143,12 +143,12 @@ async fn kv_get_sends_consistency_and_prints_ttl() {
         let reply = if args.starts_with("age") {
             json("[]")
         } else {
-            value(b"x")
+            value_reply(b"x")
         };
         let server = MockServer::start(vec![reply]).await;
         let args: Vec<&str> = args.split(' ').collect();
         hearth(&server.endpoint.to_string(), &args).await.1.unwrap();
-        assert_eq!(server.lines(), [line]);
+        assert_eq!(server.request_lines(), [line]);
     }
     let headers = vec![
         "ETag: \"5\"".to_owned(),
@@ -241,7 +241,7 @@ async fn sends_preconditions_and_ttl() {
         let server = MockServer::start(vec![failed]).await;
         let args: Vec<&str> = args.split(' ').collect();
         let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
-        assert_eq!((text.as_str(), server.lines()), ("", vec![line.to_owned()]));
+        assert_eq!((text.as_str(), server.request_lines()), ("", vec![line.to_owned()]));
         assert!(
             server.requests()[0].headers.contains(&header.to_owned()),
             "{:?}",
@@ -272,7 +272,7 @@ async fn if_absent_reports_existing_key() {
         result.unwrap_err().to_string(),
         "key \"lease\" already exists (revision 6)"
     );
-    assert_eq!(server.lines(), ["PUT /v1/kv/lease?ttl=500ms"]);
+    assert_eq!(server.request_lines(), ["PUT /v1/kv/lease?ttl=500ms"]);
     assert!(
         server.requests()[0]
             .headers
@@ -293,7 +293,7 @@ async fn kv_delete_prefix_prompts_and_prints_count() {
     assert_eq!(stdout_of(deleted_reply(2), &json_args).await, expected);
 
     // Tests have no terminal.
-    let server = MockServer::start(vec![page(&["a/1"], Some("a/1"))]).await;
+    let server = MockServer::start(vec![page_reply(&["a/1"], Some("a/1"))]).await;
     let (_, result) = hearth(&server.endpoint.to_string(), &args[..4]).await;
     let Err(Failure::Usage(text)) = result else {
         panic!("{result:?}")
@@ -305,10 +305,10 @@ async fn kv_delete_prefix_prompts_and_prints_count() {
             "{question} Cannot ask for confirmation because stdin is not a terminal: pass --yes"
         )
     );
-    assert_eq!(server.lines(), ["GET /v1/kv?prefix=a%2F&limit=1000"]);
+    assert_eq!(server.request_lines(), ["GET /v1/kv?prefix=a%2F&limit=1000"]);
 }
 
-fn page(keys: &[&str], next: Option<&str>) -> Reply {
+fn page_reply(keys: &[&str], next: Option<&str>) -> Reply {
     let items: Vec<serde_json::Value> = keys
         .iter()
         .map(|key| {
@@ -321,7 +321,7 @@ fn page(keys: &[&str], next: Option<&str>) -> Reply {
 
 #[tokio::test]
 async fn kv_list_prints_table() {
-    let server = MockServer::start(vec![page(&["a", "long/key"], Some("long/key"))]).await;
+    let server = MockServer::start(vec![page_reply(&["a", "long/key"], Some("long/key"))]).await;
     let (text, notes, result) = hearth_with_stderr(
         &server.endpoint.to_string(),
         &["kv", "list", "--limit", "2"],
@@ -338,7 +338,7 @@ long/key  12        3        2.0 KiB              text/plain
         notes,
         "hearth: more keys are available: continue with --after \"long/key\", or use --all\n"
     );
-    assert_eq!(server.lines(), ["GET /v1/kv?prefix=&limit=2"]);
+    assert_eq!(server.request_lines(), ["GET /v1/kv?prefix=&limit=2"]);
 }
 
 #[tokio::test]
@@ -346,29 +346,29 @@ async fn kv_list_paginates_up_to_limit() {
     for (args, replies, keys, has_more) in [
         (
             &["--limit", "3"][..],
-            vec![page(&["a", "b", "c"], None)],
+            vec![page_reply(&["a", "b", "c"], None)],
             "abc",
             false,
         ),
         (
             &["--limit", "3"],
-            vec![page(&["a", "b"], Some("b")), page(&["c", "d"], None)],
+            vec![page_reply(&["a", "b"], Some("b")), page_reply(&["c", "d"], None)],
             "abc",
             true,
         ),
         (
             &["--limit", "3"],
-            vec![page(&["a", "b"], Some("b")), page(&["c"], None)],
+            vec![page_reply(&["a", "b"], Some("b")), page_reply(&["c"], None)],
             "abc",
             false,
         ),
         (
             &["--all"],
-            vec![page(&["a", "b"], Some("b")), page(&["c", "d"], None)],
+            vec![page_reply(&["a", "b"], Some("b")), page_reply(&["c", "d"], None)],
             "abcd",
             false,
         ),
-        (&["--all"], vec![page(&[], None)], "", false),
+        (&["--all"], vec![page_reply(&[], None)], "", false),
     ] {
         let server = MockServer::start(replies).await;
         let args = [&["kv", "list", "-o", "json"], args].concat();
@@ -394,7 +394,7 @@ async fn kv_list_paginates_up_to_limit() {
 
 #[tokio::test]
 async fn kv_list_keys_only() {
-    let keys = || page(&["a", "long/key"], None);
+    let keys = || page_reply(&["a", "long/key"], None);
     assert_eq!(
         stdout_of(keys(), &["kv", "list", "--keys-only"]).await,
         "a\nlong/key\n"
@@ -460,7 +460,7 @@ get     h     no such key
     let (_, result) = hearth(&server.endpoint.to_string(), &args).await;
     let expected = "then[1]: unknown variant `cas`, expected one of `put`, `delete`, `get`, `add`";
     assert_eq!(result.unwrap_err().to_string(), expected);
-    assert!(server.lines().is_empty());
+    assert!(server.request_lines().is_empty());
     let (_, result) = hearth(
         &server.endpoint.to_string(),
         &["kv", "txn", "/no/such/file"],
@@ -532,7 +532,7 @@ async fn kv_watch_prints_one_json_line_per_event() {
 "#;
     assert_eq!(text, expected);
     assert_eq!(
-        server.lines(),
+        server.request_lines(),
         ["GET /v1/watch?prefix=a%2F&after=5&values=false"]
     );
 }

@@ -6,7 +6,7 @@ use hearth_client::client::Client;
 use hearth_client::txn;
 use hearth_client::txn::{TxnOpResult, TxnResponse};
 
-use super::format::preview;
+use super::format::preview_value;
 use super::input::read_input;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs};
 use crate::support::failure::Failure;
@@ -46,30 +46,30 @@ pub struct Txn {
 impl Txn {
     /// Reads and validates the transaction, applies it, and prints the results.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let client = &self.fencing.apply(client)?;
+        let client = &self.fencing.fenced_client(client)?;
         let txn = txn::Txn::from_json(&read_input(&self.file)?)?;
-        let applied = client.txn(&txn, Some(&self.idempotency.key())).await?;
+        let response = client.txn(&txn, Some(&self.idempotency.key_or_random())).await?;
         if output.format == Format::Json {
-            return output.json(&applied);
+            return output.json(&response);
         }
-        output.line(&summary(&applied))?;
-        if applied.results.is_empty() {
+        output.line(&summary(&response))?;
+        if response.results.is_empty() {
             return Ok(());
         }
         output.table(
             ["OP", "KEY", "RESULT"],
-            applied.results.iter().map(row).collect(),
+            response.results.iter().map(row).collect(),
         )
     }
 }
 
-fn summary(applied: &TxnResponse) -> String {
-    let branch = if applied.succeeded {
+fn summary(response: &TxnResponse) -> String {
+    let branch = if response.succeeded {
         "conditions met: applied `then`"
     } else {
         "conditions not met: applied `else`"
     };
-    format!("{branch}, revision {}", applied.revision)
+    format!("{branch}, revision {}", response.revision)
 }
 
 fn row(op_result: &TxnOpResult) -> [String; 3] {
@@ -103,7 +103,7 @@ fn row(op_result: &TxnOpResult) -> [String; 3] {
         } => (
             "get",
             key,
-            format!("revision {}: {}", stored.revision, preview(&stored.value)),
+            format!("revision {}: {}", stored.revision, preview_value(&stored.value)),
         ),
     };
     [op.to_owned(), key.clone(), result]

@@ -7,10 +7,10 @@ use hearth_client::client::Client;
 use hearth_client::watch::{Change, Event, WatchOptions, WatchUpdate};
 use serde::Serialize;
 
-use super::format::{ValueOutput, preview, to_millis};
+use super::format::{ValueOutput, preview_value, to_millis};
 use crate::support::duration;
 use crate::support::failure::Failure;
-use crate::support::output::{Columns, Format, Output};
+use crate::support::output::{StreamingTable, Format, Output};
 use crate::support::text::format_size;
 
 /// Streams every change to keys with a prefix, in revision order and exactly once. Stop it with
@@ -77,21 +77,21 @@ impl Watch {
             ..WatchOptions::default()
         });
         let mut table =
-            Columns::new(["REVISION", "EVENT", "KEY", "VALUE"]).with_min_widths([8, 6, 32, 0]);
-        let (mut remaining, mut was_lost) = (self.limit, false);
+            StreamingTable::new(["REVISION", "EVENT", "KEY", "VALUE"]).with_min_widths([8, 6, 32, 0]);
+        let (mut remaining, mut is_reconnecting) = (self.limit, false);
         let mut interrupted = pin!(tokio::signal::ctrl_c());
         while remaining != Some(0) {
-            let step = tokio::select! {
-                step = watch.next() => step?,
+            let update = tokio::select! {
+                update = watch.next() => update?,
                 signal = &mut interrupted => return Ok(signal?),
             };
-            match step {
+            match update {
                 WatchUpdate::Event(event) => {
                     write_event(&event, &mut table, output)?;
                     remaining = remaining.map(|remaining| remaining - 1);
                 }
-                WatchUpdate::Opened { endpoint, .. } if was_lost => {
-                    was_lost = false;
+                WatchUpdate::Opened { endpoint, .. } if is_reconnecting => {
+                    is_reconnecting = false;
                     output.note(&format!("reconnected to {endpoint}"));
                 }
                 // Print the header to show that the watch has started.
@@ -100,14 +100,14 @@ impl Watch {
                 }
                 WatchUpdate::Opened { .. } => {}
                 WatchUpdate::Disconnected { endpoint, reason } => {
-                    was_lost = true;
-                    let after = watch.last_id().unwrap_or("now");
+                    is_reconnecting = true;
+                    let after = watch.last_event_id().unwrap_or("now");
                     output.note(&format!(
                         "lost connection to {endpoint}: {reason}; resuming after {after}"
                     ));
                 }
             }
-            output.finish()?;
+            output.flush()?;
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl Watch {
 
 fn write_event(
     event: &Event,
-    table: &mut Columns<4>,
+    table: &mut StreamingTable<4>,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
     match output.format {
@@ -133,14 +133,14 @@ fn event_name(change: &Change) -> &'static str {
 }
 
 fn event_output(event: &Event) -> EventOutput<'_> {
-    let set = match &event.change {
-        Change::Put(set) => Some(PutEventOutput {
-            created: set.created,
-            created_revision: set.created_revision,
-            content_type: set.content_type.as_deref(),
-            size: set.size,
-            expires_in_ms: to_millis(set.expires_in),
-            value: ValueOutput::new(set.value.as_deref()),
+    let put = match &event.change {
+        Change::Put(put) => Some(PutEventOutput {
+            created: put.created,
+            created_revision: put.created_revision,
+            content_type: put.content_type.as_deref(),
+            size: put.size,
+            expires_in_ms: to_millis(put.expires_in),
+            value: ValueOutput::new(put.value.as_deref()),
         }),
         Change::Delete | Change::Expire => None,
     };
@@ -149,16 +149,16 @@ fn event_output(event: &Event) -> EventOutput<'_> {
         id: &event.id,
         key: &event.key,
         revision: event.revision,
-        set,
+        set: put,
     }
 }
 
 fn row(event: &Event) -> [String; 4] {
     let value = match &event.change {
-        Change::Put(set) => set
+        Change::Put(put) => put
             .value
             .as_deref()
-            .map_or_else(|| format!("({})", format_size(set.size)), preview),
+            .map_or_else(|| format!("({})", format_size(put.size)), preview_value),
         Change::Delete | Change::Expire => String::new(),
     };
     [

@@ -11,7 +11,7 @@ use rcgen::{
 };
 
 use super::certificate::Certificate;
-use super::secret::random;
+use super::secret::random_bytes;
 use crate::support::failure::Failure;
 
 /// Amount by which new certificates are backdated, so that machines with slow clocks accept them
@@ -19,7 +19,7 @@ use crate::support::failure::Failure;
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 
 /// A certificate authority.
-pub(super) struct Authority {
+pub(super) struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     /// Expiry of the CA. Issued certificates expire no later, because they could not be verified
     /// afterwards.
@@ -52,23 +52,23 @@ pub(super) enum Subject<'a> {
 }
 
 impl Validity {
-    /// Returns a validity period that lasts for `time` from now.
-    pub(super) fn from_now(time: Duration) -> Self {
+    /// Returns a validity period that ends `lifetime` from now.
+    pub(super) fn from_now(lifetime: Duration) -> Self {
         let now = SystemTime::now();
         Self {
             not_before: now - CLOCK_SKEW_MAX,
-            not_after: now + time,
+            not_after: now + lifetime,
         }
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a new CA and its self-signed certificate.
     pub(super) fn create(
         name: &str,
         validity: Validity,
     ) -> Result<(Self, IssuedCertificate), Failure> {
-        let mut params = params(Vec::new(), validity)?;
+        let mut params = base_params(Vec::new(), validity)?;
         params.distinguished_name.push(DnType::CommonName, name);
         // By default, a certificate cannot sign others. A path length of 0 forbids intermediate
         // CAs: none is needed, and a stolen node key cannot be used to create one.
@@ -93,7 +93,7 @@ impl Authority {
 
     /// Loads the CA whose key is `NAME.key` in `dir`. During a CA rotation, `NAME.crt` may also
     /// contain other certificates.
-    pub(super) fn read(dir: &Path, name: &str) -> Result<Self, Failure> {
+    pub(super) fn load(dir: &Path, name: &str) -> Result<Self, Failure> {
         let (key_file, file) = (
             dir.join(format!("{name}.key")),
             dir.join(format!("{name}.crt")),
@@ -133,7 +133,7 @@ impl Authority {
 
     /// Generates a key and signs a certificate for it. The certificate expires no later than this
     /// CA.
-    pub(super) fn sign(
+    pub(super) fn issue(
         &self,
         subject: Subject<'_>,
         validity: Validity,
@@ -142,7 +142,7 @@ impl Authority {
             not_after: validity.not_after.min(self.not_after),
             ..validity
         };
-        let mut params = params(subject.names(), validity)?;
+        let mut params = base_params(subject.alt_names(), validity)?;
         params
             .distinguished_name
             .push(DnType::CommonName, subject.name());
@@ -189,7 +189,7 @@ impl Subject<'_> {
     }
 
     /// Returns the subject alternative names. A client has none, because it accepts no connections.
-    fn names(&self) -> Vec<String> {
+    fn alt_names(&self) -> Vec<String> {
         let mut names = match self {
             Self::Client { .. } => return Vec::new(),
             Self::Peer { node } => return vec![(*node).to_owned()],
@@ -205,7 +205,7 @@ impl Subject<'_> {
 }
 
 /// Returns the parameters shared by all certificates, overriding rcgen's defaults.
-fn params(names: Vec<String>, validity: Validity) -> Result<CertificateParams, Failure> {
+fn base_params(names: Vec<String>, validity: Validity) -> Result<CertificateParams, Failure> {
     let mut params = CertificateParams::new(names).map_err(signing_error)?;
     // The default is 1975 to 4096, which would keep a stolen key valid forever.
     let date = |time: SystemTime| {
@@ -215,7 +215,7 @@ fn params(names: Vec<String>, validity: Validity) -> Result<CertificateParams, F
     // The default is a hash of the key, so two certificates for one key would share a serial number
     // and TLS libraries would reject the second. Use 16 random bytes, with the first one nonzero
     // and positive.
-    let mut serial = random::<16>()?;
+    let mut serial = random_bytes::<16>()?;
     serial[0] = (serial[0] & 0x7f) | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     // The default is "rcgen self signed cert".

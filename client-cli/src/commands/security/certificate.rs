@@ -19,7 +19,7 @@ pub(super) struct Certificate {
     /// `ca`, `server` or `peer`, or the role of a client.
     pub(super) role: String,
     /// The DNS names and IP addresses that the certificate is valid for.
-    pub(super) names: Vec<String>,
+    pub(super) alt_names: Vec<String>,
     /// Expiry time.
     pub(super) not_after: SystemTime,
     /// The raw subject public key.
@@ -40,7 +40,7 @@ impl Certificate {
             let der = der.map_err(|error| invalid(error.to_string()))?;
             let (_, parsed) = x509_parser::parse_x509_certificate(&der)
                 .map_err(|error| invalid(error.to_string()))?;
-            let (subject, names, role) = (common_name(&parsed), names(&parsed), role(&parsed));
+            let (subject, names, role) = (common_name(&parsed), alt_names(&parsed), role(&parsed));
             // An expiry before 1970 is treated as the epoch, which is also in the past.
             let not_after =
                 u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or_default();
@@ -49,7 +49,7 @@ impl Certificate {
             Ok(Self {
                 common_name: subject,
                 role,
-                names,
+                alt_names: names,
                 not_after,
                 public_key,
                 der: der.clone(),
@@ -86,7 +86,7 @@ fn role(certificate: &X509Certificate<'_>) -> String {
     }
 }
 
-fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
+fn alt_names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else {
         return Vec::new();
     };
@@ -96,14 +96,14 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
         .iter()
         .filter_map(|name| match name {
             GeneralName::DNSName(name) => Some((*name).to_owned()),
-            GeneralName::IPAddress(octets) => address(octets).map(|address| address.to_string()),
+            GeneralName::IPAddress(octets) => parse_ip_address(octets).map(|address| address.to_string()),
             _ => None,
         });
     formatted.collect()
 }
 
 /// Parses a 4-byte IPv4 or 16-byte IPv6 address.
-fn address(octets: &[u8]) -> Option<IpAddr> {
+fn parse_ip_address(octets: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from))
         .ok()

@@ -8,7 +8,7 @@ use hearth_client::tokens::Role;
 use serde::Serialize;
 
 use super::DIR;
-use super::authority::{Authority, Subject, Validity};
+use super::authority::{CertificateAuthority, Subject, Validity};
 use super::revoke::is_revoked;
 use crate::support::arguments::{name, role_parser};
 use crate::support::failure::Failure;
@@ -63,7 +63,7 @@ fn client_name(text: &str) -> Result<String, String> {
 impl Client {
     /// Signs the certificate and writes it with its key.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
-        let (dir, name) = (private_files::absolute(&self.dir)?, self.name);
+        let (dir, name) = (private_files::absolute_path(&self.dir)?, self.name);
         if is_revoked(&dir, &name) {
             return Err(Failure::Failed(format!(
                 "certificates named {name} are revoked. Choose another name"
@@ -73,10 +73,10 @@ impl Client {
             name: &name,
             role: self.role,
         };
-        let signed =
-            Authority::read(&dir, "ca")?.sign(subject, Validity::from_now(self.valid_for))?;
-        signed.write(&dir, &name)?;
-        let expiry = signed
+        let issued =
+            CertificateAuthority::load(&dir, "ca")?.issue(subject, Validity::from_now(self.valid_for))?;
+        issued.write(&dir, &name)?;
+        let expiry = issued
             .not_after
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();

@@ -9,11 +9,11 @@ use hearth_client::tokens::Role;
 use serde::Serialize;
 
 use super::DIR;
-use super::authority::{Authority, Subject, Validity};
+use super::authority::{CertificateAuthority, Subject, Validity};
 use super::node::{
-    Authorities, Node, NodeAddresses, NodeLocation, Peers, configure, copy_shared_files,
+    Authorities, Node, NodeAddresses, NodeLocation, Peers, write_config, copy_shared_files,
 };
-use super::secret::{CertificateEntry, TOKEN_FILE_COMMENT, TokenFile, hex, random, secret, token};
+use super::secret::{CertificateEntry, TOKEN_FILE_COMMENT, TokenFile, hex, random_bytes, generate_secret, generate_token};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::shell_quote;
@@ -22,8 +22,7 @@ use crate::support::{duration, private_files};
 /// Name of the initial token and client certificate.
 const ADMIN: &str = "admin";
 
-/// Generates everything a new cluster needs to run on a network: CAs, certificates, a peer secret,
-/// an admin token, and a configuration directory for each node.
+/// Generates the security files for a new multi-host cluster: CAs, certificates, a peer secret, an admin token, and a configuration directory for each node.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example: hearth security init n1=10.0.0.1,node1.example n2=10.0.0.2 \
@@ -95,7 +94,7 @@ impl Init {
             )));
         }
         check_install_dir(self.install_dir.as_deref())?;
-        let dir = private_files::absolute(&self.dir)?;
+        let dir = private_files::absolute_path(&self.dir)?;
         if dir.symlink_metadata().is_ok() {
             let path = dir.display();
             let message = format!(
@@ -120,19 +119,19 @@ impl Init {
     /// Generates all files in `dir`.
     fn generate(&self, dir: &Path) -> Result<Vec<NodeAddresses>, Failure> {
         // Distinguishes the CAs of different clusters in browsers and in `security show`.
-        let cluster = hex(&random::<4>()?);
+        let ca_suffix = hex(&random_bytes::<4>()?);
         let (validity, ca_validity) = (
             Validity::from_now(self.valid_for),
             Validity::from_now(self.ca_valid_for),
         );
-        let (http, ca) = Authority::create(&format!("Hearth CA {cluster}"), ca_validity)?;
-        let (peer, peer_ca) = Authority::create(&format!("Hearth peer CA {cluster}"), ca_validity)?;
+        let (http, ca) = CertificateAuthority::create(&format!("Hearth CA {ca_suffix}"), ca_validity)?;
+        let (peer, peer_ca) = CertificateAuthority::create(&format!("Hearth peer CA {ca_suffix}"), ca_validity)?;
         let authorities = Authorities { http, peer };
         ca.write(dir, "ca")?;
         peer_ca.write(dir, "peer-ca")?;
         authorities
             .http
-            .sign(
+            .issue(
                 Subject::Client {
                     name: ADMIN,
                     role: Role::Admin,
@@ -141,7 +140,7 @@ impl Init {
             )?
             .write(dir, ADMIN)?;
 
-        let (token, entry) = token(ADMIN, Role::Admin)?;
+        let (token, entry) = generate_token(ADMIN, Role::Admin)?;
         let certificate = vec![CertificateEntry {
             name: ADMIN.to_owned(),
             role: Role::Admin,
@@ -157,16 +156,16 @@ impl Init {
             &format!("{TOKEN_FILE_COMMENT}{tokens}"),
         )?;
         private_files::write(&dir.join("admin.token"), &format!("{token}\n"))?;
-        private_files::write(&dir.join("peer.secret"), &format!("{}\n", secret()?))?;
+        private_files::write(&dir.join("peer.secret"), &format!("{}\n", generate_secret()?))?;
 
         let mut members = Vec::new();
         for node in &self.nodes {
-            authorities.certify(node, dir, validity)?;
+            authorities.issue_node_certificates(node, dir, validity)?;
             copy_shared_files(&node.name, dir)?;
             members.push(node.assign_addresses(&members));
         }
         for member in &members {
-            configure(
+            write_config(
                 member,
                 Peers::Initial(&members),
                 dir,

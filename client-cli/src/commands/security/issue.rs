@@ -10,7 +10,7 @@ use super::DIR;
 use super::authority::Validity;
 use super::init::{NodeOutput, check_install_dir};
 use super::node::{
-    Authorities, Node, NodeAddresses, NodeLocation, Peers, configure, configured_install_dir,
+    Authorities, Node, NodeAddresses, NodeLocation, Peers, write_config, configured_install_dir,
     configured_nodes, copy_shared_files, is_configured,
 };
 use crate::support::failure::Failure;
@@ -61,18 +61,18 @@ impl Issue {
     /// Writes the node directories and prints the next steps.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         check_install_dir(self.install_dir.as_deref())?;
-        let dir = private_files::absolute(&self.dir)?;
+        let dir = private_files::absolute_path(&self.dir)?;
         let (authorities, validity) =
             (Authorities::read(&dir)?, Validity::from_now(self.valid_for));
-        let mut known = configured_nodes(&dir)?;
+        let mut known_nodes = configured_nodes(&dir)?;
         let install_dir = self
             .install_dir
             .clone()
             .or_else(|| configured_install_dir(&dir));
         for node in &self.nodes {
-            if let Some(NodeAddresses { http, .. }) = known
+            if let Some(NodeAddresses { http, .. }) = known_nodes
                 .get(&node.name)
-                .filter(|addresses| !node.covers(&addresses.http))
+                .filter(|addresses| !node.certificate_covers(&addresses.http))
             {
                 return Err(Failure::Failed(format!(
                     "{} advertises {http}, which the new certificate would not cover. Add that \
@@ -83,7 +83,7 @@ impl Issue {
         }
         let mut issued = Vec::new();
         for node in &self.nodes {
-            let server = authorities.certify(node, &dir, validity)?;
+            let server = authorities.issue_node_certificates(node, &dir, validity)?;
             let location = NodeLocation::new(&node.name, &dir, install_dir.as_deref());
             let is_new = !is_configured(&node.name, &dir);
             if is_new {
@@ -92,9 +92,9 @@ impl Issue {
                     "if you edited tokens.toml on the running nodes, copy that file to the new \
                      node",
                 );
-                let members: Vec<NodeAddresses> = known.values().cloned().collect();
+                let members: Vec<NodeAddresses> = known_nodes.values().cloned().collect();
                 let addresses = node.assign_addresses(&members);
-                configure(&addresses, Peers::Existing(&members), &dir, &location)?;
+                write_config(&addresses, Peers::Existing(&members), &dir, &location)?;
                 if members.is_empty() {
                     let file = dir.join(&node.name);
                     output.note(&format!(
@@ -103,7 +103,7 @@ impl Issue {
                         file.display()
                     ));
                 }
-                known.insert(node.name.clone(), addresses);
+                known_nodes.insert(node.name.clone(), addresses);
             }
             let node = NodeOutput {
                 name: node.name.clone(),

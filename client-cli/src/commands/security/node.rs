@@ -9,7 +9,7 @@ use hearth_client::endpoint::is_loopback;
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
-use super::authority::{Authority, IssuedCertificate, Subject, Validity};
+use super::authority::{CertificateAuthority, IssuedCertificate, Subject, Validity};
 use crate::support::arguments::name;
 use crate::support::failure::Failure;
 use crate::support::private_files;
@@ -23,7 +23,7 @@ const CONFIG_FILE: &str = "hearthd.toml";
 /// Files that are copied to every node from the directory created by `security init`.
 const SHARED_FILES: [&str; 4] = ["ca.crt", "peer-ca.crt", "peer.secret", "tokens.toml"];
 /// The `[security]` settings, and the files in a node's directory that they refer to.
-const FILES: [(&str, &str); 5] = [
+const SECURITY_FILES: [(&str, &str); 5] = [
     ("tls_cert", "server.crt"),
     ("tls_key", "server.key"),
     ("client_ca", "ca.crt"),
@@ -31,17 +31,17 @@ const FILES: [(&str, &str); 5] = [
     ("peer_secret", "peer.secret"),
 ];
 /// The settings that can replace `peer_secret`.
-const PEER_FILES: [(&str, &str); 3] = [
+const PEER_TLS_FILES: [(&str, &str); 3] = [
     ("peer_cert", "peer.crt"),
     ("peer_key", "peer.key"),
     ("peer_ca", "peer-ca.crt"),
 ];
-/// Comment written above the commented-out [`PEER_FILES`] settings.
+/// Comment written above the commented-out [`PEER_TLS_FILES`] settings.
 const PEER_TLS_COMMENT: &str = "\n# Alternative to peer_secret; all nodes must use the same \
     method. Certificates prevent one node from impersonating\n# another, but they expire, and a \
     node with an expired certificate can no longer reach its peers.\n";
 /// Data directory of a node that is installed as a service.
-const INSTALLED_DATA: &str = "/var/lib/hearth";
+const INSTALLED_DATA_DIR: &str = "/var/lib/hearth";
 
 /// A node as specified on the command line: `n1=10.0.0.1,node1.example`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,9 +74,9 @@ pub(super) enum Peers<'a> {
 /// The two CAs of a cluster.
 pub(super) struct Authorities {
     /// Signs server and client certificates.
-    pub(super) http: Authority,
+    pub(super) http: CertificateAuthority,
     /// Signs peer certificates.
-    pub(super) peer: Authority,
+    pub(super) peer: CertificateAuthority,
 }
 
 impl Node {
@@ -108,7 +108,7 @@ impl Node {
     }
 
     /// Returns whether a certificate for this node is valid for `address`, a `host:port`.
-    pub(super) fn covers(&self, address: &str) -> bool {
+    pub(super) fn certificate_covers(&self, address: &str) -> bool {
         let host = address
             .rsplit_once(':')
             .map_or(address, |(host, _)| host)
@@ -125,9 +125,9 @@ impl Node {
     pub(super) fn assign_addresses(&self, others: &[NodeAddresses]) -> NodeAddresses {
         let host = self.hosts.first().map(String::as_str).unwrap_or_default();
         let free = |first: u16, taken: fn(&NodeAddresses) -> &str| {
-            let mut ports = (first..=u16::MAX).map(|port| address(host, port));
+            let mut ports = (first..=u16::MAX).map(|port| format_address(host, port));
             let free = ports.find(|address| others.iter().all(|other| taken(other) != address));
-            free.unwrap_or_else(|| address(host, first))
+            free.unwrap_or_else(|| format_address(host, first))
         };
         let http = free(HTTP_PORT, |other| &other.http);
         NodeAddresses {
@@ -139,7 +139,7 @@ impl Node {
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.
-fn address(host: &str, port: u16) -> String {
+fn format_address(host: &str, port: u16) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
     } else {
@@ -151,14 +151,14 @@ impl Authorities {
     /// Loads both CAs from `dir`.
     pub(super) fn read(dir: &Path) -> Result<Self, Failure> {
         Ok(Self {
-            http: Authority::read(dir, "ca")?,
-            peer: Authority::read(dir, "peer-ca")?,
+            http: CertificateAuthority::load(dir, "ca")?,
+            peer: CertificateAuthority::load(dir, "peer-ca")?,
         })
     }
 
     /// Writes the certificates and keys of `node` to its directory in `dir`, and returns the HTTPS
     /// certificate.
-    pub(super) fn certify(
+    pub(super) fn issue_node_certificates(
         &self,
         node: &Node,
         dir: &Path,
@@ -167,10 +167,10 @@ impl Authorities {
         let node_dir = dir.join(&node.name);
         private_files::create_dirs(&node_dir)?;
         let Node { name, hosts } = node;
-        let peer = self.peer.sign(Subject::Peer { node: name }, validity)?;
+        let peer = self.peer.issue(Subject::Peer { node: name }, validity)?;
         let server = self
             .http
-            .sign(Subject::Server { node: name, hosts }, validity)?;
+            .issue(Subject::Server { node: name, hosts }, validity)?;
         peer.write(&node_dir, "peer")?;
         server.write(&node_dir, "server")?;
         Ok(server)
@@ -183,7 +183,7 @@ impl Authorities {
 /// is not undone.
 pub(super) fn copy_shared_files(name: &str, dir: &Path) -> Result<(), Failure> {
     for file in SHARED_FILES {
-        let newest = copies(file, dir)?
+        let newest = find_copies(file, dir)?
             .into_iter()
             .max_by_key(|path| path.metadata().and_then(|file| file.modified()).ok());
         let from = newest.unwrap_or_else(|| dir.join(file));
@@ -198,7 +198,7 @@ pub(super) fn copy_shared_files(name: &str, dir: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the existing copies of `file` in `dir` and in its node directories.
-pub(super) fn copies(file: &str, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
+pub(super) fn find_copies(file: &str, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let node_dirs = configured_nodes(dir)?
         .into_keys()
         .map(|name| dir.join(name));
@@ -271,7 +271,7 @@ impl NodeLocation {
     /// Returns the node's data directory.
     pub(super) fn data_dir(&self) -> PathBuf {
         if self.is_installed {
-            PathBuf::from(INSTALLED_DATA)
+            PathBuf::from(INSTALLED_DATA_DIR)
         } else {
             self.dir.join("data")
         }
@@ -289,7 +289,7 @@ pub(super) fn is_configured(name: &str, dir: &Path) -> bool {
 }
 
 /// Writes a node's configuration to its directory in `dir`.
-pub(super) fn configure(
+pub(super) fn write_config(
     addresses: &NodeAddresses,
     peers: Peers<'_>,
     dir: &Path,
@@ -343,11 +343,11 @@ fn render_config(
         text.push_str(&format!("{key} = {value}\n"));
     }
     text.push_str("\n[security]\n");
-    for (key, file) in FILES {
+    for (key, file) in SECURITY_FILES {
         text.push_str(&format!("{key} = {}\n", path(location.dir.join(file))?));
     }
     text.push_str(PEER_TLS_COMMENT);
-    for (key, file) in PEER_FILES {
+    for (key, file) in PEER_TLS_FILES {
         text.push_str(&format!("# {key} = {}\n", path(location.dir.join(file))?));
     }
     Ok(text)

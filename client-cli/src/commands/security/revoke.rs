@@ -7,7 +7,7 @@ use serde::Serialize;
 use toml::{Table, Value};
 
 use super::DIR;
-use super::node::copies;
+use super::node::find_copies;
 use super::secret::TOKEN_FILE_COMMENT;
 use crate::support::arguments::name;
 use crate::support::failure::Failure;
@@ -40,11 +40,11 @@ struct RevokeOutput<'a> {
 impl Revoke {
     /// Updates the token files, and lists them.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
-        let (dir, name) = (private_files::absolute(&self.dir)?, self.name.as_str());
-        let files = copies("tokens.toml", &dir)?;
+        let (dir, name) = (private_files::absolute_path(&self.dir)?, self.name.as_str());
+        let files = find_copies("tokens.toml", &dir)?;
         let mut tables = files
             .iter()
-            .map(|file| read(file))
+            .map(|file| read_token_file(file))
             .collect::<Result<Vec<_>, _>>()?;
         let has_certificate = dir.join(format!("{name}.crt")).exists();
         let changed = tables
@@ -74,7 +74,7 @@ impl Revoke {
     }
 }
 
-fn read(file: &Path) -> Result<Table, Failure> {
+fn read_token_file(file: &Path) -> Result<Table, Failure> {
     let table = fs::read_to_string(file).map_err(|error| error.to_string());
     let table = table.and_then(|text| {
         text.parse()
@@ -116,7 +116,7 @@ fn revoke(table: &mut Table, name: &str, has_certificate: bool) -> bool {
 
 /// Returns whether the token file in `dir` revokes the client certificates called `name`.
 pub(super) fn is_revoked(dir: &Path, name: &str) -> bool {
-    let table = read(&dir.join("tokens.toml")).unwrap_or_default();
+    let table = read_token_file(&dir.join("tokens.toml")).unwrap_or_default();
     let mut entries = table
         .get("certificate")
         .and_then(Value::as_array)

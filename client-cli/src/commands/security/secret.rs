@@ -45,7 +45,7 @@ pub(super) struct TokenEntry {
 }
 
 /// Returns random bytes from the operating system.
-pub(super) fn random<const N: usize>() -> Result<[u8; N], Failure> {
+pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], Failure> {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);
     filled.map_err(|_| {
@@ -55,15 +55,15 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N], Failure> {
 }
 
 /// Generates a secret of 32 random bytes, in hexadecimal.
-pub(super) fn secret() -> Result<String, Failure> {
-    Ok(hex(&random::<32>()?))
+pub(super) fn generate_secret() -> Result<String, Failure> {
+    Ok(hex(&random_bytes::<32>()?))
 }
 
 /// Generates a token and the entry that a node stores for it.
-pub(super) fn token(name: &str, role: Role) -> Result<(String, TokenEntry), Failure> {
-    let (id, salt, secret) = (hex(&random::<8>()?), random::<16>()?, secret()?);
+pub(super) fn generate_token(name: &str, role: Role) -> Result<(String, TokenEntry), Failure> {
+    let (id, salt, secret) = (hex(&random_bytes::<8>()?), random_bytes::<16>()?, generate_secret()?);
     let token = format!("hearth_{id}_{secret}");
-    let (name, hash) = (name.to_owned(), hash(&salt, &secret));
+    let (name, hash) = (name.to_owned(), hash_secret(&salt, &secret));
     Ok((
         token,
         TokenEntry {
@@ -78,7 +78,7 @@ pub(super) fn token(name: &str, role: Role) -> Result<(String, TokenEntry), Fail
 
 /// Hashes a token secret. The secret is random and as long as the hash, so a slow password hash is
 /// unnecessary.
-pub(super) fn hash(salt: &[u8], secret: &str) -> String {
+pub(super) fn hash_secret(salt: &[u8], secret: &str) -> String {
     hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, salt), secret.as_bytes()).as_ref())
 }
 

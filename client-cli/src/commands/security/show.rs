@@ -17,7 +17,7 @@ use crate::support::text::shell_quote;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Certificates with fewer days left than this should be renewed.
-const RENEWAL_DAYS: u64 = 30;
+const RENEWAL_THRESHOLD_DAYS: u64 = 30;
 /// Names added to every server certificate besides those passed to `security issue`.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -67,11 +67,11 @@ impl Show {
         for path in &self.paths {
             let before = certificates.len();
             if path.is_dir() {
-                for file in files(path, 1)? {
-                    read(file, now, &mut certificates)?;
+                for file in find_certificate_files(path, 1)? {
+                    collect_certificates(file, now, &mut certificates)?;
                 }
             } else {
-                read(path.clone(), now, &mut certificates)?;
+                collect_certificates(path.clone(), now, &mut certificates)?;
             }
             if certificates.len() == before {
                 return Err(Failure::Failed(format!(
@@ -118,7 +118,7 @@ impl Show {
 
 /// Lists the files in `dir` that may contain certificates, sorted by name, descending at most
 /// `depth` levels.
-fn files(dir: &Path, depth: usize) -> Result<Vec<PathBuf>, Failure> {
+fn find_certificate_files(dir: &Path, depth: usize) -> Result<Vec<PathBuf>, Failure> {
     let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", dir.display()));
     let entries = fs::read_dir(dir)
         .map_err(read_error)?
@@ -134,14 +134,14 @@ fn files(dir: &Path, depth: usize) -> Result<Vec<PathBuf>, Failure> {
                     .is_some_and(|extension| extension == "crt" || extension == "pem")
             }));
         } else if depth > 0 {
-            found.extend(files(&path, depth - 1)?);
+            found.extend(find_certificate_files(&path, depth - 1)?);
         }
     }
     Ok(found)
 }
 
 /// Appends the certificates in `file` to `statuses`.
-fn read(
+fn collect_certificates(
     file: PathBuf,
     now: SystemTime,
     statuses: &mut Vec<CertificateStatus>,
@@ -181,7 +181,7 @@ impl CertificateStatus {
         let Certificate {
             common_name,
             role,
-            names,
+            alt_names: names,
             ..
         } = &self.certificate;
         let days_left = self.days_left.unwrap_or_default();
@@ -200,7 +200,7 @@ impl CertificateStatus {
         let Certificate {
             common_name: subject,
             role,
-            names,
+            alt_names: names,
             ..
         } = &self.certificate;
         [
@@ -216,7 +216,7 @@ impl CertificateStatus {
             match self.days_left {
                 _ if self.is_revoked => "REVOKED".to_owned(),
                 None => "EXPIRED".to_owned(),
-                Some(days) if days < RENEWAL_DAYS => format!("{days} !"),
+                Some(days) if days < RENEWAL_THRESHOLD_DAYS => format!("{days} !"),
                 Some(days) => days.to_string(),
             },
         ]
@@ -225,13 +225,13 @@ impl CertificateStatus {
     /// Returns the renewal command if renewal is due, for certificates created by `security issue`
     /// or `security client`.
     fn renewal_command(&self) -> Option<String> {
-        if self.is_revoked || self.days_left.is_some_and(|days| days >= RENEWAL_DAYS) {
+        if self.is_revoked || self.days_left.is_some_and(|days| days >= RENEWAL_THRESHOLD_DAYS) {
             return None;
         }
         let Certificate {
             common_name: subject,
             role,
-            names,
+            alt_names: names,
             ..
         } = &self.certificate;
         let dir = |path: Option<&Path>| match path?.to_str()? {

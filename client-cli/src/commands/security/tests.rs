@@ -15,30 +15,30 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tempfile::TempDir;
 
-use super::authority::{Authority, Subject, Validity};
+use super::authority::{CertificateAuthority, Subject, Validity};
 use super::certificate::Certificate;
 use super::node::Node;
-use super::secret::{TokenFile, hash};
-use crate::commands::tests::{Transcript, run_parsed, without_environment};
+use super::secret::{TokenFile, hash_secret};
+use crate::commands::tests::{Transcript, run_parsed, parser_without_env};
 use crate::support::failure::Failure;
 use crate::usage::parse;
 
 /// Runs `hearth security LINE --dir DIR`. Returns the output and the result.
-async fn security(line: &str, dir: &Path) -> (String, Result<(), Failure>) {
+async fn run_security(line: &str, dir: &Path) -> (String, Result<(), Failure>) {
     let dir = dir.to_str().unwrap();
     let args = ["hearth", "security"]
         .into_iter()
         .chain(line.split(' '))
         .chain(["--dir", dir]);
-    let (stdout, notes, result) = run_parsed(parse(without_environment(), args).unwrap()).await;
+    let (stdout, notes, result) = run_parsed(parse(parser_without_env(), args).unwrap()).await;
     (stdout + &notes, result)
 }
 
 /// Runs `security init` in a temporary directory. Returns the guard and the generated directory.
-async fn initialized(line: &str) -> (TempDir, std::path::PathBuf) {
+async fn init_temp_dir(line: &str) -> (TempDir, std::path::PathBuf) {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("s");
-    security(line, &dir).await.1.unwrap();
+    run_security(line, &dir).await.1.unwrap();
     (root, dir)
 }
 
@@ -81,7 +81,7 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 
 /// Returns whether a client that trusts `ca` accepts `file` as the certificate of the server
 /// `name`.
-fn is_server(dir: &Path, file: &str, ca: &str, name: &str) -> bool {
+fn is_valid_server_cert(dir: &Path, file: &str, ca: &str, name: &str) -> bool {
     let verifier =
         rustls::client::WebPkiServerVerifier::builder_with_provider(roots(dir, ca), provider());
     let name = ServerName::try_from(name).unwrap();
@@ -98,7 +98,7 @@ fn is_server(dir: &Path, file: &str, ca: &str, name: &str) -> bool {
 }
 
 /// Returns whether a server that trusts `ca` accepts `file` as a client certificate.
-fn is_client(dir: &Path, file: &str, ca: &str) -> bool {
+fn is_valid_client_cert(dir: &Path, file: &str, ca: &str) -> bool {
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(dir, ca), provider())
         .build()
         .unwrap();
@@ -109,7 +109,7 @@ fn is_client(dir: &Path, file: &str, ca: &str) -> bool {
 
 #[tokio::test]
 async fn init_creates_expected_files_with_owner_only_modes() {
-    let (_root, dir) = initialized("init n1=10.0.0.1,node1.example n2=10.0.0.2").await;
+    let (_root, dir) = init_temp_dir("init n1=10.0.0.1,node1.example n2=10.0.0.2").await;
     let top_level = "admin.crt admin.key admin.token ca.crt ca.key n1 n2 peer-ca.crt peer-ca.key \
         peer.secret tokens.toml";
     let node = "ca.crt hearthd.toml peer-ca.crt peer.crt peer.key peer.secret server.crt \
@@ -144,7 +144,7 @@ async fn init_creates_expected_files_with_owner_only_modes() {
         secret.trim().len() == 64 && secret.trim().bytes().all(|digit| digit.is_ascii_hexdigit())
     );
 
-    let (_, result) = security("init n1=10.0.0.1", &dir).await;
+    let (_, result) = run_security("init n1=10.0.0.1", &dir).await;
     assert!(
         result
             .unwrap_err()
@@ -155,7 +155,7 @@ async fn init_creates_expected_files_with_owner_only_modes() {
 
 #[tokio::test]
 async fn certificates_are_valid_only_for_their_purpose() {
-    let (_root, dir) = initialized("init n1=10.0.0.1,node1.example n2=::2").await;
+    let (_root, dir) = init_temp_dir("init n1=10.0.0.1,node1.example n2=::2").await;
     for name in [
         "10.0.0.1",
         "node1.example",
@@ -164,23 +164,23 @@ async fn certificates_are_valid_only_for_their_purpose() {
         "127.0.0.1",
         "::1",
     ] {
-        assert!(is_server(&dir, "n1/server.crt", "ca.crt", name), "{name}");
+        assert!(is_valid_server_cert(&dir, "n1/server.crt", "ca.crt", name), "{name}");
     }
-    assert!(is_server(&dir, "n2/server.crt", "ca.crt", "::2"));
-    assert!(!is_server(&dir, "n1/server.crt", "ca.crt", "n2"));
-    assert!(!is_server(&dir, "n1/server.crt", "peer-ca.crt", "n1"));
+    assert!(is_valid_server_cert(&dir, "n2/server.crt", "ca.crt", "::2"));
+    assert!(!is_valid_server_cert(&dir, "n1/server.crt", "ca.crt", "n2"));
+    assert!(!is_valid_server_cert(&dir, "n1/server.crt", "peer-ca.crt", "n1"));
     assert!(
-        !is_client(&dir, "n1/server.crt", "ca.crt"),
+        !is_valid_client_cert(&dir, "n1/server.crt", "ca.crt"),
         "a server certificate must not work as a client credential"
     );
 
     assert!(
-        is_server(&dir, "n1/peer.crt", "peer-ca.crt", "n1")
-            && is_client(&dir, "n1/peer.crt", "peer-ca.crt")
+        is_valid_server_cert(&dir, "n1/peer.crt", "peer-ca.crt", "n1")
+            && is_valid_client_cert(&dir, "n1/peer.crt", "peer-ca.crt")
     );
-    assert!(!is_server(&dir, "n1/peer.crt", "peer-ca.crt", "localhost"));
+    assert!(!is_valid_server_cert(&dir, "n1/peer.crt", "peer-ca.crt", "localhost"));
 
-    assert!(is_client(&dir, "admin.crt", "ca.crt") && !is_client(&dir, "admin.crt", "peer-ca.crt"));
+    assert!(is_valid_client_cert(&dir, "admin.crt", "ca.crt") && !is_valid_client_cert(&dir, "admin.crt", "peer-ca.crt"));
     let load = |file: &str| {
         Certificate::parse_all(read(&dir, file).as_bytes(), &dir)
             .unwrap()
@@ -214,7 +214,7 @@ async fn certificates_are_valid_only_for_their_purpose() {
 
 #[tokio::test]
 async fn admin_token_matches_stored_hash() {
-    let (_root, dir) = initialized("init n1=10.0.0.1").await;
+    let (_root, dir) = init_temp_dir("init n1=10.0.0.1").await;
     let file: TokenFile = toml::from_str(&read(&dir, "tokens.toml")).unwrap();
     let [entry] = &file.token[..] else {
         panic!("{file:?}")
@@ -238,21 +238,21 @@ async fn admin_token_matches_stored_hash() {
         (id, "admin", Role::Admin)
     );
     let salt: Vec<u8> = (0..16)
-        .map(|at| u8::from_str_radix(&entry.salt[2 * at..2 * at + 2], 16).unwrap())
+        .map(|index| u8::from_str_radix(&entry.salt[2 * index..2 * index + 2], 16).unwrap())
         .collect();
-    assert_eq!(hash(&salt, secret), entry.hash);
+    assert_eq!(hash_secret(&salt, secret), entry.hash);
 }
 
 /// Test case 2 of RFC 4231, to guarantee compatibility with other implementations.
 #[test]
 fn hash_is_hmac_sha256() {
     let expected = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
-    assert_eq!(hash(b"Jefe", "what do ya want for nothing?"), expected);
+    assert_eq!(hash_secret(b"Jefe", "what do ya want for nothing?"), expected);
 }
 
 #[tokio::test]
 async fn generated_files_suffice_for_mutual_tls() {
-    let (_root, dir) = initialized("init n1=127.0.0.1").await;
+    let (_root, dir) = init_temp_dir("init n1=127.0.0.1").await;
     let clients = WebPkiClientVerifier::builder_with_provider(roots(&dir, "n1/ca.crt"), provider())
         .build()
         .unwrap();
@@ -278,7 +278,7 @@ async fn generated_files_suffice_for_mutual_tls() {
     ] {
         args.extend([format!("--{flag}"), dir.join(file).display().to_string()]);
     }
-    let (stdout, notes, result) = run_parsed(parse(without_environment(), args).unwrap()).await;
+    let (stdout, notes, result) = run_parsed(parse(parser_without_env(), args).unwrap()).await;
     result.unwrap();
     assert_eq!((stdout.as_str(), notes.as_str()), ("7\n", ""));
     let authorization = format!("authorization: Bearer {}", read(&dir, "admin.token").trim());
@@ -287,7 +287,7 @@ async fn generated_files_suffice_for_mutual_tls() {
 
 #[tokio::test]
 async fn configurations_list_all_nodes_and_files() {
-    let (_root, dir) = initialized("init n1=127.0.0.1 n2=127.0.0.1 n3=fd00::3,node3.example").await;
+    let (_root, dir) = init_temp_dir("init n1=127.0.0.1 n2=127.0.0.1 n3=fd00::3,node3.example").await;
     let table = |file: &str| toml::from_str::<toml::Table>(&read(&dir, file)).unwrap();
     let (first, second, third) = (
         table("n1/hearthd.toml"),
@@ -331,7 +331,7 @@ async fn configurations_list_all_nodes_and_files() {
             && security.len() == 8
     );
 
-    let (_root, dir) = initialized("init n1=host1 --install-dir /etc/hearth").await;
+    let (_root, dir) = init_temp_dir("init n1=host1 --install-dir /etc/hearth").await;
     let table = toml::from_str::<toml::Table>(&read(&dir, "n1/hearthd.toml")).unwrap();
     assert_eq!(
         table["security"]["tls_key"].as_str(),
@@ -345,8 +345,8 @@ async fn configurations_list_all_nodes_and_files() {
 
 #[tokio::test]
 async fn issue_adds_new_node_and_renews_existing_node() {
-    let (_root, dir) = initialized("init n1=10.0.0.1 n2=10.0.0.2").await;
-    let (text, result) = security("issue n4=10.0.0.2,n4.example", &dir).await;
+    let (_root, dir) = init_temp_dir("init n1=10.0.0.1 n2=10.0.0.2").await;
+    let (text, result) = run_security("issue n4=10.0.0.2,n4.example", &dir).await;
     result.unwrap();
     assert!(
         text.starts_with(&format!("created {}/n4, valid until ", dir.display())),
@@ -358,11 +358,11 @@ async fn issue_adds_new_node_and_renews_existing_node() {
         r#"["10.0.0.1:7080", "10.0.0.2:7080"]"#
     );
     assert_eq!(table["peer_advertise"].as_str(), Some("10.0.0.2:7081"));
-    assert!(is_server(&dir, "n4/server.crt", "ca.crt", "n4.example"));
-    assert!(is_server(&dir, "n4/peer.crt", "peer-ca.crt", "n4"));
+    assert!(is_valid_server_cert(&dir, "n4/server.crt", "ca.crt", "n4.example"));
+    assert!(is_valid_server_cert(&dir, "n4/peer.crt", "peer-ca.crt", "n4"));
 
     let before = read(&dir, "n1/server.crt");
-    let moved = security("issue n1=10.0.0.9", &dir)
+    let moved = run_security("issue n1=10.0.0.9", &dir)
         .await
         .1
         .unwrap_err()
@@ -373,7 +373,7 @@ async fn issue_adds_new_node_and_renews_existing_node() {
     );
     fs::write(dir.join("n1/tokens.toml"), "token = []").unwrap();
     fs::write(dir.join("n1/hearthd.toml"), "changed by hand").unwrap();
-    let (text, result) = security("issue n1=10.0.0.9 --valid-for 40d", &dir).await;
+    let (text, result) = run_security("issue n1=10.0.0.9 --valid-for 40d", &dir).await;
     result.unwrap();
     assert!(
         text.starts_with(&format!("renewed {}/n1 until ", dir.display())),
@@ -383,21 +383,21 @@ async fn issue_adds_new_node_and_renews_existing_node() {
     assert_eq!(read(&dir, "n1/tokens.toml"), "token = []");
     assert!(
         read(&dir, "n1/server.crt") != before
-            && is_server(&dir, "n1/server.crt", "ca.crt", "10.0.0.9")
+            && is_valid_server_cert(&dir, "n1/server.crt", "ca.crt", "10.0.0.9")
     );
 
     // During a CA rotation the file contains both CAs, and the key determines which one signs.
-    let (_other, other) = initialized("init n1=10.0.0.1").await;
+    let (_other, other) = init_temp_dir("init n1=10.0.0.1").await;
     fs::write(
         dir.join("ca.crt"),
         read(&other, "ca.crt") + &read(&dir, "ca.crt"),
     )
     .unwrap();
-    security("client reader --role read", &dir).await.1.unwrap();
+    run_security("client reader --role read", &dir).await.1.unwrap();
     fs::copy(dir.join("n4/ca.crt"), dir.join("own.crt")).unwrap();
-    assert!(is_client(&dir, "reader.crt", "own.crt"));
+    assert!(is_valid_client_cert(&dir, "reader.crt", "own.crt"));
     fs::copy(other.join("ca.key"), dir.join("peer-ca.key")).unwrap();
-    let (_, result) = security("issue n5=10.0.0.5", &dir).await;
+    let (_, result) = run_security("issue n5=10.0.0.5", &dir).await;
     let (key, file) = (dir.join("peer-ca.key"), dir.join("peer-ca.crt"));
     let expected = format!(
         "{} does not match any certificate in {}",
@@ -409,10 +409,10 @@ async fn issue_adds_new_node_and_renews_existing_node() {
 
 #[tokio::test]
 async fn revocation_applies_to_all_nodes() {
-    let (_root, dir) = initialized("init n1=10.0.0.1 n2=10.0.0.2").await;
-    assert!(security("revoke nobody", &dir).await.1.is_err());
-    security("revoke admin", &dir).await.1.unwrap();
-    security("issue n1=10.0.0.1 n3=10.0.0.3", &dir)
+    let (_root, dir) = init_temp_dir("init n1=10.0.0.1 n2=10.0.0.2").await;
+    assert!(run_security("revoke nobody", &dir).await.1.is_err());
+    run_security("revoke admin", &dir).await.1.unwrap();
+    run_security("issue n1=10.0.0.1 n3=10.0.0.3", &dir)
         .await
         .1
         .unwrap();
@@ -427,12 +427,12 @@ async fn revocation_applies_to_all_nodes() {
             expected
         );
     }
-    assert!(security("client admin --role admin", &dir).await.1.is_err());
+    assert!(run_security("client admin --role admin", &dir).await.1.is_err());
 }
 
 #[tokio::test]
 async fn show_marks_expiring_certificates_and_fails_on_expired() {
-    let (_root, dir) = initialized("init n1=10.0.0.1,node1.example").await;
+    let (_root, dir) = init_temp_dir("init n1=10.0.0.1,node1.example").await;
     let show = async |path: &Path, format: &str| {
         let args = [
             "hearth",
@@ -442,7 +442,7 @@ async fn show_marks_expiring_certificates_and_fails_on_expired() {
             "-o",
             format,
         ];
-        let (stdout, _, result) = run_parsed(parse(without_environment(), args).unwrap()).await;
+        let (stdout, _, result) = run_parsed(parse(parser_without_env(), args).unwrap()).await;
         (stdout, result)
     };
     let (text, result) = show(&dir, "table").await;
@@ -462,7 +462,7 @@ async fn show_marks_expiring_certificates_and_fails_on_expired() {
         "{text}"
     );
 
-    security("issue n1=10.0.0.1,node1.example --valid-for 20d", &dir)
+    run_security("issue n1=10.0.0.1,node1.example --valid-for 20d", &dir)
         .await
         .1
         .unwrap();
@@ -484,9 +484,9 @@ async fn show_marks_expiring_certificates_and_fails_on_expired() {
         name: "late",
         role: Role::Write,
     };
-    Authority::read(&dir, "ca")
+    CertificateAuthority::load(&dir, "ca")
         .unwrap()
-        .sign(subject, validity)
+        .issue(subject, validity)
         .unwrap()
         .write(&dir, "late")
         .unwrap();
@@ -573,5 +573,5 @@ async fn output_matches_transcript() {
     ] {
         transcript.add(line, Vec::new()).await;
     }
-    transcript.compare("security/transcript.txt", include_str!("transcript.txt"));
+    transcript.assert_matches_golden("security/transcript.txt", include_str!("transcript.txt"));
 }

@@ -18,7 +18,7 @@ pub struct List {}
 impl List {
     /// Fetches and prints the sessions.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let sessions = client.sessions().await?;
+        let sessions = client.list_sessions().await?;
         match output.format {
             Format::Json => sessions.iter().try_for_each(|session| output.json(session)),
             Format::Table => output.table(

@@ -58,5 +58,5 @@ async fn output_matches_transcript() {
     ] {
         transcript.add(line, replies).await;
     }
-    transcript.compare("session/transcript.txt", include_str!("transcript.txt"));
+    transcript.assert_matches_golden("session/transcript.txt", include_str!("transcript.txt"));
 }

@@ -25,8 +25,7 @@ pub struct Create {
     /// Role granted by the token
     #[arg(long, value_parser = role_parser())]
     pub role: Role,
-    /// Restrict the token to keys and names with this prefix; may be repeated [default: no
-    /// restriction]
+    /// Restrict the token to keys, age lists, locks and elections with this prefix; may be repeated [default: no restriction]
     #[arg(long = "prefix", value_name = "PREFIX")]
     pub prefixes: Vec<String>,
     /// Validity period, e.g. 12h or 30d [default: valid until revoked]
@@ -64,7 +63,7 @@ impl Create {
         }
         output.line(token)?;
         // Flush the token first, so that it is not lost if stderr blocks.
-        output.finish()?;
+        output.flush()?;
         let TokenOutput {
             name,
             id,

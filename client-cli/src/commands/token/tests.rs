@@ -85,7 +85,7 @@ async fn output_matches_transcript() {
     ] {
         transcript.add(line, replies).await;
     }
-    transcript.compare("token/transcript.txt", include_str!("transcript.txt"));
+    transcript.assert_matches_golden("token/transcript.txt", include_str!("transcript.txt"));
 }
 
 #[tokio::test]

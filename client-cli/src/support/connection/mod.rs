@@ -126,8 +126,7 @@ pub struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
-    /// Gives flags precedence over environment variables, even when they set the same thing through
-    /// different options.
+    /// Gives flags precedence over environment variables, even across different options: for example, `--token-file` overrides `HEARTH_TOKEN`.
     pub(crate) fn prefer_flags(&mut self, matches: &ArgMatches) {
         let is_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
         self.token_from_flag = is_flag("token");
@@ -216,7 +215,7 @@ impl ConnectionArgs {
         match (&self.contexts, &self.context) {
             (None, None) => Ok(None),
             (None, Some(name)) => Err(Failure::Usage(format!("context {name:?} not found"))),
-            (Some(file), name) => Contexts::read(file)?.take(name.as_deref()),
+            (Some(file), name) => Contexts::read(file)?.into_context(name.as_deref()),
         }
     }
 

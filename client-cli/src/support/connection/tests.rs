@@ -7,14 +7,14 @@ use std::path::Path;
 
 use hearth_client::mock_server::{MockServer, json};
 
-use crate::commands::tests::{run_parsed, without_environment};
+use crate::commands::tests::{run_parsed, parser_without_env};
 use crate::support::failure::Failure;
 use crate::usage::parse;
 
 /// Runs `hearth LINE` with the contexts in `file`.
 async fn hearth(file: &Path, line: &str) -> (String, Result<(), Failure>) {
     let mut cli = parse(
-        without_environment(),
+        parser_without_env(),
         ["hearth"].into_iter().chain(line.split(' ')),
     )
     .unwrap();

@@ -9,7 +9,7 @@ use super::{Operation, Request, Response, Violation};
 pub fn check(operations: &[Operation], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Violation> {
     let mut by_list = BTreeMap::<u32, Vec<usize>>::new();
     for (i, operation) in operations.iter().enumerate() {
-        if let Request::Append { list, .. } | Request::Ages(list) = operation.request {
+        if let Request::Append { list, .. } | Request::ListAges(list) = operation.request {
             by_list.entry(list).or_default().push(i);
         }
     }
@@ -46,7 +46,7 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
         };
         appended[position_in_list] = Some(*i);
         match operations[*i].response {
-            Response::Applied { at } => revisions[position_in_list] = Some(at),
+            Response::Applied { revision: response_revision } => revisions[position_in_list] = Some(response_revision),
             Response::Rejected => report("a rejected age is present".to_owned(), vec![*i]),
             _ => {}
         }
@@ -64,24 +64,24 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
             );
         }
     }
-    let known: Vec<_> = revisions
+    let known_revisions: Vec<_> = revisions
         .iter()
         .zip(&appended)
-        .filter_map(|(at, append)| Some(((*at)?, (*append)?)))
+        .filter_map(|(response_revision, append)| Some(((*response_revision)?, (*append)?)))
         .collect();
-    for pair in known.windows(2).filter(|pair| pair[0].0 >= pair[1].0) {
+    for pair in known_revisions.windows(2).filter(|pair| pair[0].0 >= pair[1].0) {
         report(
             "two ages are not in revision order".to_owned(),
             vec![pair[0].1, pair[1].1],
         );
     }
     for i in indexes {
-        let Response::Listed { at, ages: seen } = &operations[*i].response else {
+        let Response::Listed { revision: response_revision, ages: observed } = &operations[*i].response else {
             continue;
         };
-        if !ages.starts_with(seen) {
+        if !ages.starts_with(observed) {
             report(
-                format!("a read returned {seen:?}, which is not a prefix of {ages:?}"),
+                format!("a read returned {observed:?}, which is not a prefix of {ages:?}"),
                 vec![*i],
             );
             continue;
@@ -92,13 +92,13 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
             .enumerate()
             .find(|(position_in_list, revision)| {
                 revision
-                    .is_some_and(|revision| (revision <= *at) != (*position_in_list < seen.len()))
+                    .is_some_and(|revision| (revision <= *response_revision) != (*position_in_list < observed.len()))
             });
         if let Some((position_in_list, _)) = mismatch {
             let description = format!(
-                "a read at revision {at} returned {} ages, which does not match the list at that \
+                "a read at revision {response_revision} returned {} ages, which does not match the list at that \
                  revision",
-                seen.len()
+                observed.len()
             );
             report(
                 description,

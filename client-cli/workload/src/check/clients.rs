@@ -68,20 +68,19 @@ struct SharedCounters {
     expiring_keys: AtomicU32,
     appended: AtomicU32,
     /// Number of completed operations, for progress reporting.
-    done: Arc<AtomicU32>,
+    completed: Arc<AtomicU32>,
 }
 
-/// Runs the clients for the configured duration and returns their history. `done` counts completed
-/// operations.
+/// Runs the clients for the configured duration and returns their history. `completed` counts completed operations.
 pub async fn run(
     client: &Client,
     endpoints: &[Endpoint],
     options: &Options,
     started: Instant,
-    done: Arc<AtomicU32>,
+    completed: Arc<AtomicU32>,
 ) -> Vec<Operation> {
     let shared = Arc::new(SharedCounters {
-        done,
+        completed,
         ..SharedCounters::default()
     });
     let mut tasks = JoinSet::new();
@@ -139,7 +138,7 @@ impl Worker {
             if let (Request::Get(key), Response::Found { value, .. }) = (request, &response) {
                 self.last_observed.insert(key, *value);
             }
-            let is_done = !matches!(response, Response::Rejected | Response::Unknown);
+            let is_definite = !matches!(response, Response::Rejected | Response::Unknown);
             self.history.push(Operation {
                 client: self.number,
                 request,
@@ -147,8 +146,8 @@ impl Worker {
                 begin,
                 end,
             });
-            self.shared.done.fetch_add(1, Ordering::Relaxed);
-            if !is_done {
+            self.shared.completed.fetch_add(1, Ordering::Relaxed);
+            if !is_definite {
                 sleep(FAILURE_PAUSE).await;
             }
         }
@@ -159,8 +158,8 @@ impl Worker {
         let next = |counter: &AtomicU32| counter.fetch_add(1, Ordering::Relaxed);
         if self.options.compute {
             match self.random.random_range(0..5) {
-                0 => return Request::Sum,
-                1 => return Request::Program,
+                0 => return Request::ComputeSum,
+                1 => return Request::RunLocalProgram,
                 _ => {}
             }
         }
@@ -206,7 +205,7 @@ impl Worker {
                     age: u8::try_from(appended % AGES_PER_LIST).unwrap_or_default(),
                 }
             }
-            _ => Request::Ages(self.shared.appended.load(Ordering::Relaxed) / AGES_PER_LIST),
+            _ => Request::ListAges(self.shared.appended.load(Ordering::Relaxed) / AGES_PER_LIST),
         }
     }
 
@@ -233,18 +232,18 @@ impl Worker {
 
     /// Resends an applied write, like a client that lost the response. If it is applied again, the
     /// duplicate shows up in the watch events.
-    async fn resend(&mut self, request: Request, key: IdempotencyKey) {
+    async fn resend(&mut self, request: Request, idempotency_key: IdempotencyKey) {
         let mut endpoints = self.client.endpoints();
         let index = self.random.random_range(0..endpoints.len());
         if let (Some(endpoint), Ok(call)) =
-            (endpoints.nth(index), self.build_call(request, Some(key)))
+            (endpoints.nth(index), self.build_call(request, Some(idempotency_key)))
         {
             drop(self.client.send_to(endpoint, &call).await);
         }
     }
 
     /// Sends a request once or, with an idempotency key, retries it until its outcome is known.
-    async fn execute(&mut self, request: Request, key: Option<&IdempotencyKey>) -> Response {
+    async fn execute(&mut self, request: Request, idempotency_key: Option<&IdempotencyKey>) -> Response {
         let (deadline, mut maybe_applied) = (
             Instant::now() + self.client.options().request_timeout,
             false,
@@ -252,7 +251,7 @@ impl Worker {
         let mut endpoints = self.client.endpoints().cycle();
         let mut endpoint = &self.endpoint;
         loop {
-            let Ok(call) = self.build_call(request, key.cloned()) else {
+            let Ok(call) = self.build_call(request, idempotency_key.cloned()) else {
                 return Response::Unknown;
             };
             let result = self.client.send_to(endpoint, &call).await;
@@ -264,7 +263,7 @@ impl Worker {
                 // A rejection of this attempt does not rule out that an earlier attempt was
                 // applied.
                 Response::Rejected | Response::Unknown
-                    if maybe_applied && key.is_some() && Instant::now() < deadline =>
+                    if maybe_applied && idempotency_key.is_some() && Instant::now() < deadline =>
                 {
                     sleep(FAILURE_PAUSE).await;
                     endpoint = endpoints.next().unwrap_or(endpoint);
@@ -280,8 +279,8 @@ impl Worker {
         request: Request,
         idempotency_key: Option<IdempotencyKey>,
     ) -> Result<Call, Error> {
-        let named = |key: Key| format!("{}{key}", self.options.prefix);
-        let path = |key: Key| resource_path("/v1/kv", "key", &named(key));
+        let full_key = |key: Key| format!("{}{key}", self.options.prefix);
+        let path = |key: Key| resource_path("/v1/kv", "key", &full_key(key));
         let list = |list| list_name(&self.options.prefix, list);
         let write = |method, path| Call::write(method, path, idempotency_key.as_ref());
         let read_call = |path| {
@@ -324,9 +323,9 @@ impl Worker {
                 value,
             } => {
                 let txn = Txn::new()
-                    .then(Op::add(named(Key::Counter(from)), -1))
-                    .then(Op::add(named(Key::Counter(to)), 1))
-                    .then(Op::put(named(Key::Marker(client)), value.to_string()));
+                    .then(Op::add(full_key(Key::Counter(from)), -1))
+                    .then(Op::add(full_key(Key::Counter(to)), 1))
+                    .then(Op::put(full_key(Key::Marker(client)), value.to_string()));
                 write(Method::POST, "/v1/txn".to_owned()).json(&txn)?
             }
             Request::Append {
@@ -336,24 +335,24 @@ impl Worker {
                 let body = serde_json::json!({"name": list(list_number), "age": age});
                 write(Method::PUT, "/age".to_owned()).json(&body)?
             }
-            Request::Ages(list_number) => {
+            Request::ListAges(list_number) => {
                 read_call(resource_path("/age", "name", &list(list_number))?)
             }
-            Request::Sum => Call::get(RequestKind::Compute, "/cpu"),
-            Request::Program => Call::get(RequestKind::Write, "/local_program"),
+            Request::ComputeSum => Call::get(RequestKind::Compute, "/cpu"),
+            Request::RunLocalProgram => Call::get(RequestKind::Write, "/local_program"),
         })
     }
 }
 
 /// Interprets the HTTP response to `request`.
 fn interpret_response(request: &Request, response: &connection::HttpResponse) -> Response {
-    if let (200, Request::Sum | Request::Program) = (response.status.as_u16(), request) {
+    if let (200, Request::ComputeSum | Request::RunLocalProgram) = (response.status.as_u16(), request) {
         return response
             .json()
             .map_or(Response::Unknown, Response::Computed);
     }
     // A response without a revision cannot be checked, so it counts as a failure.
-    let Some(at) = store_revision(&response.headers) else {
+    let Some(revision) = store_revision(&response.headers) else {
         return interpret_failure(response);
     };
     let etag = || response.header(&ETAG).trim_matches('"').parse().ok();
@@ -361,24 +360,24 @@ fn interpret_response(request: &Request, response: &connection::HttpResponse) ->
         (200, Request::Get(_)) => {
             let found = etag().zip(parse_number(&response.body));
             found.map_or(Response::Unknown, |value| Response::Found {
-                at,
+                revision,
                 value: Some(value),
             })
         }
-        (404, Request::Get(_)) => Response::Found { at, value: None },
-        (200, Request::Ages(_)) => {
+        (404, Request::Get(_)) => Response::Found { revision, value: None },
+        (200, Request::ListAges(_)) => {
             match serde_json::from_slice::<Vec<(String, u8)>>(&response.body) {
                 Ok(ages) => Response::Listed {
-                    at,
+                    revision,
                     ages: ages.into_iter().map(|(_, age)| age).collect(),
                 },
                 Err(_) => Response::Unknown,
             }
         }
-        (200 | 201 | 204, _) => Response::Applied { at },
-        (404, Request::Delete(_)) => Response::ConditionFailed { at, current: None },
+        (200 | 201 | 204, _) => Response::Applied { revision },
+        (404, Request::Delete(_)) => Response::ConditionFailed { revision, current: None },
         (412, _) => Response::ConditionFailed {
-            at,
+            revision,
             current: etag(),
         },
         _ => interpret_failure(response),

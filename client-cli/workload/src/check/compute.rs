@@ -13,7 +13,7 @@ pub fn check(operations: &[Operation]) -> Vec<Violation> {
     let sums = operations
         .iter()
         .enumerate()
-        .filter(|(_, operation)| operation.request == Request::Sum);
+        .filter(|(_, operation)| operation.request == Request::ComputeSum);
     let outliers = sums.filter_map(|(i, operation)| match operation.response {
         Response::Computed(sum) if sum.abs_diff(MEAN) > DISTANCE_MAX => Some((i, sum)),
         _ => None,

@@ -22,7 +22,7 @@ pub type Lists = BTreeMap<u32, Vec<u8>>;
 
 /// Reads every list used by `operations` from every member. Returns the lists by member name, and
 /// the members that did not return all of them.
-pub(super) async fn read(
+pub(super) async fn read_from_all_members(
     client: &Client,
     endpoints: &[Endpoint],
     operations: &[Operation],
@@ -31,7 +31,7 @@ pub(super) async fn read(
     let used = operations
         .iter()
         .filter_map(|operation| match operation.request {
-            Request::Append { list, .. } | Request::Ages(list) => Some(list),
+            Request::Append { list, .. } | Request::ListAges(list) => Some(list),
             _ => None,
         });
     let members = client.cluster().await?.members;
@@ -81,14 +81,14 @@ async fn read_ages(
 ) -> Result<(String, Vec<u8>), Error> {
     let response = client.send_to(endpoint, call).await?;
     if !response.status.is_success() {
-        return Err(response.unexpected(format!("status {}", response.status)));
+        return Err(response.protocol_error(format!("status {}", response.status)));
     }
     let node = response
         .headers
         .get("hearth-node")
         .and_then(|node| node.to_str().ok());
     let node = node
-        .ok_or_else(|| response.unexpected("the response has no Hearth-Node header".to_owned()))?;
+        .ok_or_else(|| response.protocol_error("the response has no Hearth-Node header".to_owned()))?;
     let ages: Vec<(String, u8)> = response.json()?;
     Ok((
         node.to_owned(),
@@ -102,14 +102,14 @@ pub async fn remove(client: &Client, prefix: &str) -> Result<(), Error> {
     for list in 0.. {
         let name = clients::list_name(prefix, list);
         if client
-            .age_get(&name, Consistency::Linearizable)
+            .list_ages(&name, Consistency::Linearizable)
             .await?
             .is_empty()
         {
             break;
         }
         client
-            .age_delete(&name, Some(&IdempotencyKey::random()))
+            .delete_ages(&name, Some(&IdempotencyKey::random()))
             .await?;
     }
     Ok(())

@@ -82,42 +82,42 @@ pub enum Request {
         age: u8,
     },
     /// Reads an age list.
-    Ages(u32),
+    ListAges(u32),
     /// Requests a sum of random numbers from a node.
-    Sum,
+    ComputeSum,
     /// Runs a node's local program.
-    Program,
+    RunLocalProgram,
 }
 
 /// The observed revision and value of a key, or `None` if the key did not exist.
 pub type ObservedValue = Option<(u64, i64)>;
 
-/// The result of a request. Where present, `at` is the revision at which the request took effect.
+/// The result of a request. Where present, `revision` is the revision at which the request took effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Response {
     /// The write was applied.
     Applied {
         /// The revision of the write.
-        at: u64,
+        revision: u64,
     },
     /// The write changed nothing because its condition failed or the key to delete did not exist.
     ConditionFailed {
-        /// The revision that follows the state the write observed.
-        at: u64,
+        /// The revision of the rejected write. It observed the state just before this revision.
+        revision: u64,
         /// The key's actual revision, if the key exists.
         current: Option<u64>,
     },
     /// The result of reading a key.
     Found {
         /// The revision of the observed state.
-        at: u64,
+        revision: u64,
         /// The key's revision and value.
         value: ObservedValue,
     },
     /// The result of reading an age list.
     Listed {
         /// The revision of the observed state.
-        at: u64,
+        revision: u64,
         /// The complete list.
         ages: Vec<u8>,
     },
@@ -156,7 +156,7 @@ pub struct Change {
     /// Whether the key was removed because its TTL expired.
     pub is_expiry: bool,
     /// Arrival time, relative to the start of the check.
-    pub arrived: Duration,
+    pub arrived_at: Duration,
 }
 
 /// A violation of a consistency guarantee.
@@ -201,10 +201,10 @@ impl Operation {
     /// Returns the revision at which the operation took effect, if known.
     pub fn revision(&self) -> Option<u64> {
         match self.response {
-            Response::Applied { at }
-            | Response::ConditionFailed { at, .. }
-            | Response::Found { at, .. }
-            | Response::Listed { at, .. } => Some(at),
+            Response::Applied { revision }
+            | Response::ConditionFailed { revision, .. }
+            | Response::Found { revision, .. }
+            | Response::Listed { revision, .. } => Some(revision),
             Response::Computed(_) | Response::Rejected | Response::Unknown => None,
         }
     }
@@ -215,7 +215,7 @@ impl Request {
     pub fn is_write(&self) -> bool {
         !matches!(
             self,
-            Self::Get(_) | Self::Ages(_) | Self::Sum | Self::Program
+            Self::Get(_) | Self::ListAges(_) | Self::ComputeSum | Self::RunLocalProgram
         )
     }
 
@@ -245,9 +245,9 @@ impl Request {
             | Self::Get(Key::Expiring(_)) => "times to live",
             Self::Put { .. } | Self::Delete(_) | Self::Get(_) => "keys",
             Self::Transfer { .. } => "transactions",
-            Self::Append { .. } | Self::Ages(_) => "ages",
-            Self::Sum => "sums",
-            Self::Program => "local programs",
+            Self::Append { .. } | Self::ListAges(_) => "ages",
+            Self::ComputeSum => "sums",
+            Self::RunLocalProgram => "local programs",
         }
     }
 }

@@ -13,12 +13,12 @@ use super::{Operation, Violation};
 /// revision order is a valid linearization, with each read placed directly after the write that has
 /// the same revision.
 pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Violation> {
-    let at = |i: usize| {
+    let revision = |i: usize| {
         operations[i]
             .revision()
             .or_else(|| applied.get(&i).copied())
     };
-    let mut by_start: Vec<usize> = (0..operations.len()).filter(|i| at(*i).is_some()).collect();
+    let mut by_start: Vec<usize> = (0..operations.len()).filter(|i| revision(*i).is_some()).collect();
     let mut by_end: Vec<usize> = by_start
         .iter()
         .copied()
@@ -33,19 +33,19 @@ pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Vi
         let operation = &operations[i];
         while let Some(before) = by_end.next_if(|before| operations[*before].end < operation.begin)
         {
-            highest = highest.max(at(before).map(|at| (at, before)));
+            highest = highest.max(revision(before).map(|revision| (revision, before)));
         }
-        let (Some((seen, before)), Some(at)) = (highest, at(i)) else {
+        let (Some((highest_revision, before)), Some(revision)) = (highest, revision(i)) else {
             continue;
         };
         let is_write = operation.request.is_write();
-        if at < seen || is_write && at == seen {
+        if revision < highest_revision || is_write && revision == highest_revision {
             let description = match is_write {
                 true => format!(
-                    "a write got revision {at} after revision {seen} had already been returned"
+                    "a write got revision {revision} after revision {highest_revision} had already been returned"
                 ),
                 false => format!(
-                    "stale: a read saw revision {at} after revision {seen} had already been \
+                    "stale: a read saw revision {revision} after revision {highest_revision} had already been \
                      returned"
                 ),
             };

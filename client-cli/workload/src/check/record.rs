@@ -9,11 +9,11 @@ use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::idempotency::IdempotencyKey;
-use hearth_client::kv::Put;
+use hearth_client::kv::PutOptions;
 use tokio::time::{sleep, timeout};
 
 use super::lists::{self, Lists};
-use super::streams::{Stream, difference};
+use super::streams::{WatchStream, describe_difference};
 use super::{Change, Key, Operation, Violation, check_history, clients};
 
 /// Time to wait for the last keys to expire. Exceeds the longest TTL plus any delay by the leader.
@@ -26,7 +26,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 pub const HISTORY_LOST: &str = "no node has the history needed to resume it";
 
 /// The history recorded while clients ran against a cluster.
-pub struct Record {
+pub struct History {
     /// All client operations.
     pub operations: Vec<Operation>,
     /// The changes reported by each stream. Contains at least one stream.
@@ -34,47 +34,45 @@ pub struct Record {
     /// The final age lists, keyed by node name.
     pub lists: BTreeMap<String, Lists>,
     /// Names of the members that did not return their final age lists.
-    pub missing: Vec<String>,
+    pub missing_members: Vec<String>,
 }
 
-impl Record {
-    /// Runs the clients described by `options`, with one watch stream per endpoint. `meanwhile`
-    /// runs concurrently and must leave the cluster available. All times, including the clients'
-    /// run duration, are measured from `started`. `done` counts the clients' operations.
+impl History {
+    /// Runs the clients described by `options`, with one watch stream per endpoint. `concurrent_task` runs alongside them and must leave the cluster available. All times, including the clients' run duration, are measured from `started`. `completed` counts the clients' operations.
     ///
     /// # Errors
     /// Fails if a stream cannot be opened or resumed, or if the cluster is unavailable at the end.
-    pub async fn collect<T>(
+    pub async fn record<T>(
         client: &Client,
         endpoints: &[Endpoint],
         options: &clients::Options,
         started: Instant,
-        done: Arc<AtomicU32>,
-        meanwhile: impl Future<Output = T>,
+        completed: Arc<AtomicU32>,
+        concurrent_task: impl Future<Output = T>,
     ) -> Result<(Self, T), Error> {
         let mut streams = Vec::new();
         for client in client_per_endpoint(client, endpoints)? {
-            let stream = Stream::open(&client, &options.prefix, started).await?;
-            streams.push((stream.endpoint.clone(), tokio::spawn(stream.read())));
+            let stream = WatchStream::open(&client, &options.prefix, started).await?;
+            streams.push((stream.endpoint.clone(), tokio::spawn(stream.read_changes())));
         }
-        let workload = clients::run(client, endpoints, options, started, done);
-        let (operations, output) = tokio::join!(workload, meanwhile);
+        let workload = clients::run(client, endpoints, options, started, completed);
+        let (operations, output) = tokio::join!(workload, concurrent_task);
         sleep(EXPIRY_WAIT).await;
-        let sentinel = Put {
+        let sentinel = PutOptions {
             idempotency_key: Some(IdempotencyKey::random()),
-            ..Put::default()
+            ..PutOptions::default()
         };
         client
             .kv_put(&format!("{}{}", options.prefix, Key::End), "0", &sentinel)
             .await?;
         let streams = collect_streams(streams).await?;
-        let (lists, missing) = lists::read(client, endpoints, &operations, &options.prefix).await?;
+        let (lists, missing) = lists::read_from_all_members(client, endpoints, &operations, &options.prefix).await?;
         Ok((
             Self {
                 operations,
                 streams,
                 lists,
-                missing,
+                missing_members: missing,
             },
             output,
         ))
@@ -91,11 +89,11 @@ impl Record {
         };
         let mut streams = self.streams.iter();
         let first = streams.next();
-        for ((first_name, first_changes), (other, other_items)) in first
+        for ((first_name, first_changes), (other, other_contents)) in first
             .into_iter()
             .flat_map(|first| streams.clone().map(move |other| (first, other)))
         {
-            if let Some(difference) = difference(first_changes, other_items) {
+            if let Some(difference) = describe_difference(first_changes, other_contents) {
                 report(format!(
                     "the watch streams from {first_name} and {other} differ: {difference}"
                 ));
@@ -105,7 +103,7 @@ impl Record {
         let (first_name, ages) = lists
             .next()
             .map_or(("", &empty), |(node, ages)| (node.as_str(), ages));
-        for (other, _) in lists.filter(|(_, other_items)| *other_items != ages) {
+        for (other, _) in lists.filter(|(_, other_contents)| *other_contents != ages) {
             report(format!("{first_name} and {other} have different age lists"));
         }
         violations.extend(check_history(&self.operations, self.changes(), ages));

@@ -20,11 +20,11 @@ pub fn check(
 ) -> (Vec<Violation>, BTreeMap<usize, u64>) {
     let mut replay = Replay::new(operations);
     let mut groups = changes.chunk_by(|a, b| a.revision == b.revision).peekable();
-    for (at, is_read, i) in lookups(operations) {
+    for (revision, is_read, i) in key_operations_by_revision(operations) {
         // A write observes the state before its revision. A read observes the state including its
         // revision.
         let is_before =
-            |group: &&[Change]| group[0].revision < at || is_read && group[0].revision == at;
+            |group: &&[Change]| group[0].revision < revision || is_read && group[0].revision == revision;
         while let Some(group) = groups.next_if(is_before) {
             replay.apply(group, None);
         }
@@ -32,14 +32,14 @@ pub fn check(
             replay.check_observation(i);
             continue;
         }
-        let own_changes = groups.next_if(|group| group[0].revision == at);
+        let own_changes = groups.next_if(|group| group[0].revision == revision);
         match (&operations[i].response, own_changes) {
             (Response::Applied { .. }, Some(group)) => replay.apply(group, Some(i)),
             (Response::Applied { .. }, None) if replay.effects(i).is_empty() => {}
             (Response::Applied { .. }, None) => {
                 replay.report(
                     format!(
-                        "lost: a write was acknowledged at revision {at}, but that revision has \
+                        "lost: a write was acknowledged at revision {revision}, but that revision has \
                          no changes"
                     ),
                     vec![i],
@@ -50,7 +50,7 @@ pub fn check(
                 if let Some(group) = group {
                     replay.report(
                         format!(
-                            "a write was reported as a no-op, but its revision {at} has changes"
+                            "a write was reported as a no-op, but its revision {revision} has changes"
                         ),
                         vec![i],
                     );
@@ -65,10 +65,10 @@ pub fn check(
 
 /// Returns the key operations with a known revision, sorted by revision. Reads sort after the write
 /// with the same revision.
-fn lookups(operations: &[Operation]) -> Vec<(u64, bool, usize)> {
+fn key_operations_by_revision(operations: &[Operation]) -> Vec<(u64, bool, usize)> {
     // Age list operations also have a revision, but do not touch keys.
     let on_keys = |operation: &Operation| {
-        !matches!(operation.request, Request::Append { .. } | Request::Ages(_))
+        !matches!(operation.request, Request::Append { .. } | Request::ListAges(_))
     };
     let all = operations
         .iter()
@@ -136,7 +136,7 @@ impl<'a> Replay<'a> {
     fn apply(&mut self, group: &[Change], known: Option<usize>) {
         let revision = group[0].revision;
         if group.iter().all(|change| change.is_expiry) {
-            group.iter().for_each(|change| self.expire(change));
+            group.iter().for_each(|change| self.check_expiry(change));
         } else {
             match known.or_else(|| self.find_writer(group)) {
                 Some(i) => self.check_write(group, i, known.is_some()),
@@ -182,9 +182,9 @@ impl<'a> Replay<'a> {
                 }
             }
             (Response::Applied { .. }, true) => {}
-            (Response::Applied { at }, false) => {
+            (Response::Applied { revision: acknowledged_revision }, false) => {
                 self.report(
-                    format!("applied twice: at revisions {at} and {revision}"),
+                    format!("applied twice: at revisions {acknowledged_revision} and {revision}"),
                     vec![i],
                 );
             }
@@ -249,10 +249,10 @@ impl<'a> Replay<'a> {
     }
 
     /// Checks that an expired key had a TTL and did not expire early.
-    fn expire(&mut self, change: &Change) {
+    fn check_expiry(&mut self, change: &Change) {
         match self.ttls.remove(&change.key) {
-            Some((i, ttl)) if change.arrived < self.operations[i].begin + ttl => {
-                let early = self.operations[i].begin + ttl - change.arrived;
+            Some((i, ttl)) if change.arrived_at < self.operations[i].begin + ttl => {
+                let early = self.operations[i].begin + ttl - change.arrived_at;
                 self.report(
                     format!("a key with a TTL of {ttl:?} expired at least {early:?} early"),
                     vec![i],

@@ -49,7 +49,7 @@ enum Action {
     /// Observes this value.
     Read(Option<i64>),
     /// Observes any value other than this one.
-    ReadOther(Option<i64>),
+    ReadNotEqual(Option<i64>),
     /// Follows all completed operations. Operations ordered after it never took effect.
     End,
 }
@@ -57,7 +57,7 @@ enum Action {
 /// The state of one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Register {
-    Holds(Option<i64>),
+    Value(Option<i64>),
     /// The state after [`Action::End`].
     Ended,
 }
@@ -68,11 +68,11 @@ impl Model for Register {
     type Metadata = ();
 
     fn init() -> Self {
-        Self::Holds(None)
+        Self::Value(None)
     }
 
     fn step(state: &Self, action: &Action) -> (bool, Self) {
-        let Self::Holds(value) = *state else {
+        let Self::Value(value) = *state else {
             return (true, *state);
         };
         // Rejecting every transition ends the search.
@@ -80,10 +80,10 @@ impl Model for Register {
             return (false, *state);
         }
         match *action {
-            Action::Write(new) => (true, Self::Holds(new)),
-            Action::WriteIf(seen, new) => (value == seen, Self::Holds(Some(new))),
+            Action::Write(new) => (true, Self::Value(new)),
+            Action::WriteIf(seen, new) => (value == seen, Self::Value(Some(new))),
             Action::Read(found) => (value == found, *state),
-            Action::ReadOther(other) => (value != other, *state),
+            Action::ReadNotEqual(other) => (value != other, *state),
             Action::End => (true, Self::Ended),
         }
     }
@@ -92,7 +92,7 @@ impl Model for Register {
 /// Checks whether `operations` are linearizable. They must be the complete history of a key that
 /// did not exist initially.
 pub fn check<'a>(operations: impl Iterator<Item = &'a Operation>) -> Outcome {
-    let steps: Vec<Step> = operations.filter_map(step).collect();
+    let steps: Vec<Step> = operations.filter_map(to_step).collect();
     if steps.len() > OPERATIONS_MAX {
         return Outcome::Undecided;
     }
@@ -133,7 +133,7 @@ pub fn minimize(operations: &[Operation], mut indices: Vec<usize>) -> Vec<usize>
     for writes in [false, true] {
         for position in (0..indices.len()).rev() {
             let candidate = indices[position];
-            let action_of = |i: usize| step(&operations[i]).map(|step| step.action);
+            let action_of = |i: usize| to_step(&operations[i]).map(|step| step.action);
             if matches!(
                 action_of(candidate),
                 Some(Action::Write(_) | Action::WriteIf(..))
@@ -144,7 +144,7 @@ pub fn minimize(operations: &[Operation], mut indices: Vec<usize>) -> Vec<usize>
             let value = operations[candidate].request.value();
             let depends = |i: &usize| match action_of(*i) {
                 Some(Action::Read(found) | Action::WriteIf(found, _)) => found == value,
-                Some(Action::ReadOther(_)) => true,
+                Some(Action::ReadNotEqual(_)) => true,
                 _ => false,
             };
             if writes && indices.iter().any(depends) {
@@ -160,7 +160,7 @@ pub fn minimize(operations: &[Operation], mut indices: Vec<usize>) -> Vec<usize>
 }
 
 /// Converts an operation to a step. Returns `None` if the operation carries no information.
-fn step(operation: &Operation) -> Option<Step> {
+fn to_step(operation: &Operation) -> Option<Step> {
     let value_of = |seen: ObservedValue| seen.map(|(_, value)| value);
     let is_known = operation.response != Response::Unknown;
     let action = match (operation.request, &operation.response) {
@@ -172,7 +172,7 @@ fn step(operation: &Operation) -> Option<Step> {
                 ..
             },
             Response::ConditionFailed { .. },
-        ) => Action::ReadOther(value_of(seen)),
+        ) => Action::ReadNotEqual(value_of(seen)),
         (
             Request::Put {
                 only_if: Some(seen),
@@ -205,7 +205,7 @@ impl Step {
         self.end.is_none_or(|end| end >= write.begin)
             && match self.action {
                 Action::Read(found) | Action::WriteIf(found, _) => found == written,
-                Action::ReadOther(other) => other != written,
+                Action::ReadNotEqual(other) => other != written,
                 Action::Write(_) | Action::End => false,
             }
     }

@@ -11,7 +11,7 @@ use hearth_client::watch::{Watch, WatchOptions, WatchUpdate};
 use super::{Change, Key};
 
 /// An open watch stream. It receives every write made after it was opened.
-pub struct Stream {
+pub struct WatchStream {
     /// The endpoint that serves the stream for as long as it is available.
     pub endpoint: Endpoint,
     watch: Watch,
@@ -20,7 +20,7 @@ pub struct Stream {
     started: Instant,
 }
 
-impl Stream {
+impl WatchStream {
     /// Watches all keys under `prefix`, using the first endpoint of `client` for as long as it is
     /// available.
     ///
@@ -51,7 +51,7 @@ impl Stream {
     /// # Errors
     /// Fails if the stream cannot be resumed for any other reason, or contains a change that no
     /// client made.
-    pub async fn read(mut self) -> Result<Option<Vec<Change>>, String> {
+    pub async fn read_changes(mut self) -> Result<Option<Vec<Change>>, String> {
         let mut changes = Vec::new();
         loop {
             let event = match self.watch.next_event().await {
@@ -84,7 +84,7 @@ fn parse_change(event: &watch::Event, prefix: &str, arrived: Duration) -> Option
         key: Key::parse(event.key.strip_prefix(prefix)?)?,
         value,
         is_expiry: event.change == watch::Change::Expire,
-        arrived,
+        arrived_at: arrived,
     })
 }
 
@@ -95,7 +95,7 @@ pub(super) fn parse_number(bytes: &[u8]) -> Option<i64> {
 
 /// Describes the first point at which two streams differ because of a missing, duplicated or
 /// reordered change. Returns `None` if they match.
-pub fn difference(left: &[Change], right: &[Change]) -> Option<String> {
+pub fn describe_difference(left: &[Change], right: &[Change]) -> Option<String> {
     let fields = |change: &Change| (change.revision, change.key, change.value, change.is_expiry);
     let common = left
         .iter()

@@ -27,18 +27,18 @@ fn put(value: i64) -> Request {
     }
 }
 
-fn changed(revision: u64, key: Key, value: Option<i64>) -> Change {
+fn change(revision: u64, key: Key, value: Option<i64>) -> Change {
     Change {
         revision,
         key,
         value,
         is_expiry: false,
-        arrived: Duration::ZERO,
+        arrived_at: Duration::ZERO,
     }
 }
 
-fn found(at: u64, value: ObservedValue) -> Response {
-    Response::Found { at, value }
+fn found(revision: u64, value: ObservedValue) -> Response {
+    Response::Found { revision, value }
 }
 
 /// Returns the results of the revision-based checker and of the search-based checker.
@@ -52,7 +52,7 @@ fn run_checkers(operations: &[Operation], changes: &[Change]) -> (Vec<Violation>
 #[test]
 fn both_checkers_accept_valid_history() {
     let operations = [
-        op(0, 5, put(1), Response::Applied { at: 10 }),
+        op(0, 5, put(1), Response::Applied { revision: 10 }),
         // Concurrent with the put, so either order is valid.
         op(0, 5, Request::Get(K), found(9, None)),
         op(1, 90, put(2), Response::Unknown),
@@ -68,7 +68,7 @@ fn both_checkers_accept_valid_history() {
                 ttl: None,
             },
             Response::ConditionFailed {
-                at: 13,
+                revision: 13,
                 current: Some(12),
             },
         ),
@@ -81,15 +81,15 @@ fn both_checkers_accept_valid_history() {
                 only_if: Some(Some((12, 2))),
                 ttl: None,
             },
-            Response::Applied { at: 14 },
+            Response::Applied { revision: 14 },
         ),
-        op(12, 13, Request::Delete(K), Response::Applied { at: 15 }),
+        op(12, 13, Request::Delete(K), Response::Applied { revision: 15 }),
         op(
             14,
             15,
             Request::Delete(K),
             Response::ConditionFailed {
-                at: 16,
+                revision: 16,
                 current: None,
             },
         ),
@@ -103,7 +103,7 @@ fn both_checkers_accept_valid_history() {
                 only_if: Some(None),
                 ttl: None,
             },
-            Response::Applied { at: 17 },
+            Response::Applied { revision: 17 },
         ),
     ];
     let changes = [
@@ -113,7 +113,7 @@ fn both_checkers_accept_valid_history() {
         (15, None),
         (17, Some(6)),
     ];
-    let changes = changes.map(|(revision, value)| changed(revision, K, value));
+    let changes = changes.map(|(revision, value)| change(revision, K, value));
     assert_eq!(
         run_checkers(&operations, &changes),
         (vec![], search::Outcome::Linearizable)
@@ -123,14 +123,14 @@ fn both_checkers_accept_valid_history() {
 #[test]
 fn both_checkers_detect_stale_read() {
     let operations = [
-        op(0, 1, put(1), Response::Applied { at: 10 }),
-        op(2, 3, put(2), Response::Applied { at: 11 }),
+        op(0, 1, put(1), Response::Applied { revision: 10 }),
+        op(2, 3, put(2), Response::Applied { revision: 11 }),
         op(2, 9, Request::Get(K), found(10, Some((10, 1)))),
         op(4, 5, Request::Get(K), found(10, Some((10, 1)))),
     ];
-    let changes = [changed(10, K, Some(1)), changed(11, K, Some(2))];
-    let (violations, searched) = run_checkers(&operations, &changes);
-    assert_eq!(searched, search::Outcome::NotLinearizable);
+    let changes = [change(10, K, Some(1)), change(11, K, Some(2))];
+    let (violations, search_outcome) = run_checkers(&operations, &changes);
+    assert_eq!(search_outcome, search::Outcome::NotLinearizable);
     assert!(
         violations.len() == 1 && violations[0].description.starts_with("stale"),
         "{violations:?}"
@@ -138,7 +138,7 @@ fn both_checkers_detect_stale_read() {
     assert_eq!(violations[0].operations, [1, 3]);
     // The first write is kept because it produced the value that was read.
     assert_eq!(search::minimize(&operations, vec![0, 1, 2, 3]), [0, 1, 3]);
-    let rendered = timeline::text(&[&operations[3], &operations[1]]);
+    let rendered = timeline::render_text(&[&operations[3], &operations[1]]);
     assert!(
         rendered
             .lines()
@@ -153,12 +153,12 @@ fn both_checkers_detect_stale_read() {
 fn reports_each_kind_of_violation() {
     let (single_put, applied) = (
         |response| vec![op(0, 1, put(1), response)],
-        |at| Response::Applied { at },
+        |revision| Response::Applied { revision },
     );
     let changes_at = |revisions: &[u64]| {
         revisions
             .iter()
-            .map(|at| changed(*at, K, Some(1)))
+            .map(|revision| change(*revision, K, Some(1)))
             .collect::<Vec<_>>()
     };
     let transfer = Request::Transfer {
@@ -181,8 +181,8 @@ fn reports_each_kind_of_violation() {
     };
     let expiry = |arrived| Change {
         is_expiry: true,
-        arrived: arrived * MS,
-        ..changed(11, K, None)
+        arrived_at: arrived * MS,
+        ..change(11, K, None)
     };
     for (operations, changes, expected) in [
         (single_put(applied(10)), vec![], "lost"),
@@ -204,22 +204,22 @@ fn reports_each_kind_of_violation() {
         (vec![], changes_at(&[10]), "no client requested"),
         (
             single_put(applied(10)),
-            vec![changed(10, K, Some(2))],
+            vec![change(10, K, Some(2))],
             "should have changed",
         ),
         (
             single_put(applied(10)),
-            vec![changed(10, K, Some(1)), changed(11, K, None)],
+            vec![change(10, K, Some(1)), change(11, K, None)],
             "no client requested",
         ),
         (
             single_put(applied(10)),
-            vec![changed(10, K, Some(1)), expiry(999)],
+            vec![change(10, K, Some(1)), expiry(999)],
             "had no TTL",
         ),
         (
             vec![op(5, 6, expiring, applied(10))],
-            vec![changed(10, K, Some(1)), expiry(104)],
+            vec![change(10, K, Some(1)), expiry(104)],
             "at least 1ms early",
         ),
         (
@@ -227,7 +227,7 @@ fn reports_each_kind_of_violation() {
                 op(0, 1, put(1), applied(10)),
                 op(2, 3, if_absent, applied(11)),
             ],
-            vec![changed(10, K, Some(1)), changed(11, K, Some(2))],
+            vec![change(10, K, Some(1)), change(11, K, Some(2))],
             "its condition did not hold",
         ),
         (
@@ -236,7 +236,7 @@ fn reports_each_kind_of_violation() {
                 1,
                 if_absent,
                 Response::ConditionFailed {
-                    at: 10,
+                    revision: 10,
                     current: Some(9),
                 },
             )],
@@ -251,14 +251,14 @@ fn reports_each_kind_of_violation() {
         (
             vec![op(0, 1, transfer, applied(10))],
             vec![
-                changed(10, Key::Counter(1), Some(-1)),
-                changed(10, Key::Marker(3), Some(7)),
+                change(10, Key::Counter(1), Some(-1)),
+                change(10, Key::Marker(3), Some(7)),
             ],
             "should have changed",
         ),
         (
             vec![op(0, 1, put(1), applied(12)), op(2, 3, put(2), applied(11))],
-            vec![changed(11, K, Some(2)), changed(12, K, Some(1))],
+            vec![change(11, K, Some(2)), change(12, K, Some(1))],
             "a write got revision 11 after revision 12",
         ),
     ] {
@@ -272,7 +272,7 @@ fn reports_each_kind_of_violation() {
     assert_eq!(
         check_history(
             &expiring,
-            &[changed(10, K, Some(1)), expiry(105)],
+            &[change(10, K, Some(1)), expiry(105)],
             &BTreeMap::new()
         ),
         []
@@ -282,14 +282,14 @@ fn reports_each_kind_of_violation() {
 #[test]
 fn detects_age_list_violations() {
     let append = |age, response| op(0, 1, Request::Append { list: 0, age }, response);
-    let applied = |at| Response::Applied { at };
-    let listed = |at, ages: &[u8]| {
+    let applied = |revision| Response::Applied { revision };
+    let listed = |revision, ages: &[u8]| {
         op(
             0,
             1,
-            Request::Ages(0),
+            Request::ListAges(0),
             Response::Listed {
-                at,
+                revision,
                 ages: ages.into(),
             },
         )
@@ -375,9 +375,9 @@ async fn reports_members_that_return_no_age_lists() {
         br#"[["p",36]]"#.to_vec(),
     );
     let server = MockServer::start(vec![json(members), ages]).await;
-    let operations = [op(0, 1, Request::Ages(0), Response::Unknown)];
+    let operations = [op(0, 1, Request::ListAges(0), Response::Unknown)];
     let endpoints = [server.endpoint.clone()];
-    let (lists, missing) = lists::read(&server.client(), &endpoints, &operations, "p/")
+    let (lists, missing) = lists::read_from_all_members(&server.client(), &endpoints, &operations, "p/")
         .await
         .unwrap();
     assert_eq!(
@@ -389,21 +389,21 @@ async fn reports_members_that_return_no_age_lists() {
 
 #[test]
 fn detects_diverging_streams() {
-    let changes = [1, 2, 3].map(|revision| changed(revision, K, Some(4)));
-    assert_eq!(streams::difference(&changes, &changes), None);
+    let changes = [1, 2, 3].map(|revision| change(revision, K, Some(4)));
+    assert_eq!(streams::describe_difference(&changes, &changes), None);
     let late = [Change {
-        arrived: MS,
+        arrived_at: MS,
         ..changes[0]
     }];
-    assert_eq!(streams::difference(&changes[..1], &late), None);
+    assert_eq!(streams::describe_difference(&changes[..1], &late), None);
     let expected = "after 1 changes, the first has register/00000001 = 4 at revision 2 and the \
         second has register/00000001 = 4 at revision 3";
     assert_eq!(
-        streams::difference(&changes, &[changes[0], changes[2]]).unwrap(),
+        streams::describe_difference(&changes, &[changes[0], changes[2]]).unwrap(),
         expected
     );
     assert!(
-        streams::difference(&changes, &changes[..2])
+        streams::describe_difference(&changes, &changes[..2])
             .unwrap()
             .ends_with("the second has no more changes")
     );
@@ -435,10 +435,9 @@ fn search_classifies_random_histories() {
         let mut rng = StdRng::seed_from_u64(seed);
         let (mut value, mut revision, mut operations) = (None, 0, Vec::new());
         for number in 0..60_u32 {
-            // Takes effect at 10 × number. Starts up to three operations earlier and ends up to
-            // three later.
-            let at = 100 + number * 10;
-            let (begin, end) = (at - rng.random_range(0..30), at + rng.random_range(1..30));
+            // Operation `number` takes effect at 100 + 10 × `number` ms. Its start and end times overlap up to three operations on either side.
+            let effective_at = 100 + number * 10;
+            let (begin, end) = (effective_at - rng.random_range(0..30), effective_at + rng.random_range(1..30));
             revision += 1;
             operations.push(match rng.random_range(0..4) {
                 0 => {
@@ -446,15 +445,15 @@ fn search_classifies_random_histories() {
                     let response = if rng.random_range(0..5) == 0 {
                         Response::Unknown
                     } else {
-                        Response::Applied { at: revision }
+                        Response::Applied { revision: revision }
                     };
                     op(begin, end, put(number.into()), response)
                 }
                 1 => {
                     let response = match value.take() {
-                        Some(_) => Response::Applied { at: revision },
+                        Some(_) => Response::Applied { revision: revision },
                         None => Response::ConditionFailed {
-                            at: revision,
+                            revision: revision,
                             current: None,
                         },
                     };
@@ -468,9 +467,9 @@ fn search_classifies_random_histories() {
             search::Outcome::Linearizable,
             "seed {seed}"
         );
-        let first = op(0, 1, put(-1), Response::Applied { at: 1 });
+        let first = op(0, 1, put(-1), Response::Applied { revision: 1 });
         let (second, stale) = (
-            op(2, 3, put(-2), Response::Applied { at: 2 }),
+            op(2, 3, put(-2), Response::Applied { revision: 2 }),
             op(900, 901, Request::Get(K), found(1, Some((1, -1)))),
         );
         let invalid = [&first, &second]
@@ -492,7 +491,7 @@ fn search_is_undecided_when_its_budget_runs_out() {
         let writes = (0..40).map(|value| op(0, 1, put(value), response.clone()));
         writes.chain([never_written.clone()]).collect()
     };
-    let applied = history(Response::Applied { at: 1 });
+    let applied = history(Response::Applied { revision: 1 });
     assert_eq!(search::check(applied.iter()), search::Outcome::Undecided);
     // Unobserved writes with unknown outcomes do not enlarge the search.
     let unknown = history(Response::Unknown);

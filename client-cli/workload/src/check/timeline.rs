@@ -10,7 +10,7 @@ const WIDTH: u16 = 48;
 
 /// Renders one line per operation: the client, a bar for its time span, the request and the
 /// response.
-pub fn text(operations: &[&Operation]) -> String {
+pub fn render_text(operations: &[&Operation]) -> String {
     let mut text = String::new();
     for (operation, (from, to)) in scaled_spans(operations) {
         #[expect(
@@ -35,7 +35,7 @@ pub fn text(operations: &[&Operation]) -> String {
 }
 
 /// Renders the timeline as an HTML fragment.
-pub fn html(operations: &[&Operation]) -> String {
+pub fn render_html(operations: &[&Operation]) -> String {
     let mut html = String::from("<table>");
     for (operation, (from, to)) in scaled_spans(operations) {
         let (from, width) = (from * 100.0, ((to - from) * 100.0).max(0.5));
@@ -63,7 +63,7 @@ fn scaled_spans<'a>(operations: &[&'a Operation]) -> Vec<(&'a Operation, (f64, f
         .max()
         .unwrap_or_default();
     let total = (last - first).as_secs_f64().max(1e-9);
-    let scale = |at: Duration| (at - first).as_secs_f64() / total;
+    let scale = |time: Duration| (time - first).as_secs_f64() / total;
     sorted
         .into_iter()
         .map(|operation| (operation, (scale(operation.begin), scale(operation.end))))
@@ -99,8 +99,8 @@ impl Display for Request {
                 ttl,
             } => {
                 write!(f, "put {key} = {value}")?;
-                if let Some(seen) = only_if {
-                    write!(f, " if it is {}", DisplayValue(*seen))?;
+                if let Some(expected) = only_if {
+                    write!(f, " if it is {}", DisplayValue(*expected))?;
                 }
                 ttl.map_or(Ok(()), |ttl| write!(f, " with TTL {ttl:?}"))
             }
@@ -117,9 +117,9 @@ impl Display for Request {
                 )
             }
             Self::Append { list, age } => write!(f, "append {age} to list {list}"),
-            Self::Ages(list) => write!(f, "read list {list}"),
-            Self::Sum => f.write_str("sum"),
-            Self::Program => f.write_str("run the local program"),
+            Self::ListAges(list) => write!(f, "read list {list}"),
+            Self::ComputeSum => f.write_str("sum"),
+            Self::RunLocalProgram => f.write_str("run the local program"),
         }
     }
 }
@@ -127,9 +127,9 @@ impl Display for Request {
 impl Display for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Applied { at } => write!(f, "applied at revision {at}"),
+            Self::Applied { revision: at } => write!(f, "applied at revision {at}"),
             Self::ConditionFailed {
-                at,
+                revision: at,
                 current: Some(current),
             } => {
                 write!(
@@ -137,11 +137,11 @@ impl Display for Response {
                     "not applied at revision {at}: the key has revision {current}"
                 )
             }
-            Self::ConditionFailed { at, current: None } => {
+            Self::ConditionFailed { revision: at, current: None } => {
                 write!(f, "not applied at revision {at}: the key does not exist")
             }
-            Self::Found { at, value } => write!(f, "{}, at revision {at}", DisplayValue(*value)),
-            Self::Listed { at, ages } => write!(f, "{ages:?}, at revision {at}"),
+            Self::Found { revision: at, value } => write!(f, "{}, at revision {at}", DisplayValue(*value)),
+            Self::Listed { revision: at, ages } => write!(f, "{ages:?}, at revision {at}"),
             Self::Computed(result) => write!(f, "{result}"),
             Self::Rejected => f.write_str("rejected"),
             Self::Unknown => f.write_str("no response"),

@@ -79,7 +79,7 @@ impl Connection {
         };
         // The stream is put back only if it is reusable, so cancelling this future drops it.
         let head = self.exchange(&mut stream, request).await?;
-        if !head.closes {
+        if !head.closes_connection {
             self.stream = Some(stream);
         }
         Ok(head)
@@ -96,11 +96,11 @@ impl Connection {
         self.response.clear();
         let mut head = None;
         loop {
-            let read = match stream {
+            let bytes_read = match stream {
                 Stream::Plain(stream) => stream.read_buf(&mut self.response).await?,
                 Stream::Tls(stream) => stream.read_buf(&mut self.response).await?,
             };
-            if read == 0 {
+            if bytes_read == 0 {
                 return Err(io::Error::other(
                     "the connection closed before a response arrived",
                 ));
@@ -109,9 +109,9 @@ impl Connection {
                 head = ResponseHead::parse(&self.response)?;
             }
             if let Some(head) = head {
-                let expected = head.bytes + head.body_bytes;
+                let expected = head.header_bytes + head.body_bytes;
                 if self.response.len() == expected {
-                    self.body_offset = head.bytes;
+                    self.body_offset = head.header_bytes;
                     return Ok(head);
                 }
                 if self.response.len() > expected {
@@ -138,8 +138,8 @@ async fn connect(endpoint: &Endpoint, connector: Option<&TlsConnector>) -> io::R
     Ok(match connector {
         None => Stream::Plain(stream),
         Some(connector) => {
-            let secured = tls::connect_tls(connector, endpoint, stream).await;
-            Stream::Tls(Box::new(secured.map_err(io::Error::other)?))
+            let tls_stream = tls::connect_tls(connector, endpoint, stream).await;
+            Stream::Tls(Box::new(tls_stream.map_err(io::Error::other)?))
         }
     })
 }
@@ -154,21 +154,21 @@ pub struct ResponseHead {
     /// The `Retry-After` delay, if present.
     pub retry_after: Option<Duration>,
     /// Whether the server closes the connection after this response.
-    pub closes: bool,
+    pub closes_connection: bool,
     /// Length of the status line and headers, including the blank line, in bytes.
-    bytes: usize,
+    header_bytes: usize,
 }
 
 impl ResponseHead {
     /// Parses the headers, or returns `None` if they are incomplete. Requires a `Content-Length`
     /// unless the status is 204 or 304.
     fn parse(response: &[u8]) -> io::Result<Option<Self>> {
-        let (mut bytes, mut status, mut length, mut retry_after, mut closes) =
+        let (mut offset, mut status, mut length, mut retry_after, mut closes) =
             (0, None, None, None, false);
-        while let Some(end) = response[bytes..].iter().position(|byte| *byte == b'\n') {
-            let line = &response[bytes..bytes + end];
+        while let Some(end) = response[offset..].iter().position(|byte| *byte == b'\n') {
+            let line = &response[offset..offset + end];
             let line = line.strip_suffix(b"\r").unwrap_or(line);
-            bytes += end + 1;
+            offset += end + 1;
             let Some(status) = status else {
                 status = Some(parse_status(line)?);
                 continue;
@@ -187,8 +187,8 @@ impl ResponseHead {
                     status,
                     body_bytes,
                     retry_after,
-                    closes,
-                    bytes,
+                    closes_connection: closes,
+                    header_bytes: offset,
                 }));
             }
             if let Some(value) = header_value(line, b"content-length:") {
@@ -213,9 +213,9 @@ impl ResponseHead {
 
 fn parse_status(line: &[u8]) -> io::Result<u16> {
     let digits = line.strip_prefix(b"HTTP/1.1 ").and_then(|rest| {
-        let ends = matches!(rest.get(3), None | Some(b' '));
+        let is_terminated = matches!(rest.get(3), None | Some(b' '));
         rest.get(..3)
-            .filter(|digits| ends && digits.iter().all(u8::is_ascii_digit))
+            .filter(|digits| is_terminated && digits.iter().all(u8::is_ascii_digit))
     });
     let status = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
     status.ok_or_else(|| {
@@ -248,10 +248,10 @@ mod tests {
     fn parses_headers_only_when_complete() {
         let expected = ResponseHead {
             status: 201,
-            bytes: RESPONSE.len(),
+            header_bytes: RESPONSE.len(),
             body_bytes: 12,
             retry_after: None,
-            closes: false,
+            closes_connection: false,
         };
         for length in 0..RESPONSE.len() {
             assert_eq!(
@@ -279,10 +279,10 @@ mod tests {
         ] {
             let head = ResponseHead {
                 status,
-                bytes: response.len(),
+                header_bytes: response.len(),
                 body_bytes: 0,
                 retry_after: None,
-                closes,
+                closes_connection: closes,
             };
             assert_eq!(
                 ResponseHead::parse(response.as_bytes()).unwrap(),

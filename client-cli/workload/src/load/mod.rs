@@ -98,17 +98,17 @@ pub async fn drive<R: Requester>(
     mut rng: StdRng,
     recorder: Arc<Recorder>,
 ) {
-    let mut limit = RequestTimer {
+    let mut timer = RequestTimer {
         timeout: plan.timeout,
         timer: Box::pin(sleep(plan.timeout)),
     };
     let mut now = Instant::now();
-    while let Some(due) = pace.next(now, plan.end).await
+    while let Some(due) = pace.wait_until_due(now, plan.end).await
         && let Some(due) = requester.ready(due).await
     {
         let operation = plan.sample_operation(&mut rng);
         let request = requester.send_request(operation, plan.keys.sample(&mut rng));
-        let result = limit.within(request, now.max(due)).await;
+        let result = timer.run_with_timeout(request, now.max(due)).await;
         now = Instant::now();
         let is_measured = now >= plan.begin;
         match result {
@@ -139,7 +139,7 @@ struct RequestTimer {
 
 impl RequestTimer {
     /// Awaits `request`, which started at `started`. Returns `None` if it times out.
-    async fn within<T>(&mut self, request: impl Future<Output = T>, started: Instant) -> Option<T> {
+    async fn run_with_timeout<T>(&mut self, request: impl Future<Output = T>, started: Instant) -> Option<T> {
         let (mut request, end) = (pin!(request), started + self.timeout);
         loop {
             tokio::select! {
@@ -147,10 +147,10 @@ impl RequestTimer {
                 result = &mut request => return Some(result),
                 () = &mut self.timer => {
                     // The timer was usually set for an earlier request.
-                    let is_over = Instant::now() >= end;
-                    let deadline = if is_over { end + self.timeout } else { end };
+                    let timed_out = Instant::now() >= end;
+                    let deadline = if timed_out { end + self.timeout } else { end };
                     self.timer.as_mut().reset(deadline.into());
-                    if is_over {
+                    if timed_out {
                         return None;
                     }
                 }

@@ -17,24 +17,23 @@ const ATTEMPTS_MAX: u32 = 50;
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Sends the requesters' first request type once for each of `keys`, in roughly ascending order,
-/// retrying on failure. `done` counts the completed keys.
+/// Sends the requesters' first request type once for each of `keys`, in roughly ascending order, retrying on failure. Increments `completed_keys` after each key.
 ///
 /// # Errors
 /// Returns the last error if all attempts for a key fail.
 pub async fn send_per_key<R: Requester + Send + 'static>(
     requesters: Vec<R>,
     keys: Range<u32>,
-    done: &Arc<AtomicU32>,
+    completed_keys: &Arc<AtomicU32>,
 ) -> Result<(), String> {
     let step = requesters.len().max(1);
     let mut tasks = JoinSet::new();
     for (mut requester, first) in requesters.into_iter().zip(keys.clone()) {
-        let (keys, done) = ((first..keys.end).step_by(step), Arc::clone(done));
+        let (keys, completed_keys) = ((first..keys.end).step_by(step), Arc::clone(completed_keys));
         tasks.spawn(async move {
             for key in keys {
                 send_with_retry(&mut requester, key).await?;
-                done.fetch_add(1, Ordering::Relaxed);
+                completed_keys.fetch_add(1, Ordering::Relaxed);
             }
             Ok::<_, String>(())
         });

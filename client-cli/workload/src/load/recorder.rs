@@ -8,11 +8,11 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 /// Lowest discernible and highest trackable latency, in nanoseconds.
-const LATENCY_NS: (u64, u64) = (100, 120_000_000_000);
+const LATENCY_BOUNDS_NS: (u64, u64) = (100, 120_000_000_000);
 /// Significant digits of a latency.
 const LATENCY_DIGITS: u8 = 3;
 /// Maximum number of distinct error reasons that are counted separately.
-const ERRORS_MAX: usize = 20;
+const ERROR_REASONS_MAX: usize = 20;
 /// The reason under which all further errors are counted.
 const OTHER_ERRORS: &str = "other errors";
 
@@ -23,7 +23,7 @@ pub struct Samples {
     pub latency: Vec<Histogram<u64>>,
     /// Number of responses per request type that arrived after the run ended. They count toward
     /// latency but not throughput.
-    pub late: Vec<u64>,
+    pub late_responses: Vec<u64>,
     /// Number of failed requests, by reason.
     pub errors: BTreeMap<String, u64>,
 }
@@ -32,21 +32,21 @@ impl Samples {
     /// Creates empty samples for `operations` request types.
     pub fn new(operations: usize) -> Self {
         Self {
-            latency: vec![histogram(); operations],
-            late: vec![0; operations],
+            latency: vec![new_histogram(); operations],
+            late_responses: vec![0; operations],
             errors: BTreeMap::new(),
         }
     }
 
     /// Merges samples of the same request types from another interval or thread.
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         for (sum, latency) in self.latency.iter_mut().zip(&other.latency) {
             // All histograms have the same bounds.
             *sum += latency;
         }
-        self.late
+        self.late_responses
             .iter_mut()
-            .zip(&other.late)
+            .zip(&other.late_responses)
             .for_each(|(sum, late)| *sum += late);
         other
             .errors
@@ -64,7 +64,7 @@ impl Samples {
     /// Returns the number of successful requests of one type that completed before the run ended.
     pub fn successes_of(&self, operation: usize) -> u64 {
         let total = self.latency.get(operation).map_or(0, Histogram::len);
-        total.saturating_sub(self.late.get(operation).copied().unwrap_or_default())
+        total.saturating_sub(self.late_responses.get(operation).copied().unwrap_or_default())
     }
 
     /// Returns the number of failed requests.
@@ -74,7 +74,7 @@ impl Samples {
 
     /// Returns the combined latencies of all request types.
     pub fn all_latencies(&self) -> Histogram<u64> {
-        let mut all = histogram();
+        let mut all = new_histogram();
         self.latency.iter().for_each(|latency| all += latency);
         all
     }
@@ -84,7 +84,7 @@ impl Samples {
             *known += count;
             return;
         }
-        let reason = if self.errors.len() < ERRORS_MAX {
+        let reason = if self.errors.len() < ERROR_REASONS_MAX {
             reason
         } else {
             OTHER_ERRORS
@@ -113,10 +113,10 @@ impl Recorder {
     /// Records a successful request of type `operation`. `is_late` means that it completed after
     /// the run ended.
     pub fn record_success(&self, operation: usize, elapsed: Duration, is_late: bool) {
-        self.with(|samples| {
+        self.with_samples(|samples| {
             if let (Some(latency), Some(late)) = (
                 samples.latency.get_mut(operation),
-                samples.late.get_mut(operation),
+                samples.late_responses.get_mut(operation),
             ) {
                 latency.saturating_record(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
                 *late += u64::from(is_late);
@@ -126,16 +126,16 @@ impl Recorder {
 
     /// Records a failed request.
     pub fn record_failure(&self, reason: &str) {
-        self.with(|samples| samples.add_errors(reason, 1));
+        self.with_samples(|samples| samples.add_errors(reason, 1));
     }
 
     /// Returns the samples recorded since the previous call.
     pub fn take(&self) -> Samples {
         let next = Samples::new(self.operations);
-        self.with(|samples| mem::replace(samples, next))
+        self.with_samples(|samples| mem::replace(samples, next))
     }
 
-    fn with<T>(&self, f: impl FnOnce(&mut Samples) -> T) -> T {
+    fn with_samples<T>(&self, f: impl FnOnce(&mut Samples) -> T) -> T {
         // A panic cannot leave the counters invalid.
         f(&mut self.samples.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -146,8 +146,8 @@ impl Recorder {
     clippy::expect_used,
     reason = "the bounds are constants, exercised by every test in this file"
 )]
-pub fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(LATENCY_NS.0, LATENCY_NS.1, LATENCY_DIGITS)
+pub fn new_histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(LATENCY_BOUNDS_NS.0, LATENCY_BOUNDS_NS.1, LATENCY_DIGITS)
         .expect("the histogram bounds are valid")
 }
 
@@ -164,8 +164,8 @@ mod tests {
         recorder.record_success(1, 3 * ms, false);
         recorder.record_success(1, 2 * ms, true);
         recorder.record_failure("no");
-        all.add(&recorder.take());
-        all.add(&recorder.take());
+        all.merge(&recorder.take());
+        all.merge(&recorder.take());
         assert_eq!(
             (all.successes(), all.successes_of(1), all.failures()),
             (2, 1, 2)
@@ -187,7 +187,7 @@ mod tests {
                 samples.errors[OTHER_ERRORS],
                 samples.failures()
             ),
-            (ERRORS_MAX + 1, 80, 100)
+            (ERROR_REASONS_MAX + 1, 80, 100)
         );
     }
 }

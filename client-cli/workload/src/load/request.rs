@@ -54,7 +54,7 @@ impl Template {
 pub struct Request {
     template: Template,
     /// Expected length of the response body, in bytes.
-    body_bytes: Option<usize>,
+    expected_body_bytes: Option<usize>,
     /// Text that the response body must not contain.
     forbidden_text: Option<&'static str>,
 }
@@ -65,7 +65,7 @@ impl Request {
     pub fn new(bytes: Vec<u8>, body_bytes: Option<usize>) -> Self {
         Self {
             template: Template::new(bytes),
-            body_bytes,
+            expected_body_bytes: body_bytes,
             forbidden_text: None,
         }
     }
@@ -89,7 +89,7 @@ impl Request {
         let head = response.map_err(|error| describe_io_error(&error))?;
         let is_success = matches!(head.status, 200 | 201 | 204)
             && self
-                .body_bytes
+                .expected_body_bytes
                 .is_none_or(|body_bytes| body_bytes == head.body_bytes)
             && self
                 .forbidden_text

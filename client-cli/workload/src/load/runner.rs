@@ -39,14 +39,14 @@ impl LoadRunner {
         let plan = Arc::new(plan);
         let (stop, stopped) = watch::channel(());
         let (utilization_tx, utilization_rx) = mpsc::unbounded_channel();
-        let mut parts: Vec<Vec<_>> = (0..threads.max(1)).map(|_| Vec::new()).collect();
+        let mut thread_connections: Vec<Vec<_>> = (0..threads.max(1)).map(|_| Vec::new()).collect();
         for (index, (requester, pace)) in connections.into_iter().enumerate() {
             let rng = StdRng::seed_from_u64(seed.wrapping_add(index as u64));
-            let part = index % parts.len();
-            parts[part].push((requester, pace, rng));
+            let part = index % thread_connections.len();
+            thread_connections[part].push((requester, pace, rng));
         }
         let mut recorders = Vec::new();
-        for part in parts {
+        for part in thread_connections {
             let recorder = Arc::new(Recorder::new(plan.weights.len()));
             recorders.push(Arc::clone(&recorder));
             let (plan, mut stopped, utilization_tx) =
@@ -96,11 +96,11 @@ impl LoadRunner {
     }
 
     /// Returns the statistics recorded since the previous call.
-    pub fn take(&self) -> Samples {
+    pub fn take_samples(&self) -> Samples {
         let mut stats = Samples::new(self.operations);
         self.recorders
             .iter()
-            .for_each(|recorder| stats.add(&recorder.take()));
+            .for_each(|recorder| stats.merge(&recorder.take()));
         stats
     }
 
@@ -108,8 +108,8 @@ impl LoadRunner {
     /// value close to 1 means that the load generator was the bottleneck, not the servers.
     pub async fn join(&mut self) -> f64 {
         let mut busiest: f64 = 0.0;
-        while let Some(busy) = self.utilization_rx.recv().await {
-            busiest = busiest.max(busy);
+        while let Some(utilization) = self.utilization_rx.recv().await {
+            busiest = busiest.max(utilization);
         }
         busiest
     }

@@ -29,14 +29,14 @@ impl Requester for FaultyRequester {
     }
 }
 
-fn plan(weights: Vec<u32>, warm_up: Duration, length: Duration) -> Plan {
+fn plan(weights: Vec<u32>, warm_up: Duration, duration: Duration) -> Plan {
     let begin = Instant::now() + warm_up;
     Plan {
         weights,
         keys: KeyDistribution::Uniform(10),
         timeout: 20 * MS,
         begin,
-        end: begin + length,
+        end: begin + duration,
     }
 }
 
@@ -74,11 +74,11 @@ async fn errors_and_timeouts_are_not_counted_as_responses() {
             1,
         )
         .unwrap();
-        let busy = runner.join().await;
-        let stats = runner.take();
-        assert!((0.0..1.0).contains(&busy), "{busy}");
+        let utilization = runner.join().await;
+        let stats = runner.take_samples();
+        assert!((0.0..1.0).contains(&utilization), "{utilization}");
         assert_eq!(stats.latency[1].len(), 0);
-        assert_eq!(runner.take().successes(), 0);
+        assert_eq!(runner.take_samples().successes(), 0);
         let errors = |reason: &str| stats.errors.get(reason).copied().unwrap_or(0);
         assert!(errors("the request timed out") <= 4, "{:?}", stats.errors);
         errors("the request timed out") == 4 && errors("no") > 10 && stats.latency[0].len() > 10
@@ -99,7 +99,7 @@ async fn warm_up_is_not_counted() {
         let mut runner =
             LoadRunner::start(plan(vec![1], 100 * unit, 100 * unit), connections, 1, 1).unwrap();
         runner.join().await;
-        let (stats, request_count) = (runner.take(), request_count.load(Ordering::Relaxed) - 10);
+        let (stats, request_count) = (runner.take_samples(), request_count.load(Ordering::Relaxed) - 10);
         stats.successes() > 0 && stats.successes() < request_count
     })
     .await;
@@ -110,7 +110,7 @@ async fn open_loop_load_sends_at_target_rate() {
     with_enough_time(async |unit| {
         let plan = plan(vec![1], Duration::ZERO, 500 * unit);
         let pace =
-            |number| Pace::open(1.0 / (5 * unit).as_secs_f64(), number, 4, plan.begin).unwrap();
+            |number| Pace::open_loop(1.0 / (5 * unit).as_secs_f64(), number, 4, plan.begin).unwrap();
         let request_count = Arc::new(AtomicU64::new(10));
         let connections = (0..4)
             .map(|number| {

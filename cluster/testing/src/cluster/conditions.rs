@@ -40,7 +40,7 @@ impl Cluster {
             ))
         });
         let found = found.await;
-        self.explain(found)
+        self.with_log_tails(found)
     }
 
     /// Waits until every node that was started is ready.
@@ -53,17 +53,15 @@ impl Cluster {
 
     /// Waits until the first leader has committed the HTTP address of every started node.
     ///
-    /// The leader does this with a membership change shortly after it becomes ready. Until then,
-    /// the change can take a revision between two requests, or block other changes if a test cuts
-    /// the network. Only the log shows it, so this returns immediately with `--log-level=error`.
+    /// The leader does this with a membership change shortly after it becomes ready. Until then, that change can consume a revision between two test requests, or block other membership changes if a test partitions the network. The change is visible only in the nodes' log output, so this returns immediately with `--log-level=error`.
     ///
     /// # Errors
-    /// The addresses are not committed within [`READY_TIMEOUT`].
-    pub async fn wait_addresses(&mut self) -> Result<()> {
+    /// Fails if the addresses are not committed within [`READY_TIMEOUT`].
+    pub async fn wait_addresses_committed(&mut self) -> Result<()> {
         if self.flags.iter().any(|flag| flag == "--log-level=error") {
             return Ok(());
         }
-        let nodes = self.running();
+        let nodes = self.running_nodes();
         let committed = wait::until(
             READY_TIMEOUT,
             "all member addresses are committed",
@@ -84,7 +82,7 @@ impl Cluster {
             },
         );
         let committed = committed.await;
-        self.explain(committed)
+        self.with_log_tails(committed)
     }
 
     /// Waits until `GET path` returns 200 on every started node.
@@ -106,7 +104,7 @@ impl Cluster {
             Ok(Ok(()))
         });
         let ready = ready.await.flatten();
-        self.explain(ready)
+        self.with_log_tails(ready)
     }
 
     /// Waits until all running nodes have the same applied index, and returns it. Meaningful only
@@ -132,7 +130,7 @@ impl Cluster {
             },
         );
         let converged = converged.await;
-        self.explain(converged)
+        self.with_log_tails(converged)
     }
 
     /// Waits until all nodes have the same applied index, and returns it with the state hash at
@@ -140,7 +138,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the state hashes differ, or if the indexes still differ after [`READY_TIMEOUT`].
-    pub async fn wait_equal(&mut self) -> Result<(u64, String)> {
+    pub async fn wait_replicas_equal(&mut self) -> Result<(u64, String)> {
         let nodes = &self.nodes;
         let equal = wait::until(
             READY_TIMEOUT,
@@ -150,7 +148,7 @@ impl Cluster {
                 for node in nodes.iter().filter(|node| !node.is_retired) {
                     states.push(
                         node.client
-                            .state()
+                            .applied_index_and_hash()
                             .await
                             .map_err(|error| format!("{}: {error:#}", node.name))?,
                     );
@@ -168,11 +166,11 @@ impl Cluster {
             );
             states.into_iter().next().context("no members")
         });
-        self.explain(equal)
+        self.with_log_tails(equal)
     }
 
     /// Adds the end of each node's log to an error, and preserves the cluster's directory.
-    pub(crate) fn explain<T>(&mut self, result: Result<T>) -> Result<T> {
+    pub(crate) fn with_log_tails<T>(&mut self, result: Result<T>) -> Result<T> {
         result.with_context(|| {
             self.directory.disable_cleanup(true);
             let tails = self

@@ -19,7 +19,7 @@ impl Cluster {
     /// connected, and clients still reach every node.
     ///
     /// # Errors
-    /// Fails if the cluster has no simulated network. See [`Links`](super::options::Links).
+    /// Fails if the cluster has no simulated network. See [`NetworkMode`](super::options::NetworkMode).
     pub fn partition(&self, nodes: &[usize]) -> Result<()> {
         let network = self
             .network
@@ -89,11 +89,11 @@ impl Cluster {
         }
         for i in nodes {
             let node = &mut self.nodes[*i];
-            node.disk.iter().for_each(Disk::release);
+            node.disk.iter().for_each(Disk::fail_blocked_requests);
             node.kill()?;
             node.disk
                 .iter_mut()
-                .try_for_each(|disk| disk.restore(loss, rng))?;
+                .try_for_each(|disk| disk.restore_power(loss, rng))?;
         }
         Ok(())
     }
@@ -122,7 +122,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The lock is still held after [`READY_TIMEOUT`].
-    pub fn wait_released(&self, i: usize) -> Result<()> {
+    pub fn wait_data_dir_unlocked(&self, i: usize) -> Result<()> {
         let node = &self.nodes[i];
         if let Ok(lock) = File::open(node.data_dir.join("LOCK")) {
             let deadline = Instant::now() + READY_TIMEOUT;
@@ -142,10 +142,10 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node is running or its data cannot be deleted.
-    pub fn wipe(&mut self, i: usize) -> Result<()> {
+    pub fn wipe_data_dir(&mut self, i: usize) -> Result<()> {
         let node = &self.nodes[i];
         ensure!(!node.is_started(), "{} is running", node.name);
-        self.wait_released(i)?;
+        self.wait_data_dir_unlocked(i)?;
         std::fs::remove_dir_all(&node.data_dir)
             .with_context(|| format!("remove the data of {}", node.name))
     }

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 
 use super::Cluster;
-use super::node::{INITIAL_CLUSTER, Node, base_arguments, node_arguments};
-use super::options::{Links, Options};
+use super::node::{INITIAL_CLUSTER_FLAG, Node, base_arguments, node_arguments};
+use super::options::{NetworkMode, Options};
 use crate::http::Client;
 use crate::network::{Network, Relay};
 use crate::power_loss::Disk;
@@ -27,13 +27,13 @@ impl Cluster {
             .prefix("hearth-cluster-")
             .tempdir()
             .context("temporary directory")?;
-        let network = (options.links == Links::Simulated).then(Network::new);
+        let network = (options.network == NetworkMode::Simulated).then(Network::new);
         let mut members = Vec::with_capacity(options.nodes);
         for number in 1..=options.nodes {
             let (name, peer) = (format!("n{number}"), address::free_address()?);
             let relay = network
                 .as_ref()
-                .map(|network| network.relay(&name, peer))
+                .map(|network| network.start_relay(&name, peer))
                 .transpose()?;
             members.push((name, address::free_address()?, peer, relay));
         }
@@ -43,9 +43,9 @@ impl Cluster {
                 relay.as_ref().map_or(*peer, |relay| relay.address)
             )
         };
-        let mut list: Vec<String> = members.iter().map(member_entry).collect();
+        let mut member_entries: Vec<String> = members.iter().map(member_entry).collect();
         let absent: Vec<String> = (options.nodes + 1..)
-            .zip(&options.absent)
+            .zip(&options.absent_peers)
             .map(|(number, peer)| format!("n{number}={peer}"))
             .collect();
         let mut cluster = Self {
@@ -66,8 +66,8 @@ impl Cluster {
         for (name, http, peer, relay) in members {
             let mount_point = cluster.directory().join(format!("{name}-volume"));
             let volume = match (options.volume_bytes, options.disk_bytes) {
-                (Some(bytes), _) => Some(Volume::mount(&mount_point, bytes)?),
-                (None, Some(bytes)) => Some(Volume::mount_disk(&mount_point, bytes)?),
+                (Some(bytes), _) => Some(Volume::mount_tmpfs(&mount_point, bytes)?),
+                (None, Some(bytes)) => Some(Volume::mount_ext4(&mount_point, bytes)?),
                 (None, None) => None,
             };
             let disk = options
@@ -79,7 +79,7 @@ impl Cluster {
                 .map(Volume::path)
                 .or(disk.as_ref().map(Disk::path));
             let data_dir = mount_point.unwrap_or(cluster.directory()).join(&name);
-            let initial = [&list[..], &absent].concat().join(",");
+            let initial = [&member_entries[..], &absent].concat().join(",");
             let arguments = node_arguments(&name, &data_dir, http, peer, &initial);
             let node = Node {
                 volume,
@@ -88,7 +88,7 @@ impl Cluster {
                 ..cluster.new_node(name, data_dir, http, peer, arguments)?
             };
             cluster.nodes.push(node);
-            list.rotate_left(1);
+            member_entries.rotate_left(1);
         }
         Ok(cluster)
     }
@@ -132,7 +132,7 @@ impl Cluster {
         let relay = self
             .network
             .as_ref()
-            .map(|network| network.relay(name, peer))
+            .map(|network| network.start_relay(name, peer))
             .transpose()?;
         let present = self.nodes.iter().filter(|node| node.is_started());
         let join: Vec<String> = present
@@ -160,7 +160,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if one of the nodes is running or no free address is available.
-    pub fn move_nodes(&mut self, nodes: &[usize]) -> Result<()> {
+    pub fn change_addresses(&mut self, nodes: &[usize]) -> Result<()> {
         for i in nodes {
             let (http, peer) = (address::free_address()?, address::free_address()?);
             let node = &mut self.nodes[*i];
@@ -170,25 +170,25 @@ impl Cluster {
             node.relay = self
                 .network
                 .as_ref()
-                .map(|network| network.relay(&node.name, peer))
+                .map(|network| network.start_relay(&node.name, peer))
                 .transpose()?;
             node.set_flag("--http-listen", http.to_string());
             node.set_flag("--peer-listen", peer.to_string());
             node.set_flag("--peer-advertise", node.advertised_peer().to_string());
         }
-        let has_list = |node: &&Node| {
+        let is_bootstrap_node = |node: &&Node| {
             node.arguments
                 .iter()
-                .any(|argument| argument == INITIAL_CLUSTER)
+                .any(|argument| argument == INITIAL_CLUSTER_FLAG)
         };
-        let bootstrap_nodes = self.nodes.iter().filter(has_list);
+        let bootstrap_nodes = self.nodes.iter().filter(is_bootstrap_node);
         let list: Vec<String> = bootstrap_nodes
             .map(|node| format!("{}={}", node.name, node.advertised_peer()))
             .collect();
         for i in nodes {
             let node = &mut self.nodes[*i];
-            if has_list(&&*node) {
-                node.set_flag(INITIAL_CLUSTER, list.join(","));
+            if is_bootstrap_node(&&*node) {
+                node.set_flag(INITIAL_CLUSTER_FLAG, list.join(","));
             }
         }
         Ok(())

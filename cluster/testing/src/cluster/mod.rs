@@ -51,13 +51,13 @@ impl Cluster {
     pub async fn start(options: Options) -> Result<Self> {
         let mut cluster = Self::prepare(options)?;
         cluster.restart_all().await?;
-        cluster.wait_addresses().await?;
+        cluster.wait_addresses_committed().await?;
         Ok(cluster)
     }
 
     /// Returns the indexes of the nodes that are not retired.
     #[must_use]
-    pub fn present(&self) -> Vec<usize> {
+    pub fn active_indexes(&self) -> Vec<usize> {
         (0..self.nodes.len())
             .filter(|i| !self.nodes[*i].is_retired)
             .collect()
@@ -77,7 +77,7 @@ impl Cluster {
 
     /// Returns the nodes that have been started and not killed or terminated since.
     #[must_use]
-    pub fn running(&self) -> Vec<&Node> {
+    pub fn running_nodes(&self) -> Vec<&Node> {
         self.nodes.iter().filter(|node| node.is_started()).collect()
     }
 
@@ -98,7 +98,7 @@ impl Cluster {
     }
 
     /// Preserves the data and logs when the cluster is dropped, and returns their directory.
-    pub fn keep(&mut self) -> &Path {
+    pub fn preserve_data_dir(&mut self) -> &Path {
         self.directory.disable_cleanup(true);
         self.directory.path()
     }
@@ -121,7 +121,7 @@ impl Cluster {
         let mut process =
             process.with_context(|| format!("{} is not running", self.nodes[i].name))?;
         let stopped = process.wait_exit(STOP_TIMEOUT).await;
-        self.explain(stopped)
+        self.with_log_tails(stopped)
     }
 
     /// Returns the exit status of node `i` if it has exited on its own.

@@ -14,7 +14,7 @@ use crate::process::{self, Process};
 use crate::volume::Volume;
 
 /// Flag that lists the names and peer addresses of all bootstrap nodes.
-pub(super) const INITIAL_CLUSTER: &str = "--initial-cluster";
+pub(super) const INITIAL_CLUSTER_FLAG: &str = "--initial-cluster";
 
 /// A node of a test cluster: its configuration and, while it is running, its process.
 #[derive(Debug)]
@@ -124,7 +124,7 @@ impl Node {
     }
 }
 
-/// Returns the arguments of a node that bootstraps or rejoins the cluster `initial`
+/// Returns the arguments of a node that bootstraps or rejoins the cluster `initial_cluster`
 /// (`n1=host:port,…`).
 #[must_use]
 pub fn node_arguments(
@@ -132,10 +132,10 @@ pub fn node_arguments(
     data_dir: &Path,
     http: SocketAddr,
     peer: SocketAddr,
-    initial: &str,
+    initial_cluster: &str,
 ) -> Vec<String> {
     let mut arguments = base_arguments(name, data_dir, http, peer);
-    arguments.extend([INITIAL_CLUSTER.to_owned(), initial.to_owned()]);
+    arguments.extend([INITIAL_CLUSTER_FLAG.to_owned(), initial_cluster.to_owned()]);
     arguments
 }
 

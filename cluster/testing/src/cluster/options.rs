@@ -22,16 +22,16 @@ pub struct Options {
     pub power_loss: Option<DirectorySemantics>,
     /// Peer addresses of additional initial members that are never started. Their names continue
     /// the numbering.
-    pub absent: Vec<SocketAddr>,
+    pub absent_peers: Vec<SocketAddr>,
     /// Kind of network between the nodes.
-    pub links: Links,
+    pub network: NetworkMode,
     /// Whether requests need a token. The cluster's own clients then send an admin token.
     pub authentication: bool,
 }
 
 /// The kind of network between the nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Links {
+pub enum NetworkMode {
     /// Nodes connect directly to each other's listen addresses.
     #[default]
     Direct,
@@ -68,8 +68,8 @@ impl Default for Options {
             volume_bytes: None,
             disk_bytes: None,
             power_loss: None,
-            absent: Vec::new(),
-            links: Links::default(),
+            absent_peers: Vec::new(),
+            network: NetworkMode::default(),
             authentication: false,
         }
     }

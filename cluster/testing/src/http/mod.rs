@@ -21,7 +21,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::events::Events;
+use crate::events::EventStream;
 
 /// Longer than the server's request timeout (5 s by default), so that the server times out first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -179,7 +179,7 @@ impl Client {
         let body = body.into();
         let exchange = async {
             let (parts, body) = self
-                .open(method.clone(), path, headers, body)
+                .send_streaming(method.clone(), path, headers, body)
                 .await?
                 .into_parts();
             let body = body.collect().await?.to_bytes().into();
@@ -213,8 +213,8 @@ impl Client {
     /// Sends a request and waits for the response headers.
     ///
     /// # Errors
-    /// If the connection fails. There is no timeout.
-    pub async fn open(
+    /// The connection fails. There is no timeout.
+    pub async fn send_streaming(
         &self,
         method: Method,
         path: &str,
@@ -235,7 +235,7 @@ impl Client {
     ///
     /// # Errors
     /// The connection fails first.
-    pub async fn abandon(
+    pub async fn send_and_disconnect(
         &self,
         method: Method,
         path: &str,
@@ -278,25 +278,25 @@ impl Client {
     ///
     /// # Errors
     /// The node is unreachable, or the status is not 200.
-    pub async fn watch(&self, prefix: &str, last_id: &str) -> Result<Events> {
+    pub async fn watch(&self, prefix: &str, last_id: &str) -> Result<EventStream> {
         let path = format!(
             "v1/watch?prefix={}",
             utf8_percent_encode(prefix, NON_ALPHANUMERIC)
         );
         let resume = (!last_id.is_empty()).then_some(("last-event-id", last_id));
-        self.stream(&path, resume.as_slice()).await
+        self.open_event_stream(&path, resume.as_slice()).await
     }
 
     /// Opens the event stream at `path`.
     ///
     /// # Errors
     /// The node is unreachable, or the status is not 200.
-    pub async fn stream(&self, path: &str, headers: &[(&str, &str)]) -> Result<Events> {
+    pub async fn open_event_stream(&self, path: &str, headers: &[(&str, &str)]) -> Result<EventStream> {
         let response = timeout(
             STREAM_TIMEOUT,
-            self.open(Method::GET, path, headers, Bytes::new()),
+            self.send_streaming(Method::GET, path, headers, Bytes::new()),
         );
-        Events::new(response.await?.with_context(|| format!("GET {path}"))?)
+        EventStream::new(response.await?.with_context(|| format!("GET {path}"))?)
     }
 
     /// Sends `PUT /age` with `body` verbatim, even if it is not valid JSON.
@@ -309,7 +309,7 @@ impl Client {
 
     /// Appends an age to the age list of `name`.
     pub async fn put_age(&self, name: &str, age: u8) -> Outcome {
-        outcome(
+        classify_write(
             self.put_age_body(json!({ "name": name, "age": age }).to_string().into_bytes())
                 .await,
         )
@@ -317,9 +317,9 @@ impl Client {
 
     /// Appends an age to the age list of `name`. Retries with the same idempotency key are applied
     /// only once.
-    pub async fn put_age_once(&self, name: &str, age: u8, idempotency_key: &str) -> Outcome {
+    pub async fn put_age_idempotent(&self, name: &str, age: u8, idempotency_key: &str) -> Outcome {
         let body = json!({ "name": name, "age": age }).to_string();
-        outcome(
+        classify_write(
             self.request(
                 Method::PUT,
                 "age",
@@ -334,7 +334,7 @@ impl Client {
     ///
     /// # Errors
     /// The response is not a 200 with a list of `[name, age]` pairs for this name.
-    pub async fn ages(&self, name: &str) -> Result<Vec<u8>> {
+    pub async fn get_ages(&self, name: &str) -> Result<Vec<u8>> {
         let reply = self.send(Method::GET, self.url(&["age", name])).await?;
         ensure!(
             reply.status == 200,
@@ -353,24 +353,24 @@ impl Client {
 
     /// Sets the value of a key. Slashes in the key are not percent-encoded.
     pub async fn put_key(&self, key: &str, value: &str) -> Outcome {
-        outcome(
+        classify_write(
             self.request(Method::PUT, &self.key_url(key), &[TEXT], value.to_owned())
                 .await,
         )
     }
 
     /// Sets the value of a key. Retries with the same idempotency key are applied only once.
-    pub async fn put_key_once(&self, key: &str, value: &str, idempotency_key: &str) -> Outcome {
+    pub async fn put_key_idempotent(&self, key: &str, value: &str, idempotency_key: &str) -> Outcome {
         let headers = [TEXT, (IDEMPOTENCY_KEY, idempotency_key)];
-        outcome(
+        classify_write(
             self.request(Method::PUT, &self.key_url(key), &headers, value.to_owned())
                 .await,
         )
     }
 
     /// Deletes a key and returns the outcome.
-    pub async fn remove_key(&self, key: &str) -> Outcome {
-        outcome(self.send(Method::DELETE, self.key_url(key)).await)
+    pub async fn delete_key(&self, key: &str) -> Outcome {
+        classify_write(self.send(Method::DELETE, self.key_url(key)).await)
     }
 
     /// Sets the value of a key and returns the full response.
@@ -386,7 +386,7 @@ impl Client {
     ///
     /// # Errors
     /// No complete response was received.
-    pub async fn delete_key(&self, key: &str) -> Result<u16> {
+    pub async fn delete_key_status(&self, key: &str) -> Result<u16> {
         Ok(self.send(Method::DELETE, self.key_url(key)).await?.status)
     }
 
@@ -394,7 +394,7 @@ impl Client {
     ///
     /// # Errors
     /// The status is neither 200 nor 404.
-    pub async fn key(&self, key: &str) -> Result<Option<String>> {
+    pub async fn get_key(&self, key: &str) -> Result<Option<String>> {
         self.get_value(self.key_url(key)).await
     }
 
@@ -403,7 +403,7 @@ impl Client {
     ///
     /// # Errors
     /// The status is neither 200 nor 404.
-    pub async fn key_local(&self, key: &str) -> Result<Option<String>> {
+    pub async fn get_key_local(&self, key: &str) -> Result<Option<String>> {
         self.get_value(self.key_url(key) + "?consistency=local")
             .await
     }
@@ -421,7 +421,7 @@ impl Client {
     ///
     /// # Errors
     /// The node does not respond, or does not know the membership yet.
-    pub async fn state(&self) -> Result<(u64, String)> {
+    pub async fn applied_index_and_hash(&self) -> Result<(u64, String)> {
         let status = self.get_json("v1/cluster").await?;
         let name = status["node"].as_str().context("node")?;
         let members = status["members"].as_array().context("members")?;
@@ -466,7 +466,7 @@ impl Client {
 }
 
 /// Classifies the response to a write. Any ambiguous result is `Unknown`.
-fn outcome(response: Result<Reply>) -> Outcome {
+fn classify_write(response: Result<Reply>) -> Outcome {
     match response {
         Ok(reply) if (200..300).contains(&reply.status) => Outcome::Acknowledged,
         Ok(reply) => match reply.json() {

@@ -28,7 +28,7 @@ pub fn connect(address: SocketAddr) -> Result<TcpStream> {
 /// Formats a request with `connection: close`. `line` is the method and target, such as
 /// `GET /livez`. Each of `headers` is one `name: value` line.
 #[must_use]
-pub fn request(line: &str, headers: &[&str], body: &str) -> String {
+pub fn format_request(line: &str, headers: &[&str], body: &str) -> String {
     let headers: String = headers.iter().flat_map(|header| [header, "\r\n"]).collect();
     let length = body.len();
     format!(
@@ -126,7 +126,7 @@ pub fn read_while(
 ///
 /// # Errors
 /// The text does not start with a status line.
-pub fn status(response: &str) -> Result<u16> {
+pub fn parse_status(response: &str) -> Result<u16> {
     let code = response
         .strip_prefix("HTTP/1.")
         .and_then(|rest| rest.get(2..5)?.parse().ok());
@@ -137,7 +137,7 @@ pub fn status(response: &str) -> Result<u16> {
 ///
 /// # Errors
 /// The body is not JSON.
-pub fn json(response: &str) -> Result<serde_json::Value> {
+pub fn parse_json_body(response: &str) -> Result<serde_json::Value> {
     let (_, body) = response.split_once("\r\n\r\n").unwrap_or_default();
     serde_json::from_str(body).with_context(|| format!("no JSON body in {response:?}"))
 }

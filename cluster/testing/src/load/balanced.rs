@@ -17,8 +17,7 @@ use crate::wait;
 
 /// Interval between readiness probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for which a node counts as ready after a probe is sent. Shorter than the time for which a
-/// stopping node still accepts requests, because this process may stall and probe too late.
+/// Time for which a node counts as ready after a probe is sent. It is shorter than the node's shutdown delay, because this process may stall and probe too late.
 const READINESS_TTL: Duration = Duration::from_secs(1);
 /// Timeout for [`BalancedLoad::wait_for_successes`].
 const RESPONSES_TIMEOUT: Duration = Duration::from_secs(60);
@@ -99,12 +98,12 @@ impl BalancedLoad {
         self.shared.closed_connections.load(Ordering::Relaxed)
     }
 
-    /// Waits for `more` additional successful requests.
+    /// Waits for `count` additional successful requests.
     ///
     /// # Errors
-    /// They do not complete within a minute, for example because all clients have failed.
-    pub async fn wait_for_successes(&self, more: u64) -> Result<()> {
-        let target = self.successes() + more;
+    /// The requests do not complete within a minute, for example because all clients have failed.
+    pub async fn wait_for_successes(&self, count: u64) -> Result<()> {
+        let target = self.successes() + count;
         wait::until(RESPONSES_TIMEOUT, "successful requests", async || {
             let successes = self.successes();
             if successes >= target {
@@ -222,7 +221,7 @@ impl BalancedClient {
                 response.status,
                 String::from_utf8_lossy(connection.body())
             );
-            Ok((connection, response.closes))
+            Ok((connection, response.closes_connection))
         };
         let describe_request = || {
             format!("client {client}, request {number} to node {i}, reused connection: {is_reused}")

@@ -64,7 +64,7 @@ impl<R: Requester + Send + 'static> Load<R> {
                     stoppable,
                     plan,
                     Pace::Closed,
-                    seed::random(number),
+                    seed::rng(number),
                     recorder,
                 )
                 .await;
@@ -80,7 +80,7 @@ impl<R: Requester + Send + 'static> Load<R> {
     }
 
     /// Returns the results since the previous window, or since the start, and begins a new window.
-    pub fn take(&mut self) -> Window {
+    pub fn take_window(&mut self) -> Window {
         let start = std::mem::replace(&mut self.window_start, Instant::now());
         Window {
             elapsed: self.window_start - start,
@@ -88,10 +88,10 @@ impl<R: Requester + Send + 'static> Load<R> {
         }
     }
 
-    /// Lets the load run for `duration`, then calls [`Load::take`].
+    /// Lets the load run for `duration`, then calls [`Load::take_window`].
     pub async fn run_for(&mut self, duration: Duration) -> Window {
         tokio::time::sleep(duration).await;
-        self.take()
+        self.take_window()
     }
 
     /// Stops each client after its current request, and returns the clients in no particular order.
@@ -122,11 +122,11 @@ impl<R: Requester + Send + 'static> Load<R> {
     /// # Errors
     /// If a client panicked.
     pub async fn finish(mut self) -> Result<Window> {
-        let mut window = self.take();
+        let mut window = self.take_window();
         self.stop().await?;
         let mut in_flight = self.recorder.take();
-        in_flight.late = vec![in_flight.successes()];
-        window.results.add(&in_flight);
+        in_flight.late_responses = vec![in_flight.successes()];
+        window.results.merge(&in_flight);
         Ok(window)
     }
 }
@@ -178,17 +178,16 @@ impl Window {
     /// Adds another interval.
     pub fn add(&mut self, other: &Self) {
         self.elapsed += other.elapsed;
-        self.results.add(&other.results);
+        self.results.merge(&other.results);
     }
 
-    /// Successful requests per second.
+    /// Returns the number of successful requests per second.
     #[must_use]
     pub fn rate(&self) -> f64 {
         self.results.successes() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// Latency at `quantile` (0 to 1) in milliseconds, to three significant digits. NaN if no
-    /// request succeeded.
+    /// Returns the latency at `quantile` (0 to 1) in milliseconds, to three significant digits, or NaN if no request succeeded.
     #[must_use]
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
         let latency_ns = self.results.all_latencies();
@@ -201,7 +200,7 @@ impl Window {
 
     /// Divides `cpu_time` by the number of successful requests, and returns microseconds.
     #[must_use]
-    pub fn per_success_us(&self, cpu_time: Duration) -> f64 {
+    pub fn cpu_per_success_us(&self, cpu_time: Duration) -> f64 {
         cpu_time.as_secs_f64() * 1e6 / self.results.successes() as f64
     }
 

@@ -18,10 +18,10 @@ const EPISODES_MAX: usize = 1000;
 /// Delay before a failed request is retried.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A guarantee that holds however clients behave.
+/// A guarantee that must hold regardless of client behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
-    /// A granted lock stays held until its holder releases it or its session ends.
+    /// A granted lock stays held until its holder releases it or its session is closed or expires.
     LockStaysHeld,
     /// A wait that was reported as cancelled has left the queue and is never granted.
     CancelledWaitIsNeverGranted,
@@ -94,11 +94,11 @@ impl Actor {
 
     /// Returns a random delay that is long compared to a request, so that most faults begin
     /// mid-episode.
-    pub(super) fn delay(&mut self) -> Duration {
+    pub(super) fn random_delay(&mut self) -> Duration {
         Duration::from_millis(self.random.random_range(500..2500))
     }
 
-    pub(super) fn home(&self) -> &Client {
+    pub(super) fn home_node(&self) -> &Client {
         self.node(0)
     }
 
@@ -109,7 +109,7 @@ impl Actor {
 
     /// Tries the nodes in turn until one returns a definite response, which must have an `expected`
     /// status. The request may be applied more than once, even after this returns.
-    pub(super) async fn retry(
+    pub(super) async fn request_with_retries(
         &self,
         method: Method,
         path: &str,
@@ -139,7 +139,7 @@ impl Actor {
     }
 
     /// Counts a check, and records `evidence` unless the invariant `holds`.
-    pub(super) fn check(&self, invariant: Invariant, holds: bool, evidence: String) {
+    pub(super) fn record_check(&self, invariant: Invariant, holds: bool, evidence: String) {
         let mut report = self.shared.report();
         *report.checks.entry(invariant).or_default() += 1;
         if !holds {

@@ -27,8 +27,7 @@ struct Episode {
     path: String,
     /// Fencing tokens that a response or a linearizable read showed to be granted.
     granted: Vec<u64>,
-    /// Whether every request was reported as cancelled. One with an unknown outcome may still be
-    /// granted.
+    /// Whether every request was reported as cancelled. A request with an unknown outcome may still be granted.
     is_cancelled: bool,
 }
 
@@ -37,29 +36,29 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
     let mut episodes = Vec::new();
     while let Some(name) = actor.next_episode() {
         let path = format!("v1/locks/{name}");
-        let hold = format!("{path}?session={holder}");
-        let wait = format!(
+        let holder_path = format!("{path}?session={holder}");
+        let waiter_path = format!(
             "{path}?session={waiter}&wait={}ms",
-            actor.delay().as_millis()
+            actor.random_delay().as_millis()
         );
-        let (misbehave_after, held_for) = (actor.delay() / 2, actor.delay());
-        actor.retry(Method::PUT, &hold, "", &[200]).await?;
+        let (misbehave_after, held_for) = (actor.random_delay() / 2, actor.random_delay());
+        actor.request_with_retries(Method::PUT, &holder_path, "", &[200]).await?;
 
-        let first = actor.home().send(Method::PUT, wait.clone());
+        let first = actor.home_node().send(Method::PUT, waiter_path.clone());
         let waits = async {
             match behavior {
                 Behavior::Wait => vec![first.await],
                 Behavior::Abandon => {
                     let sent = actor
-                        .home()
-                        .abandon(Method::PUT, &wait, sleep(misbehave_after))
+                        .home_node()
+                        .send_and_disconnect(Method::PUT, &waiter_path, sleep(misbehave_after))
                         .await;
                     vec![sent.and(Err(anyhow!("abandoned")))]
                 }
                 Behavior::Duplicate => {
                     let second = async {
                         sleep(misbehave_after).await;
-                        actor.node(1).send(Method::PUT, wait).await
+                        actor.node(1).send(Method::PUT, waiter_path).await
                     };
                     let (first, second) = tokio::join!(first, second);
                     vec![first, second]
@@ -68,7 +67,7 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
         };
         let release = async {
             sleep(held_for).await;
-            actor.retry(Method::DELETE, &hold, "", &[204, 412]).await?;
+            actor.request_with_retries(Method::DELETE, &holder_path, "", &[204, 412]).await?;
             observe(&actor, &path, waiter).await
         };
         let (replies, observed) = tokio::join!(waits, release);
@@ -100,7 +99,7 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
     }
     for session in [holder, waiter] {
         actor
-            .retry(
+            .request_with_retries(
                 Method::DELETE,
                 &format!("v1/sessions/{session}"),
                 "",
@@ -113,7 +112,7 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
 
 async fn open_session(actor: &Actor) -> Result<u64> {
     let reply = actor
-        .retry(Method::POST, "v1/sessions?ttl=24h", "", &[201])
+        .request_with_retries(Method::POST, "v1/sessions?ttl=24h", "", &[201])
         .await?;
     reply.json()?["session"]
         .as_u64()
@@ -128,7 +127,7 @@ struct Observation {
 }
 
 async fn observe(actor: &Actor, path: &str, session: u64) -> Result<Observation> {
-    let lock = actor.retry(Method::GET, path, "", &[200]).await?.json()?;
+    let lock = actor.request_with_retries(Method::GET, path, "", &[200]).await?.json()?;
     let token = |list: &str| {
         lock[list]
             .as_array()?
@@ -143,15 +142,15 @@ async fn observe(actor: &Actor, path: &str, session: u64) -> Result<Observation>
 }
 
 async fn verify(actor: &Actor, episode: &Episode, waiter: u64) -> Result<()> {
-    let now = observe(actor, &episode.path, waiter).await?;
-    let evidence = || format!("session {waiter}: {episode:?}, then {now:?}");
+    let observation = observe(actor, &episode.path, waiter).await?;
+    let evidence = || format!("session {waiter}: {episode:?}, then {observation:?}");
     if !episode.granted.is_empty() {
-        let holds = episode.granted.iter().all(|token| now.held == Some(*token));
-        actor.check(Invariant::LockStaysHeld, holds, evidence());
+        let holds = episode.granted.iter().all(|token| observation.held == Some(*token));
+        actor.record_check(Invariant::LockStaysHeld, holds, evidence());
     }
     if episode.is_cancelled {
-        let holds = episode.granted.is_empty() && now.held.or(now.queued).is_none();
-        actor.check(Invariant::CancelledWaitIsNeverGranted, holds, evidence());
+        let holds = episode.granted.is_empty() && observation.held.or(observation.queued).is_none();
+        actor.record_check(Invariant::CancelledWaitIsNeverGranted, holds, evidence());
     }
     Ok(())
 }

@@ -23,21 +23,21 @@ pub const LONG_PARTITION: Duration = Duration::from_secs(STALENESS_MAX.as_secs()
 
 pub(super) async fn run(mut actor: Actor) -> Result<()> {
     while let Some(name) = actor.next_episode() {
-        let (key, requested) = (format!("{name}/key"), Instant::now());
-        let Ok(mut stream) = actor.home().watch(&key, "").await else {
+        let (key, requested_at) = (format!("{name}/key"), Instant::now());
+        let Ok(mut stream) = actor.home_node().watch(&key, "").await else {
             sleep(10 * RETRY_DELAY).await;
             continue;
         };
-        sleep(actor.delay()).await;
+        sleep(actor.random_delay()).await;
         actor
-            .retry(Method::PUT, &format!("v1/kv/{key}"), "", &[200, 201])
+            .request_with_retries(Method::PUT, &format!("v1/kv/{key}"), "", &[200, 201])
             .await?;
-        let acknowledged = requested.elapsed();
-        let next = stream.next().await;
-        let staleness = (HEARTBEAT_INTERVAL * stream.heartbeats()).saturating_sub(acknowledged);
+        let acknowledged_after = requested_at.elapsed();
+        let next = stream.next_event().await;
+        let staleness = (HEARTBEAT_INTERVAL * stream.heartbeats()).saturating_sub(acknowledged_after);
         let evidence =
             format!("{key}: heartbeats continued for {staleness:?} after the write, then {next:?}");
-        actor.check(
+        actor.record_check(
             Invariant::StreamIsCurrentOrEnds,
             staleness <= STALENESS_MAX,
             evidence,

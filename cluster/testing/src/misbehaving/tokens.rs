@@ -17,22 +17,22 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
         );
         let body = json!({ "name": name, "role": "write" }).to_string();
         let created = actor
-            .retry(Method::POST, "v1/tokens", &body, &[201, 409])
+            .request_with_retries(Method::POST, "v1/tokens", &body, &[201, 409])
             .await?;
         if created.status == 409 {
             // An earlier attempt created the token, and its response was lost.
-            actor.retry(Method::DELETE, &token, "", &[204, 404]).await?;
+            actor.request_with_retries(Method::DELETE, &token, "", &[204, 404]).await?;
             continue;
         }
-        let client = actor.home().with_token(Some(
+        let client = actor.home_node().with_token(Some(
             created.json()?["token"]
                 .as_str()
                 .context("no token in the response")?,
         ));
         let stream = client.watch(&format!("{name}/"), "").await;
-        sleep(actor.delay()).await;
-        actor.retry(Method::DELETE, &token, "", &[204, 404]).await?;
-        actor.retry(Method::PUT, &secret, "", &[200, 201]).await?;
+        sleep(actor.random_delay()).await;
+        actor.request_with_retries(Method::DELETE, &token, "", &[204, 404]).await?;
+        actor.request_with_retries(Method::PUT, &secret, "", &[200, 201]).await?;
 
         let (write, read) = tokio::join!(
             client.send(Method::PUT, forbidden.clone()),
@@ -41,16 +41,16 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
         for (request, reply) in [("write", write), ("read", read)] {
             let Ok(reply) = reply else { continue };
             let evidence = format!("token {name}: a {request} returned {}", reply.status);
-            actor.check(
+            actor.record_check(
                 Invariant::NoEffectAfterRevocation,
                 !matches!(reply.status, 200 | 201 | 404),
                 evidence,
             );
         }
         if let Ok(mut stream) = stream {
-            let event = stream.next().await;
+            let event = stream.next_event().await;
             let has_leaked = matches!(&event, Ok(Some(event)) if event.kind == "put");
-            actor.check(
+            actor.record_check(
                 Invariant::NoEffectAfterRevocation,
                 !has_leaked,
                 format!("token {name}: received {event:?}"),
@@ -60,8 +60,8 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
     }
     // Writes with an unknown outcome must not have been applied either.
     for key in forbidden_keys {
-        let reply = actor.retry(Method::GET, &key, "", &[200, 404]).await?;
-        actor.check(
+        let reply = actor.request_with_retries(Method::GET, &key, "", &[200, 404]).await?;
+        actor.record_check(
             Invariant::NoEffectAfterRevocation,
             reply.status == 404,
             format!("{key} was written"),

@@ -29,7 +29,7 @@ use hearth_client::kv::Consistency;
 use hearth_client::membership::MembershipChange;
 use hearth_client::options::{Options as ClientOptions, Token};
 use hearth_workload::check::clients;
-use hearth_workload::check::record::{HISTORY_LOST, Record};
+use hearth_workload::check::record::{HISTORY_LOST, History};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
@@ -37,9 +37,9 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 pub use self::kind::FaultKind;
 use crate::cluster::READY_TIMEOUT;
-use crate::cluster::options::Links;
+use crate::cluster::options::NetworkMode;
 use crate::contention::{check_holds, contend};
-use crate::membership::{change, wait_members};
+use crate::membership::{change_membership, wait_for_members};
 use crate::misbehaving::{self, Invariant, MisbehavingClients};
 use crate::power_loss::Disk;
 use crate::power_loss::rules::{DirectorySemantics, Loss};
@@ -61,11 +61,10 @@ const _: () = assert!(FAULT_DURATION_MS.end <= misbehaving::LONG_PARTITION.as_se
 /// Range of the delay per 64 KiB on a slow link, and per fsync on a slow disk.
 const DELAY_MS: std::ops::Range<u64> = 5..300;
 /// Maximum wall clock skew.
-const MAX_CLOCK_SKEW_SECONDS: i64 = 86_400;
+const CLOCK_SKEW_SECONDS_MAX: i64 = 86_400;
 /// Timeout for a leadership transfer, which cannot complete without a quorum.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Server flags for frequent checkpoints, and for retaining enough log to resume any stream. Only
-/// joining nodes need a snapshot.
+/// Server flags for frequent checkpoints, and for retaining enough log to resume any watch stream. Only joining nodes need a snapshot.
 const FLAGS: [&str; 4] = [
     misbehaving::HEARTBEAT_FLAG,
     "--storage-checkpoint-entries=2000",
@@ -91,7 +90,7 @@ pub struct Nemesis {
 struct Fault {
     kind: FaultKind,
     node: usize,
-    until: Instant,
+    ends_at: Instant,
     /// Value of the effect counter when the fault started.
     effects_at_start: u64,
 }
@@ -132,8 +131,7 @@ impl fmt::Display for RoundReport {
         if *operations == 0 {
             return write!(
                 f,
-                "no operations checked because every stream broke; all states equal at log index \
-                 {}",
+                "no operations checked because no watch stream could be resumed; all states equal at log index {}",
                 state.0
             );
         }
@@ -159,7 +157,7 @@ impl Nemesis {
             nodes,
             flags,
             power_loss: Some(DirectorySemantics::Ext4),
-            links: Links::Simulated,
+            network: NetworkMode::Simulated,
             authentication: true,
             ..Options::default()
         };
@@ -196,12 +194,12 @@ impl Nemesis {
             consistency: Consistency::Linearizable,
             compute: false,
             seed: self.random.random(),
-            prefix: format!("storm/{}/", self.rounds),
+            prefix: format!("nemesis/{}/", self.rounds),
         };
         self.rounds += 1;
         let (client, started) = (self.client.clone(), Instant::now());
         let done = Arc::new(AtomicBool::new(false));
-        let contending = self.spawn_contenders(&done);
+        let contender_task = self.spawn_contenders(&done);
         let misbehaving = MisbehavingClients::start(
             &self.cluster,
             &format!("misbehaving-{}", self.rounds),
@@ -212,7 +210,7 @@ impl Nemesis {
             injection_result = self.inject_faults(started + duration).await;
             done.store(true, Ordering::Relaxed);
         };
-        let recorded = Record::collect(
+        let recorded = History::record(
             &client,
             &endpoints,
             &options,
@@ -222,17 +220,17 @@ impl Nemesis {
         )
         .await;
         // Check this first, because it explains any missing responses.
-        self.cluster.explain(injection_result)?;
-        let checks = self.cluster.explain(misbehaving.finish().await)?;
-        let acquisitions = timeout(CONTENDERS_TIMEOUT, contending)
+        self.cluster.with_log_tails(injection_result)?;
+        let checks = self.cluster.with_log_tails(misbehaving.finish().await)?;
+        let acquisitions = timeout(CONTENDERS_TIMEOUT, contender_task)
             .await
             .context("a contender is still waiting for a lock")??;
-        let acquisitions = self.cluster.explain(acquisitions)?;
-        let record = match recorded {
-            Ok((record, ())) => record,
-            // All nodes lost power while a stream was disconnected.
+        let acquisitions = self.cluster.with_log_tails(acquisitions)?;
+        let history = match recorded {
+            Ok((history, ())) => history,
+            // All nodes lost power while a watch stream was disconnected.
             Err(error) if error.to_string().contains(HISTORY_LOST) => {
-                let state = self.cluster.wait_equal().await?;
+                let state = self.cluster.wait_replicas_equal().await?;
                 return Ok(RoundReport {
                     acquisitions,
                     checks,
@@ -244,25 +242,25 @@ impl Nemesis {
             Err(error) => {
                 return self
                     .cluster
-                    .explain(Err(error).context("record the history"));
+                    .with_log_tails(Err(error).context("record the history"));
             }
         };
-        let violations = record.violations();
+        let violations = history.violations();
         if let Some(first) = violations.first() {
             let offending: Vec<_> = first
                 .operations
                 .iter()
-                .map(|i| &record.operations[*i])
+                .map(|i| &history.operations[*i])
                 .collect();
             bail!(
                 "{} consistency violations; the first: {}\n{}",
                 violations.len(),
                 first.description,
-                hearth_workload::check::timeline::text(&offending)
+                hearth_workload::check::timeline::render_text(&offending)
             );
         }
-        let state = self.cluster.wait_equal().await?;
-        let succeeded = record
+        let state = self.cluster.wait_replicas_equal().await?;
+        let succeeded = history
             .operations
             .iter()
             .filter(|operation| operation.revision().is_some())
@@ -271,11 +269,11 @@ impl Nemesis {
             succeeded > 0,
             "no operation succeeded, so the round is inconclusive"
         );
-        self.operations += record.operations.len();
+        self.operations += history.operations.len();
         Ok(RoundReport {
             acquisitions,
             checks,
-            operations: record.operations.len(),
+            operations: history.operations.len(),
             succeeded,
             state,
         })
@@ -285,7 +283,7 @@ impl Nemesis {
     /// returns the number of acquisitions.
     fn spawn_contenders(&self, done: &Arc<AtomicBool>) -> JoinHandle<Result<usize>> {
         let (client, contenders, done) = (self.client.clone(), self.contenders, Arc::clone(done));
-        let name = |kind: &str| format!("storm/{}/{kind}", self.rounds);
+        let name = |kind: &str| format!("nemesis/{}/{kind}", self.rounds);
         let (lock, semaphore) = (name("lock"), name("semaphore"));
         tokio::spawn(async move {
             let (lock_holds, semaphore_holds) = tokio::try_join!(
@@ -323,31 +321,31 @@ impl Nemesis {
     }
 
     /// Preserves the data and logs, and returns their directory.
-    pub fn keep(&mut self) -> &Path {
-        self.cluster.keep()
+    pub fn preserve_data_dir(&mut self) -> &Path {
+        self.cluster.preserve_data_dir()
     }
 
     /// Starts and ends faults until `until`, then waits until every node is ready.
     async fn inject_faults(&mut self, until: Instant) -> Result<()> {
-        let mut next = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
-        while next < until {
-            let earliest_end = self.active_faults.iter().map(|fault| fault.until).min();
-            match earliest_end.filter(|earliest_end| *earliest_end < next) {
+        let mut next_start = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
+        while next_start < until {
+            let earliest_end = self.active_faults.iter().map(|fault| fault.ends_at).min();
+            match earliest_end.filter(|earliest_end| *earliest_end < next_start) {
                 Some(earliest_end) => {
                     sleep_until(earliest_end.into()).await;
                     self.end_due_faults(earliest_end).await?;
                 }
                 None => {
-                    sleep_until(next.into()).await;
+                    sleep_until(next_start.into()).await;
                     self.start_random_fault().await?;
-                    next = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
+                    next_start = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
                 }
             }
         }
         // Also end faults that started late because another fault was slow to end.
         self.end_due_faults(Instant::now() + misbehaving::LONG_PARTITION)
             .await?;
-        self.recover().await
+        self.recover_cluster().await
     }
 
     fn sample_duration(&mut self, range_ms: std::ops::Range<u64>) -> Duration {
@@ -383,14 +381,14 @@ impl Nemesis {
         let fault = Fault {
             kind,
             node,
-            until,
+            ends_at: until,
             effects_at_start,
         };
         self.apply_fault(&fault)
             .await
             .with_context(|| format!("{kind}, node {}", node + 1))?;
         self.active_faults.push(fault);
-        self.apply_to_network();
+        self.sync_network_faults();
         Ok(())
     }
 
@@ -429,7 +427,7 @@ impl Nemesis {
                 self.cluster.kill(node)?;
                 let seconds = self
                     .random
-                    .random_range(-MAX_CLOCK_SKEW_SECONDS..MAX_CLOCK_SKEW_SECONDS);
+                    .random_range(-CLOCK_SKEW_SECONDS_MAX..CLOCK_SKEW_SECONDS_MAX);
                 self.cluster.set_wall_clock_ahead(node, seconds)?;
                 self.cluster.spawn(node)?;
             }
@@ -440,15 +438,15 @@ impl Nemesis {
             }
             FaultKind::Wipe => {
                 self.cluster.kill(node)?;
-                self.cluster.wipe(node)?;
+                self.cluster.wipe_data_dir(node)?;
                 self.cluster.add_flag(node, REJOIN_FLAG);
                 self.cluster.spawn(node)?;
             }
             FaultKind::LeadershipTransfer => {
-                let running = self.cluster.running();
+                let running = self.cluster.running_nodes();
                 let transfer_result = timeout(
                     TRANSFER_TIMEOUT,
-                    change(&running, &MembershipChange::Transfer(None), None),
+                    change_membership(&running, &MembershipChange::TransferLeadership(None), None),
                 )
                 .await;
                 self.record_fault(
@@ -470,12 +468,12 @@ impl Nemesis {
         while let Some(due) = self
             .active_faults
             .iter()
-            .position(|fault| fault.until <= until)
+            .position(|fault| fault.ends_at <= until)
         {
             let fault = self.active_faults.remove(due);
             self.end_and_record(fault).await?;
         }
-        self.apply_to_network();
+        self.sync_network_faults();
         Ok(())
     }
 
@@ -533,7 +531,7 @@ impl Nemesis {
         while let Some(fault) = self.active_faults.pop() {
             Box::pin(self.end_and_record(fault)).await?;
         }
-        self.apply_to_network();
+        self.sync_network_faults();
         let mut needs_rejoin = self
             .cluster
             .node(node)
@@ -571,7 +569,7 @@ impl Nemesis {
                     .iter()
                     .map(|node| node.name.as_str())
                     .collect();
-                wait_members(&self.cluster, &names, &[], READY_TIMEOUT).await?;
+                wait_for_members(&self.cluster, &names, &[], READY_TIMEOUT).await?;
                 return Ok(needs_rejoin);
             }
             sleep(Duration::from_millis(50)).await;
@@ -594,12 +592,12 @@ impl Nemesis {
     }
 
     /// Waits until all nodes are ready. All faults must have ended.
-    async fn recover(&mut self) -> Result<()> {
+    async fn recover_cluster(&mut self) -> Result<()> {
         self.cluster.restart_all().await
     }
 
     /// Configures the network to match the active faults.
-    fn apply_to_network(&self) {
+    fn sync_network_faults(&self) {
         let nodes_with = |kind| {
             let matching = self
                 .active_faults
@@ -613,12 +611,12 @@ impl Nemesis {
         network.partition(nodes_with(FaultKind::Partition));
         network.block_outbound(nodes_with(FaultKind::OneWayPartition));
         network.block_replication(nodes_with(FaultKind::BlockedReplication));
-        network.slow_down(
+        network.set_delays(
             nodes_with(FaultKind::SlowLink)
                 .map(|name| (name, Duration::from_millis(DELAY_MS.end / 4))),
         );
         // Reset the connections again whenever the set of faults changes.
-        nodes_with(FaultKind::ConnectionResets).for_each(|name| network.reset(&name));
+        nodes_with(FaultKind::ConnectionResets).for_each(|name| network.reset_connections(&name));
     }
 
     /// Returns the current value of the counter that tracks the effects of this kind of fault.

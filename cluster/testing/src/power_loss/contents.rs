@@ -46,7 +46,7 @@ pub(super) enum DataSurvival {
     Everything,
     /// Each block of `bytes` bytes survives with `probability`. The file has either its old or its
     /// new length.
-    Parts { bytes: usize, probability: f64 },
+    Blocks { bytes: usize, probability: f64 },
 }
 
 /// The current and durable images of a file, and the dirty pages that have not been synced yet.
@@ -72,14 +72,14 @@ impl Contents {
         let end = offset.saturating_add(len as u64).min(self.current.len);
         let mut bytes =
             Vec::with_capacity(usize::try_from(end.saturating_sub(offset)).unwrap_or(0));
-        let mut at = offset;
-        while at < end {
-            let (begin, chunk_len) = page_span(at, end);
-            match self.current.pages.get(page_of(at)) {
+        let mut position = offset;
+        while position < end {
+            let (begin, chunk_len) = page_span(position, end);
+            match self.current.pages.get(page_of(position)) {
                 Some(Some(page)) => bytes.extend_from_slice(&page[begin..begin + chunk_len]),
                 _ => bytes.resize(bytes.len() + chunk_len, 0),
             }
-            at += chunk_len as u64;
+            position += chunk_len as u64;
         }
         bytes
     }
@@ -92,35 +92,35 @@ impl Contents {
         if allocated {
             self.current.resize(end);
         }
-        let (mut at, mut rest) = (offset, bytes);
-        while at < end {
-            let (begin, len) = page_span(at, end);
+        let (mut position, mut rest) = (offset, bytes);
+        while position < end {
+            let (begin, len) = page_span(position, end);
             let (chunk, after) = rest.split_at(len);
-            let page = &mut self.current.pages[page_of(at)];
+            let page = &mut self.current.pages[page_of(position)];
             allocated |= page.is_none();
             Arc::make_mut(page.get_or_insert_with(|| Arc::new([0; PAGE_BYTES])))
                 [begin..begin + len]
                 .copy_from_slice(chunk);
-            self.dirty.insert(page_of(at));
-            (at, rest) = (at + len as u64, after);
+            self.dirty.insert(page_of(position));
+            (position, rest) = (position + len as u64, after);
         }
         allocated
     }
 
     /// Zeroes a range without extending the file.
-    pub(super) fn clear(&mut self, offset: u64, len: u64) {
+    pub(super) fn zero_range(&mut self, offset: u64, len: u64) {
         let end = offset.saturating_add(len).min(self.current.len);
-        let mut at = offset;
-        while at < end {
-            let (begin, chunk_len) = page_span(at, end);
-            let page = &mut self.current.pages[page_of(at)];
+        let mut position = offset;
+        while position < end {
+            let (begin, chunk_len) = page_span(position, end);
+            let page = &mut self.current.pages[page_of(position)];
             if chunk_len == PAGE_BYTES {
                 *page = None;
             } else if let Some(page) = page {
                 Arc::make_mut(page)[begin..begin + chunk_len].fill(0);
             }
-            self.dirty.insert(page_of(at));
-            at += chunk_len as u64;
+            self.dirty.insert(page_of(position));
+            position += chunk_len as u64;
         }
     }
 
@@ -134,20 +134,20 @@ impl Contents {
     /// Simulates an fsync by making all dirty pages durable.
     pub(super) fn sync(&mut self) {
         self.durable.resize(self.current.len);
-        for number in std::mem::take(&mut self.dirty) {
-            copy(&self.current, &mut self.durable, number);
+        for page_index in std::mem::take(&mut self.dirty) {
+            copy_page(&self.current, &mut self.durable, page_index);
         }
     }
 
     /// Makes a written range durable, as a write with `O_DSYNC` does.
-    pub(super) fn sync_written(&mut self, offset: u64, len: usize) {
+    pub(super) fn sync_range(&mut self, offset: u64, len: usize) {
         let end = offset + len as u64;
         if end > self.durable.len {
             self.durable.resize(end);
         }
-        for number in page_of(offset)..page_of(end.next_multiple_of(PAGE_BYTES as u64)) {
-            self.dirty.remove(&number);
-            copy(&self.current, &mut self.durable, number);
+        for page_index in page_of(offset)..page_of(end.next_multiple_of(PAGE_BYTES as u64)) {
+            self.dirty.remove(&page_index);
+            copy_page(&self.current, &mut self.durable, page_index);
         }
     }
 
@@ -162,21 +162,21 @@ impl Contents {
         let len = match survival {
             DataSurvival::Nothing => self.durable.len,
             DataSurvival::Everything => self.current.len,
-            DataSurvival::Parts { .. } if random.random() => self.current.len,
-            DataSurvival::Parts { .. } => self.durable.len,
+            DataSurvival::Blocks { .. } if random.random() => self.current.len,
+            DataSurvival::Blocks { .. } => self.durable.len,
         };
         self.durable.resize(len);
-        for number in dirty {
+        for page_index in dirty {
             match survival {
                 DataSurvival::Nothing => {}
-                DataSurvival::Everything => copy(&self.current, &mut self.durable, number),
-                DataSurvival::Parts { bytes, probability } => {
+                DataSurvival::Everything => copy_page(&self.current, &mut self.durable, page_index),
+                DataSurvival::Blocks { bytes, probability } => {
                     for part in 0..PAGE_BYTES / bytes {
                         if random.random_bool(probability) {
                             copy_part(
                                 &self.current,
                                 &mut self.durable,
-                                number,
+                                page_index,
                                 part * bytes..(part + 1) * bytes,
                             );
                         }
@@ -191,18 +191,18 @@ impl Contents {
     }
 }
 
-fn copy(from: &PagedBytes, to: &mut PagedBytes, number: usize) {
-    if let Some(page) = to.pages.get_mut(number) {
-        *page = from.pages.get(number).cloned().flatten();
+fn copy_page(from: &PagedBytes, to: &mut PagedBytes, page_index: usize) {
+    if let Some(page) = to.pages.get_mut(page_index) {
+        *page = from.pages.get(page_index).cloned().flatten();
     }
 }
 
-fn copy_part(from: &PagedBytes, to: &mut PagedBytes, number: usize, part: std::ops::Range<usize>) {
-    let Some(page) = to.pages.get_mut(number) else {
+fn copy_part(from: &PagedBytes, to: &mut PagedBytes, page_index: usize, part: std::ops::Range<usize>) {
+    let Some(page) = to.pages.get_mut(page_index) else {
         return;
     };
     let page = Arc::make_mut(page.get_or_insert_with(|| Arc::new([0; PAGE_BYTES])));
-    match from.pages.get(number) {
+    match from.pages.get(page_index) {
         Some(Some(new)) => page[part.clone()].copy_from_slice(&new[part]),
         _ => page[part].fill(0),
     }
@@ -217,13 +217,12 @@ fn offset_in_page(offset: u64) -> usize {
     usize::try_from(offset % PAGE_BYTES as u64).unwrap_or(0)
 }
 
-/// Returns the offset of `at` within its page, and the number of bytes from there to `end` or the
-/// page boundary, whichever comes first.
-fn page_span(at: u64, end: u64) -> (usize, usize) {
-    let begin = offset_in_page(at);
+/// Returns the offset of `position` within its page, and the number of bytes from there to `end` or the page boundary, whichever comes first.
+fn page_span(position: u64, end: u64) -> (usize, usize) {
+    let begin = offset_in_page(position);
     (
         begin,
-        usize::try_from(end - at)
+        usize::try_from(end - position)
             .unwrap_or(usize::MAX)
             .min(PAGE_BYTES - begin),
     )
@@ -258,7 +257,7 @@ mod tests {
         file.resize(4);
         assert_eq!(read_all(&file), b"ab\0\0");
         file.write(0, b"abcd");
-        file.clear(1, 2);
+        file.zero_range(1, 2);
         assert_eq!(read_all(&file), b"a\0\0d");
     }
 
@@ -289,7 +288,7 @@ mod tests {
             file.sync();
             file.write(0, &[2; 64 * PAGE_BYTES]);
             file.lose_power(
-                DataSurvival::Parts {
+                DataSurvival::Blocks {
                     bytes,
                     probability: 0.5,
                 },
@@ -314,7 +313,7 @@ mod tests {
         file.sync();
         file.write(0, b"a");
         file.write(PAGE_BYTES as u64, b"b");
-        file.sync_written(PAGE_BYTES as u64, 1);
+        file.sync_range(PAGE_BYTES as u64, 1);
         file.lose_power(DataSurvival::Nothing, &mut StdRng::seed_from_u64(1));
         assert_eq!(
             (file.read(0, 1), file.read(PAGE_BYTES as u64, 1)),

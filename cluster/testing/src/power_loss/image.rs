@@ -48,10 +48,10 @@ pub(super) struct Inode {
     /// Number of open handles. An unlinked inode stays alive while it is open.
     open_handles: u32,
     /// The ext4 journal transaction that contains the inode's last size or block allocation change.
-    resized_in: u64,
+    resize_transaction: u64,
     /// The ext4 journal transaction that contains the inode's last change of any kind, including
     /// timestamps and names.
-    changed_in: u64,
+    change_transaction: u64,
 }
 
 /// The scope of a file sync.
@@ -75,7 +75,7 @@ pub(super) struct Image {
     /// Directory changes that are not durable yet, oldest first.
     unsynced: VecDeque<DirectoryChange>,
     /// The running journal transaction, which records new changes.
-    commit: u64,
+    running_transaction: u64,
     /// Whether an inode has been unlinked since the last garbage collection.
     needs_gc: bool,
 }
@@ -88,10 +88,10 @@ impl Image {
             inodes: BTreeMap::new(),
             next_inode: ROOT,
             unsynced: VecDeque::new(),
-            commit: 0,
+            running_transaction: 0,
             needs_gc: false,
         };
-        image.add(0o755, empty_directory());
+        image.add_inode(0o755, empty_directory());
         image
     }
 
@@ -111,20 +111,20 @@ impl Image {
     }
 
     /// Modifies a file. `change` returns whether it changed the file's size or block allocation.
-    pub(super) fn change_file(
+    pub(super) fn modify_file(
         &mut self,
         number: InodeNumber,
         change: impl FnOnce(&mut Contents) -> bool,
     ) -> Result<(), FsError> {
-        let commit = self.commit;
+        let running_transaction = self.running_transaction;
         let inode = self.inode_mut(number)?;
         let InodeKind::File(contents) = &mut inode.kind else {
             return Err(FsError::IsDirectory);
         };
         if change(contents) {
-            inode.resized_in = commit;
+            inode.resize_transaction = running_transaction;
         }
-        inode.changed_in = commit;
+        inode.change_transaction = running_transaction;
         inode.modified = SystemTime::now();
         Ok(())
     }
@@ -222,18 +222,18 @@ impl Image {
         }
     }
 
-    pub(super) fn sync_file(&mut self, number: InodeNumber, sync: SyncMode) -> Result<(), FsError> {
-        let commit = self.commit;
+    pub(super) fn sync_file(&mut self, number: InodeNumber, mode: SyncMode) -> Result<(), FsError> {
+        let running_transaction = self.running_transaction;
         let inode = self.inode_mut(number)?;
         if let InodeKind::File(contents) = &mut inode.kind {
             contents.sync();
         }
-        let transaction = match sync {
-            SyncMode::Data => inode.resized_in,
-            SyncMode::All => inode.changed_in,
+        let transaction = match mode {
+            SyncMode::Data => inode.resize_transaction,
+            SyncMode::All => inode.change_transaction,
         };
         // Earlier transactions are already durable.
-        if self.semantics == DirectorySemantics::Ext4 && transaction == commit {
+        if self.semantics == DirectorySemantics::Ext4 && transaction == running_transaction {
             self.commit_journal();
         }
         Ok(())
@@ -248,7 +248,7 @@ impl Image {
     }
 
     /// Returns whether any directory links to the inode under `name`.
-    pub(super) fn is_named(&self, number: InodeNumber, name: &OsStr) -> bool {
+    pub(super) fn has_name(&self, number: InodeNumber, name: &OsStr) -> bool {
         self.inodes
             .keys()
             .any(|directory| self.lookup(*directory, name) == Ok(number))
@@ -273,7 +273,7 @@ impl Image {
     /// Simulates a power loss. Afterwards both images hold the state that survived on disk.
     pub(super) fn lose_power(&mut self, loss: Loss, random: &mut StdRng) {
         let probability = random.random_range(0.1..0.9);
-        let parts = |bytes| DataSurvival::Parts { bytes, probability };
+        let parts = |bytes| DataSurvival::Blocks { bytes, probability };
         let (data, dirent_survival) = match loss {
             Loss::All => (DataSurvival::Nothing, 0.0),
             Loss::Pages => (parts(PAGE_BYTES), 1.0),
@@ -296,12 +296,12 @@ impl Image {
                 InodeKind::Directory { current, durable } => current.clone_from(durable),
             }
         }
-        self.commit += 1;
+        self.running_transaction += 1;
         self.drop_unreachable_inodes();
     }
 
     /// Copies the current files to a real directory.
-    pub(super) fn save(&self, directory: InodeNumber, path: &Path) -> io::Result<()> {
+    pub(super) fn copy_to(&self, directory: InodeNumber, path: &Path) -> io::Result<()> {
         fs::create_dir_all(path)?;
         let entries = self.entries(directory).into_iter().flatten();
         for (name, number) in entries {
@@ -310,13 +310,13 @@ impl Image {
                 Ok(contents) => File::create(&path)?.write_all(
                     &contents.read(0, usize::try_from(contents.len()).unwrap_or(usize::MAX)),
                 )?,
-                Err(_) => self.save(*number, &path)?,
+                Err(_) => self.copy_to(*number, &path)?,
             }
         }
         Ok(())
     }
 
-    fn add(&mut self, permissions: u16, kind: InodeKind) -> InodeNumber {
+    fn add_inode(&mut self, permissions: u16, kind: InodeKind) -> InodeNumber {
         let number = self.next_inode;
         self.next_inode += 1;
         let inode = Inode {
@@ -324,8 +324,8 @@ impl Image {
             modified: SystemTime::now(),
             kind,
             open_handles: 0,
-            resized_in: self.commit,
-            changed_in: self.commit,
+            resize_transaction: self.running_transaction,
+            change_transaction: self.running_transaction,
         };
         self.inodes.insert(number, inode);
         number
@@ -343,15 +343,15 @@ impl Image {
             Ok(_) => return Err(FsError::Exists),
             Err(error) => return Err(error),
         }
-        let number = self.add(mode, kind);
+        let number = self.add_inode(mode, kind);
         self.apply_directory_change(vec![(parent, name.to_owned(), Some(number))]);
         Ok(number)
     }
 
     fn apply_directory_change(&mut self, change: DirectoryChange) {
         for (directory, name, number) in &change {
-            if let Some(named) = number.and_then(|number| self.inodes.get_mut(&number)) {
-                named.changed_in = self.commit;
+            if let Some(inode) = number.and_then(|number| self.inodes.get_mut(&number)) {
+                inode.change_transaction = self.running_transaction;
             }
             if let Some(Inode {
                 kind: InodeKind::Directory { current, .. },
@@ -359,8 +359,8 @@ impl Image {
                 ..
             }) = self.inodes.get_mut(directory)
             {
-                let before = assign(current, name, *number);
-                self.needs_gc |= before.is_some();
+                let previous = set_entry(current, name, *number);
+                self.needs_gc |= previous.is_some();
                 *modified = SystemTime::now();
             }
         }
@@ -370,7 +370,7 @@ impl Image {
     /// Commits the ext4 journal, which makes all earlier directory changes durable, regardless of
     /// the file being synced.
     fn commit_journal(&mut self) {
-        self.commit += 1;
+        self.running_transaction += 1;
         let unsynced = std::mem::take(&mut self.unsynced);
         self.persist(unsynced);
     }
@@ -383,7 +383,7 @@ impl Image {
                 ..
             }) = self.inodes.get_mut(&directory)
             {
-                assign(durable, &name, number);
+                set_entry(durable, &name, number);
             }
         }
         if std::mem::take(&mut self.needs_gc) {
@@ -416,10 +416,10 @@ impl Image {
     /// Drops inodes that are unreachable from the root.
     fn drop_unreachable_inodes(&mut self) {
         let mut reachable = BTreeSet::new();
-        let mut next = vec![ROOT];
-        while let Some(number) = next.pop() {
+        let mut pending = vec![ROOT];
+        while let Some(number) = pending.pop() {
             if reachable.insert(number) {
-                next.extend(self.entries(number).into_iter().flat_map(BTreeMap::values));
+                pending.extend(self.entries(number).into_iter().flat_map(BTreeMap::values));
             }
         }
         self.inodes.retain(|number, _| reachable.contains(number));
@@ -433,13 +433,13 @@ fn empty_directory() -> InodeKind {
     }
 }
 
-fn assign(
-    names: &mut BTreeMap<OsString, InodeNumber>,
+fn set_entry(
+    entries: &mut BTreeMap<OsString, InodeNumber>,
     name: &OsStr,
     number: Option<InodeNumber>,
 ) -> Option<InodeNumber> {
     match number {
-        Some(number) => names.insert(name.to_owned(), number),
-        None => names.remove(name),
+        Some(number) => entries.insert(name.to_owned(), number),
+        None => entries.remove(name),
     }
 }

@@ -6,7 +6,7 @@
 //! `O_DSYNC` make data durable. `sync_file_range`, kernel writeback of mapped pages, closing a file
 //! and the passage of time do not, because none of them guarantees durability. A test calls
 //! [`Disk::cut_power`] to freeze the disk, kills the processes that use it, and calls
-//! [`Disk::restore`] to remount the data that survives a given [`Loss`].
+//! [`Disk::restore_power`] to remount the data that survives a given [`Loss`].
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -78,7 +78,7 @@ impl Disk {
     }
 
     /// Fails all blocked requests so that the killed processes can exit.
-    pub fn release(&self) {
+    pub fn fail_blocked_requests(&self) {
         self.shared.set_power(Power::Off);
     }
 
@@ -87,8 +87,8 @@ impl Disk {
     ///
     /// # Errors
     /// The disk is still in use, or cannot be remounted.
-    pub fn restore(&mut self, loss: Loss, random: &mut StdRng) -> Result<()> {
-        self.release();
+    pub fn restore_power(&mut self, loss: Loss, random: &mut StdRng) -> Result<()> {
+        self.fail_blocked_requests();
         self.detach()?;
         let crash_image = self.shared.update_image(|image| {
             image.lose_power(loss, random);
@@ -131,10 +131,10 @@ impl Disk {
     ///
     /// # Errors
     /// Writing to `directory` fails.
-    pub fn save(&self, directory: &Path) -> io::Result<()> {
+    pub fn save_crash_image(&self, directory: &Path) -> io::Result<()> {
         self.crash_image
             .as_ref()
-            .map_or(Ok(()), |image| image.save(ROOT, directory))
+            .map_or(Ok(()), |image| image.copy_to(ROOT, directory))
     }
 
     fn attach(&mut self) -> Result<()> {
@@ -164,7 +164,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         // Unblock any pending requests.
-        self.release();
+        self.fail_blocked_requests();
         if let Err(error) = self.detach() {
             eprintln!("{error:#}");
         }

@@ -45,7 +45,7 @@ struct State {
     image: Image,
     power: Power,
     /// Name of the file whose next fsync should fail.
-    fail_sync_of: Option<String>,
+    failing_sync_file: Option<String>,
     /// Delay added to every fsync.
     sync_delay: Duration,
     /// Number of requests that waited for a sync delay or for power.
@@ -61,7 +61,7 @@ impl SharedDisk {
         let state = State {
             image,
             power: Power::On,
-            fail_sync_of: None,
+            failing_sync_file: None,
             sync_delay: Duration::ZERO,
             delayed_requests: 0,
         };
@@ -78,11 +78,11 @@ impl SharedDisk {
     }
 
     pub(super) fn fail_next_sync(&self, name: &str) {
-        self.lock().fail_sync_of = Some(name.to_owned());
+        self.lock().failing_sync_file = Some(name.to_owned());
     }
 
     pub(super) fn clear_sync_failure(&self) -> bool {
-        self.lock().fail_sync_of.take().is_none()
+        self.lock().failing_sync_file.take().is_none()
     }
 
     pub(super) fn set_sync_delay(&self, delay: Duration) {
@@ -120,7 +120,7 @@ impl SharedDisk {
         Ok(operation(&mut self.lock_powered()?.image)?)
     }
 
-    fn entry(
+    fn entry_attributes(
         &self,
         operation: impl FnOnce(&mut Image) -> Result<InodeNumber, FsError>,
     ) -> Result<FileAttr, Errno> {
@@ -197,11 +197,11 @@ fn reply_entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
 
 impl Filesystem for SharedDisk {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        reply_entry(self.entry(|image| image.lookup(parent.0, name)), reply);
+        reply_entry(self.entry_attributes(|image| image.lookup(parent.0, name)), reply);
     }
 
     fn getattr(&self, _: &Request, number: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match self.entry(|_| Ok(number.0)) {
+        match self.entry_attributes(|_| Ok(number.0)) {
             Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
@@ -229,12 +229,12 @@ impl Filesystem for SharedDisk {
         if size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return reply.error(Errno::EFBIG);
         }
-        let changed = self.entry(|image| {
+        let changed = self.entry_attributes(|image| {
             if let Some(mode) = mode {
                 image.inode_mut(number.0)?.permissions = permissions(mode, 0);
             }
             if let Some(size) = size {
-                image.change_file(number.0, |contents| {
+                image.modify_file(number.0, |contents| {
                     contents.resize(size);
                     true
                 })?;
@@ -258,7 +258,7 @@ impl Filesystem for SharedDisk {
         reply: ReplyEntry,
     ) {
         reply_entry(
-            self.entry(|image| image.create_directory(parent.0, name, permissions(mode, umask))),
+            self.entry_attributes(|image| image.create_directory(parent.0, name, permissions(mode, umask))),
             reply,
         );
     }
@@ -307,7 +307,7 @@ impl Filesystem for SharedDisk {
         _: Owner,
         reply: ReplyCreate,
     ) {
-        let created = self.entry(|image| {
+        let created = self.entry_attributes(|image| {
             let number = image.create_file(parent.0, name, permissions(mode, umask))?;
             image.open(number)?;
             Ok(number)
@@ -390,11 +390,11 @@ impl Filesystem for SharedDisk {
             return reply.error(Errno::EFBIG);
         }
         let written = self.with_image(|image| {
-            image.change_file(number.0, |contents| {
+            image.modify_file(number.0, |contents| {
                 let allocated = contents.write(offset, data);
                 // `O_SYNC` includes this bit.
                 if flags.0 & libc::O_DSYNC != 0 {
-                    contents.sync_written(offset, data.len());
+                    contents.sync_range(offset, data.len());
                 }
                 allocated
             })
@@ -420,15 +420,15 @@ impl Filesystem for SharedDisk {
             return reply.error(Errno::EFBIG);
         }
         let keep_len = mode & FALLOC_FL_KEEP_SIZE != 0;
-        let clears = match mode & !FALLOC_FL_KEEP_SIZE {
+        let zeroes_range = match mode & !FALLOC_FL_KEEP_SIZE {
             0 => false,
             FALLOC_FL_PUNCH_HOLE | FALLOC_FL_ZERO_RANGE => true,
             _ => return reply.error(Errno::EOPNOTSUPP),
         };
         let allocated = self.with_image(|image| {
-            image.change_file(number.0, |contents| {
-                if clears {
-                    contents.clear(offset, length);
+            image.modify_file(number.0, |contents| {
+                if zeroes_range {
+                    contents.zero_range(offset, length);
                 }
                 if !keep_len && end > contents.len() {
                     contents.resize(end);
@@ -457,12 +457,12 @@ impl Filesystem for SharedDisk {
         let synced = self.lock_powered().and_then(|mut state| {
             let State {
                 image,
-                fail_sync_of: failing,
+                failing_sync_file: failing,
                 ..
             } = &mut *state;
             if failing
                 .as_deref()
-                .is_some_and(|name| image.is_named(number.0, name.as_ref()))
+                .is_some_and(|name| image.has_name(number.0, name.as_ref()))
             {
                 *failing = None;
                 image.fail_sync(number.0)?;

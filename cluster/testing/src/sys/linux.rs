@@ -1,4 +1,4 @@
-//! Linux, with glibc or musl.
+//! Process control and measurements for Linux, with glibc or musl.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -114,8 +114,7 @@ pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
     Ok(from_ticks(stat.utime + stat.stime))
 }
 
-/// Returns the CPU time that the whole machine has used since boot. Interrupts are excluded, as
-/// they are from the time of a process.
+/// Returns the CPU time that the whole machine has used since boot. Interrupt time is excluded, as it is from per-process CPU time.
 ///
 /// # Errors
 /// `/proc/stat` cannot be read or parsed.

@@ -1,4 +1,4 @@
-//! macOS, which has no `/proc`, no parent-death signal and only one loopback address.
+//! Process control and measurements for macOS, which has no `/proc`, no parent-death signal and only one loopback address.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -49,7 +49,7 @@ pub fn limit_file_size(_pid: Pid, _bytes: u64) -> Result<()> {
     bail!("limiting a running process needs Linux (prlimit)")
 }
 
-/// Moves the calling thread to the background class.
+/// Moves the calling thread to the background QoS class.
 ///
 /// # Errors
 /// Fails if the kernel rejects the class.

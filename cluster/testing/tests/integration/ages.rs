@@ -46,14 +46,14 @@ async fn names_are_plain_data_on_every_node() {
             assert!(response["revision"].as_u64().is_some(), "{response}");
         }
         assert_eq!(
-            reader.ages(name).await.unwrap(),
+            reader.get_ages(name).await.unwrap(),
             [36, 37, 0, 150],
             "{name:?}"
         );
     }
     for name in ["nobody", "ada", "Ada ", "a/b//c", "%"] {
         assert!(
-            cluster.node(0).client.ages(name).await.unwrap().is_empty(),
+            cluster.node(0).client.get_ages(name).await.unwrap().is_empty(),
             "{name:?}"
         );
     }
@@ -131,7 +131,7 @@ async fn rejects_invalid_bodies_and_names_the_field() {
         .await
         .unwrap();
     assert_eq!(invalid_utf8.status, 400, "{}", invalid_utf8.text());
-    assert!(client.ages("Eve").await.unwrap().is_empty());
+    assert!(client.get_ages("Eve").await.unwrap().is_empty());
 
     let long_path = client
         .get(&format!("age/{}", "n".repeat(257)))

@@ -4,15 +4,15 @@ use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::wait;
 use serde_json::{Value, json};
 
-use crate::fixture::one_node;
+use crate::fixture::start_single_node;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn administration_and_denials_are_logged_without_secrets_or_values() {
-    let (cluster, admin) = one_node(&["--log-format=json", "--log-level=error"]).await;
-    let app = admin.token(json!({ "name": "app", "role": "write" })).await;
+    let (cluster, admin) = start_single_node(&["--log-format=json", "--log-level=error"]).await;
+    let app = admin.create_token(json!({ "name": "app", "role": "write" })).await;
     let secret = app.client.token().unwrap();
-    app.ok("PUT /v1/kv/a/1", "confidential").await;
-    app.ok("DELETE /v1/kv?prefix=a/", "").await;
+    app.send_ok("PUT /v1/kv/a/1", "confidential").await;
+    app.send_ok("DELETE /v1/kv?prefix=a/", "").await;
     assert_eq!(app.send("GET /v1/backup", &[], "").await.status, 403);
     assert_eq!(admin.send("GET /v1/backup", &[], "").await.status, 200);
     assert_eq!(
@@ -22,7 +22,7 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
             .status,
         404
     );
-    admin.ok("DELETE /v1/tokens/app", "").await;
+    admin.send_ok("DELETE /v1/tokens/app", "").await;
     assert_eq!(
         app.send("PUT /v1/kv/confidential", &[], "confidential")
             .await

@@ -77,55 +77,55 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
         .iter()
         .map(|node| node.client.clone())
         .collect();
-    let before = Workload::start_with(WriteMix::Varied, &clients, 2, "before");
+    let before = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "before");
     before
         .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
         .await
         .unwrap();
     let before = before.stop().await.unwrap();
     assert_eq!(
-        clients[0].put_key_once("once", "first", "a-key").await,
+        clients[0].put_key_idempotent("once", "first", "a-key").await,
         Outcome::Acknowledged
     );
 
-    let during = Workload::start_with(WriteMix::Varied, &clients, 2, "during");
-    during
+    let workload_during = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "during");
+    workload_during
         .wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT)
         .await
         .unwrap();
     let dir = cluster.directory().to_owned();
     let saved = hearth(&cluster, &dir, &["backup", "save", "b", "-o", "json"]);
     let header: Value = serde_json::from_str(&expect_success(&saved)).unwrap();
-    during
+    workload_during
         .wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT)
         .await
         .unwrap();
-    during.stop().await.unwrap();
+    workload_during.stop().await.unwrap();
     let revision = header["revision"].as_u64().unwrap();
-    let last = cluster.wait_converged().await.unwrap();
-    println!("backup taken at revision {revision}; the cluster advanced to {last}: {header}");
-    assert!(last > revision, "no writes were applied after the backup");
+    let last_revision = cluster.wait_converged().await.unwrap();
+    println!("backup taken at revision {revision}; the cluster advanced to {last_revision}: {header}");
+    assert!(last_revision > revision, "no writes were applied after the backup");
 
     let mut restored = prepare_single_node();
     expect_success(&restore(&restored, &dir.join("b")));
     restored.restart_all().await.unwrap();
     let client = &restored.node(0).client;
-    let (applied, hash) = client.state().await.unwrap();
+    let (applied, hash) = client.applied_index_and_hash().await.unwrap();
     assert_eq!(
         hash, header["state_hash"],
         "the restored state differs from the backup"
     );
     assert!(
-        applied > last,
+        applied > last_revision,
         "the restored cluster reuses revisions of the old cluster"
     );
-    before.check(client).await.unwrap();
+    before.verify(client).await.unwrap();
     // The retry returns the old cluster's cached response instead of writing again.
     assert_eq!(
-        client.put_key_once("once", "first", "a-key").await,
+        client.put_key_idempotent("once", "first", "a-key").await,
         Outcome::Acknowledged
     );
-    assert_eq!(client.state().await.unwrap().1, hash, "applied twice");
+    assert_eq!(client.applied_index_and_hash().await.unwrap().1, hash, "applied twice");
     assert_eq!(
         client.put_key("after", "value").await,
         Outcome::Acknowledged
@@ -138,7 +138,7 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
         restored
             .node(0)
             .client
-            .key("after")
+            .get_key("after")
             .await
             .unwrap()
             .as_deref(),
@@ -159,7 +159,7 @@ async fn restores_backup_into_five_node_cluster() {
         .iter()
         .map(|node| node.client.clone())
         .collect();
-    let writes = Workload::start_with(WriteMix::Varied, &clients, 2, "w");
+    let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "w");
     writes
         .wait_acknowledged(&[0, 1, 2], 30, WAIT_TIMEOUT)
         .await
@@ -199,7 +199,7 @@ async fn restores_backup_into_five_node_cluster() {
     wait::until(WAIT_TIMEOUT, "five voters", voters)
         .await
         .unwrap();
-    let (revision, hash) = restored.wait_equal().await.unwrap();
+    let (revision, hash) = restored.wait_replicas_equal().await.unwrap();
     println!(
         "backup revision {} was restored at revision {revision}",
         header["revision"]
@@ -340,13 +340,13 @@ async fn killed_restore_does_not_leave_partial_node() {
     expect_success(&restore(&restored, &file));
     restored.restart_all().await.unwrap();
     assert_eq!(
-        restored.node(0).client.key("k39").await.unwrap(),
+        restored.node(0).client.get_key("k39").await.unwrap(),
         Some(value)
     );
 }
 
 /// Returns the file names in a directory.
-fn names(dir: &Path) -> BTreeSet<String> {
+fn file_names(dir: &Path) -> BTreeSet<String> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .map(|entry| entry.file_name().into_string().unwrap())
@@ -354,9 +354,9 @@ fn names(dir: &Path) -> BTreeSet<String> {
 }
 
 /// Returns the names of the backups in `dir` that belong to the cluster under test.
-fn backups(dir: &Path) -> BTreeSet<String> {
+fn backup_names(dir: &Path) -> BTreeSet<String> {
     let is_ours = |name: &String| name.ends_with(".backup") && !name.contains("-00000000-");
-    names(dir).into_iter().filter(is_ours).collect()
+    file_names(dir).into_iter().filter(is_ours).collect()
 }
 
 /// Starts three nodes that write a backup to `dir` every second and retain two backups.
@@ -396,8 +396,8 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
 
     let mut seen = BTreeSet::new();
     wait_for_new_backups(shared.path(), &mut seen, 5).await;
-    let now = names(shared.path());
-    assert!(foreign.iter().all(|name| now.contains(*name)), "{now:?}");
+    let current_files = file_names(shared.path());
+    assert!(foreign.iter().all(|name| current_files.contains(*name)), "{current_files:?}");
     // Poll, because another node takes over while the first follower is unresponsive, and the file
     // may be rotated out before it is read.
     let written = wait::until(
@@ -409,7 +409,7 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
                 .await
                 .map_err(|error| format!("{error:#}"))?;
             let writer = if leader == 0 { 1 } else { 0 };
-            let newest = backups(shared.path()).pop_last().unwrap_or_default();
+            let newest = backup_names(shared.path()).pop_last().unwrap_or_default();
             if !newest.ends_with(&format!("-n{}.backup", writer + 1)) {
                 return Err(format!(
                     "the newest backup is {newest:?}, and the leader has index {leader}"
@@ -447,7 +447,7 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
     // Another node takes over. Any backup that appears after the kill cannot be from the killed
     // node.
     cluster.kill(writer).unwrap();
-    wait_for_new_backups(shared.path(), &mut backups(shared.path()), 2).await;
+    wait_for_new_backups(shared.path(), &mut backup_names(shared.path()), 2).await;
 }
 
 /// A quarantined follower still reports its status, but cannot read the state to back it up.
@@ -487,7 +487,7 @@ async fn scheduled_backups_skip_quarantined_follower() {
         response.text()
     );
     // One backup may already have been in progress.
-    let mut seen = backups(shared.path());
+    let mut seen = backup_names(shared.path());
     wait_for_new_backups(shared.path(), &mut seen, 3).await;
     let newest = seen.last().unwrap();
     assert!(
@@ -502,14 +502,14 @@ async fn scheduled_backups_skip_quarantined_follower() {
 async fn wait_for_new_backups(dir: &Path, seen: &mut BTreeSet<String>, count: usize) {
     let expected = seen.len() + count;
     wait::until(WAIT_TIMEOUT, "more backups", async || {
-        let now = backups(dir);
-        let is_rotated = now.len() <= 3;
-        seen.extend(now.iter().cloned());
+        let current_files = backup_names(dir);
+        let is_rotated = current_files.len() <= 3;
+        seen.extend(current_files.iter().cloned());
         if seen.len() >= expected && is_rotated {
             return Ok(());
         }
         Err(format!(
-            "saw {} of {expected} backups; current files: {now:?}",
+            "saw {} of {expected} backups; current files: {current_files:?}",
             seen.len()
         ))
     })

@@ -6,38 +6,38 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::fixture::{Api, FOREVER, ThreeNodes, assert_error, one_node, read_status, until};
+use crate::fixture::{ApiClient, LONG_LOCK_WAIT, ThreeNodes, assert_error, start_single_node, read_status, wait_until};
 
-const ALLOCATED: &str = "hearth_allocator_allocated_bytes";
-const BUFFERED: &str = "hearth_http_buffer_bytes";
+const ALLOCATED_BYTES_METRIC: &str = "hearth_allocator_allocated_bytes";
+const BUFFER_BYTES_METRIC: &str = "hearth_http_buffer_bytes";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_transactions_cannot_exceed_the_data_quota() {
-    let (cluster, admin) = one_node(&["--storage-data-bytes-max=8KiB"]).await;
+    let (cluster, admin) = start_single_node(&["--storage-data-bytes-max=8KiB"]).await;
     let value = "x".repeat(5000);
     for _ in 0..3 {
-        admin.ok("PUT /v1/kv/k/source", &value).await;
+        admin.send_ok("PUT /v1/kv/k/source", &value).await;
         // Each transaction fits only if it is the one that empties the source.
         let prepare = |i| {
             let empty = json!({ "op": "put", "key": "k/source", "text": "" });
             let fill = json!({ "op": "put", "key": format!("k/{i}"), "text": value });
             admin.withhold_body("POST /v1/txn", json!({ "then": [empty, fill] }).to_string())
         };
-        let prepared: Vec<_> = (0..8).map(prepare).collect();
+        let pending_requests: Vec<_> = (0..8).map(prepare).collect();
         cluster.pause(0).unwrap();
-        let sent: Vec<_> = prepared.into_iter().map(|send_body| send_body()).collect();
+        let sent: Vec<_> = pending_requests.into_iter().map(|send_body| send_body()).collect();
         cluster.resume(0).unwrap();
         let mut statuses: Vec<_> = sent.into_iter().map(read_status).collect();
         statuses.sort_unstable();
         assert_eq!(statuses, [200, 507, 507, 507, 507, 507, 507, 507]);
-        assert_eq!(admin.ok("DELETE /v1/kv?prefix=k/", "").await["deleted"], 2);
+        assert_eq!(admin.send_ok("DELETE /v1/kv?prefix=k/", "").await["deleted"], 2);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_adds_do_not_copy_values_into_the_idempotency_table() {
-    let (_cluster, admin) = one_node(&[]).await;
-    admin.ok("PUT /v1/kv/large", "x".repeat(16_000)).await;
+    let (_cluster, admin) = start_single_node(&[]).await;
+    admin.send_ok("PUT /v1/kv/large", "x".repeat(16_000)).await;
     let adds = vec![json!({ "op": "add", "key": "large", "by": 1, "exists": false }); 10];
     let reply = admin
         .send(
@@ -52,7 +52,7 @@ async fn failed_adds_do_not_copy_values_into_the_idempotency_table() {
         "{}",
         reply.text()
     );
-    until("the responses are cached", async || {
+    wait_until("the responses are cached", async || {
         admin.metric("hearth_store_idempotency_keys").await >= 10
     })
     .await;
@@ -62,28 +62,28 @@ async fn failed_adds_do_not_copy_values_into_the_idempotency_table() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_wait_does_not_retain_deleted_values() {
-    deleted_values_are_freed_during(async |admin| admin.enqueue("job", FOREVER).await).await;
+    assert_deleted_values_freed_during(async |admin| admin.spawn_lock_wait("job", LONG_LOCK_WAIT).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_election_stream_does_not_retain_deleted_values() {
-    deleted_values_are_freed_during(async |admin| admin.observe("job").await).await;
+    assert_deleted_values_freed_during(async |admin| admin.observe_election("job").await).await;
 }
 
-async fn deleted_values_are_freed_during<T>(open: impl AsyncFnOnce(&Api) -> T) {
-    let (_cluster, admin) = one_node(&[
+async fn assert_deleted_values_freed_during<T>(open: impl AsyncFnOnce(&ApiClient) -> T) {
+    let (_cluster, admin) = start_single_node(&[
         "--watch-history-bytes=64KiB",
         "--watch-heartbeat-interval=10m",
     ])
     .await;
-    admin.acquire("job").await;
+    admin.acquire_lock("job").await;
     admin.put_megabytes("large/", 16).await;
     let _request = open(&admin).await;
-    let before = admin.metric(ALLOCATED).await;
-    admin.ok("DELETE /v1/kv?prefix=large/", "").await;
-    until("the values are freed", async || {
+    let before = admin.metric(ALLOCATED_BYTES_METRIC).await;
+    admin.send_ok("DELETE /v1/kv?prefix=large/", "").await;
+    wait_until("the values are freed", async || {
         sleep(Duration::from_millis(200)).await;
-        admin.metric(ALLOCATED).await + 10_000_000 < before
+        admin.metric(ALLOCATED_BYTES_METRIC).await + 10_000_000 < before
     })
     .await;
     assert_eq!(
@@ -101,19 +101,19 @@ async fn unread_lists_do_not_block_writes() {
         "--http-waiting-timeout=10m",
         "--http-write-timeout=10m",
     ];
-    let (_cluster, admin) = one_node(&flags).await;
-    let app = admin.tenant("app").await;
+    let (_cluster, admin) = start_single_node(&flags).await;
+    let app = admin.create_tenant("app").await;
     admin.put_megabytes("app/", 4).await;
     let _lists: Vec<_> = (0..6)
         .map(|_| app.send_unread("GET /v1/kv?prefix=app/&values=true"))
         .collect();
-    until("a response is buffered", async || {
-        admin.metric(BUFFERED).await > 4_000_000
+    wait_until("a response is buffered", async || {
+        admin.metric(BUFFER_BYTES_METRIC).await > 4_000_000
     })
     .await;
     for _ in 0..20 {
-        admin.ok("PUT /v1/kv/other", "x").await;
-        let buffered = admin.metric(BUFFERED).await;
+        admin.send_ok("PUT /v1/kv/other", "x").await;
+        let buffered = admin.metric(BUFFER_BYTES_METRIC).await;
         assert!(
             buffered <= 8 << 20,
             "reads hold {buffered} bytes, more than half of the budget"
@@ -134,15 +134,15 @@ async fn unread_transaction_responses_count_against_the_buffer_budget() {
     } = ThreeNodes::start(&flags).await;
     leader.put_megabytes("large/", 1).await;
     let body = json!({ "then": vec![json!({ "op": "get", "key": "large/0" }); 4] });
-    let prepared: Vec<_> = (0..40)
+    let pending_requests: Vec<_> = (0..40)
         .map(|_| follower.withhold_body("POST /v1/txn", body.to_string()))
         .collect();
-    let before = follower.metric(ALLOCATED).await;
+    let before = follower.metric(ALLOCATED_BYTES_METRIC).await;
     let mut unread = Vec::new();
-    for send_body in prepared {
+    for send_body in pending_requests {
         unread.push(send_body());
         sleep(Duration::from_millis(100)).await;
-        let growth = follower.metric(ALLOCATED).await.saturating_sub(before);
+        let growth = follower.metric(ALLOCATED_BYTES_METRIC).await.saturating_sub(before);
         assert!(
             growth < 48 << 20,
             "{} unread responses take {growth} bytes",
@@ -150,8 +150,8 @@ async fn unread_transaction_responses_count_against_the_buffer_budget() {
         );
     }
     drop(unread);
-    until("the budget is released", async || {
-        follower.metric(BUFFERED).await == 0
+    wait_until("the budget is released", async || {
+        follower.metric(BUFFER_BYTES_METRIC).await == 0
     })
     .await;
     assert_eq!(follower.send("POST /v1/txn", &[], body).await.status, 200);
@@ -161,8 +161,8 @@ async fn unread_transaction_responses_count_against_the_buffer_budget() {
 async fn one_principal_cannot_open_all_streams() {
     // A node notices a closed stream when it sends a heartbeat.
     let (_cluster, admin) =
-        one_node(&["--watch-streams-max=8", "--watch-heartbeat-interval=200ms"]).await;
-    let (greedy, other) = (admin.tenant("greedy").await, admin.tenant("other").await);
+        start_single_node(&["--watch-streams-max=8", "--watch-heartbeat-interval=200ms"]).await;
+    let (greedy, other) = (admin.create_tenant("greedy").await, admin.create_tenant("other").await);
     let mut streams = Vec::new();
     for _ in 0..6 {
         streams.push(greedy.client.watch("greedy/", "").await.unwrap());
@@ -178,7 +178,7 @@ async fn one_principal_cannot_open_all_streams() {
     );
     other.client.watch("other/", "").await.unwrap();
     streams.pop();
-    until("the share is released", async || {
+    wait_until("the share is released", async || {
         greedy.client.watch("greedy/", "").await.is_ok()
     })
     .await;
@@ -187,8 +187,8 @@ async fn one_principal_cannot_open_all_streams() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_principal_cannot_fill_the_idempotency_table() {
     for limit in ["--idempotency-bytes-max=8KiB", "--idempotency-keys-max=16"] {
-        let (_cluster, admin) = one_node(&[limit]).await;
-        let (greedy, other) = (admin.tenant("greedy").await, admin.tenant("other").await);
+        let (_cluster, admin) = start_single_node(&[limit]).await;
+        let (greedy, other) = (admin.create_tenant("greedy").await, admin.create_tenant("other").await);
         for i in 0.. {
             let reply = greedy
                 .send(

@@ -15,13 +15,13 @@ use tokio::task::JoinSet;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum duration of a pause. A node that is unresponsive for 5 s is considered down and no log
 /// is retained for it, so a longer pause makes the test inconclusive.
-const PAUSED_MAX: Duration = Duration::from_secs(4);
+const PAUSE_DURATION_MAX: Duration = Duration::from_secs(4);
 const ATTEMPTS: usize = 10;
 /// Serializes these tests, because concurrent clusters would use up the time available for a pause.
 static SERIAL: Mutex<()> = Mutex::const_new(());
 /// Number of entries between checkpoints.
 const CHECKPOINT_ENTRIES: u64 = 50;
-/// Number of entries that are always retained before a checkpoint.
+/// Number of entries that are always retained behind the latest checkpoint.
 const KEEP_ENTRIES: u64 = 20;
 /// Enough keys that a follower can be paused while it receives the snapshot.
 const KEYS: usize = 320;
@@ -31,9 +31,9 @@ const VALUE_BYTES: usize = 60_000;
 struct PauseObservation {
     /// The leader's last log index when the follower was paused. The snapshot ends earlier, so the
     /// follower needs the entries in between.
-    last: u64,
+    last_index: u64,
     /// The index up to which the leader purged its log during the pause.
-    purged: u64,
+    purged_index: u64,
     /// Number of snapshots that the follower installed before it caught up.
     installs: u64,
 }
@@ -80,7 +80,7 @@ async fn wait_purged(client: &Client, index: u64) -> Result<()> {
 
 /// Returns the base directories of a state directory. A received snapshot always creates new
 /// directories with unused names.
-fn bases(dir: &Path) -> BTreeSet<OsString> {
+fn base_directories(dir: &Path) -> BTreeSet<OsString> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.path().is_dir())
@@ -91,12 +91,12 @@ fn bases(dir: &Path) -> BTreeSet<OsString> {
 /// A follower that has started to receive a snapshot.
 struct SnapshotReceiver {
     leader: usize,
-    node: usize,
-    other: usize,
+    follower: usize,
+    other_follower: usize,
     /// The follower's state directory.
     state_dir: PathBuf,
     /// The base directories that existed before the transfer.
-    before: BTreeSet<OsString>,
+    initial_bases: BTreeSet<OsString>,
     /// The leader's term.
     term: u64,
 }
@@ -108,21 +108,21 @@ impl SnapshotReceiver {
         let leader_client = cluster.node(leader).client.clone();
         cluster.wait_converged().await?;
         cluster.kill(node)?;
-        let missed = leader_client.metric("hearth_raft_last_log_index").await?;
+        let last_index_at_kill = leader_client.metric("hearth_raft_last_log_index").await?;
         for first in (0..KEYS).step_by(8) {
             put(&leader_client, first..first + 8, VALUE_BYTES).await?;
         }
-        wait_purged(&leader_client, missed).await?;
+        wait_purged(&leader_client, last_index_at_kill).await?;
 
         let state_dir = cluster.node(node).data_dir.join("state");
-        let before = bases(&state_dir);
+        let before = base_directories(&state_dir);
         let term = leader_client.metric("hearth_raft_term").await?;
         let receiver = Self {
             leader,
-            node,
-            other,
+            follower: node,
+            other_follower: other,
             state_dir,
-            before,
+            initial_bases: before,
             term,
         };
         cluster.spawn(node)?;
@@ -134,7 +134,7 @@ impl SnapshotReceiver {
     }
 
     fn is_receiving(&self) -> bool {
-        !bases(&self.state_dir).is_subset(&self.before)
+        !base_directories(&self.state_dir).is_subset(&self.initial_bases)
     }
 }
 
@@ -147,8 +147,8 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
     let receiver = SnapshotReceiver::start_transfer(cluster).await?;
     let SnapshotReceiver {
         leader,
-        node,
-        other,
+        follower: node,
+        other_follower: other,
         term,
         ..
     } = receiver;
@@ -159,12 +159,12 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
         .collect();
     let (leader_client, other_client) = (&clients[leader], &clients[other]);
     cluster.pause(node)?;
-    let paused = Instant::now();
+    let paused_at = Instant::now();
     let last = leader_client.metric("hearth_raft_last_log_index").await?;
     // Both nodes check twice a second whether they can purge. Once the leader's checkpoint allows a
     // purge, further purges on the other node show that the leader has also had time to check.
     let mut purges = Vec::new();
-    while purges.len() < 3 && paused.elapsed() < PAUSED_MAX {
+    while purges.len() < 3 && paused_at.elapsed() < PAUSE_DURATION_MAX {
         put(leader_client, 0..8, 10).await?;
         let purged = other_client.metric("hearth_raft_purged_index").await?;
         if leader_client.metric("hearth_raft_snapshot_index").await? > last + KEEP_ENTRIES
@@ -174,7 +174,7 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
         }
     }
     let purged = leader_client.metric("hearth_raft_purged_index").await?;
-    let is_conclusive = paused.elapsed() < PAUSED_MAX
+    let is_conclusive = paused_at.elapsed() < PAUSE_DURATION_MAX
         && purges.len() == 3
         && receiver.is_receiving()
         && last_contact(leader_client, &cluster.node(node).name).await? < Duration::from_secs(5);
@@ -186,8 +186,8 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
         .await?;
     let is_same_term = leader_client.metric("hearth_raft_term").await? == term;
     Ok((is_conclusive && is_same_term).then_some(PauseObservation {
-        last,
-        purged,
+        last_index: last,
+        purged_index: purged,
         installs,
     }))
 }
@@ -207,8 +207,8 @@ async fn last_contact(leader: &Client, name: &str) -> Result<Duration> {
 
 async fn pause_receiver(cluster: &mut Cluster) -> Result<PauseObservation> {
     for _ in 0..ATTEMPTS {
-        if let Some(paused) = try_pause_receiver(cluster).await? {
-            return Ok(paused);
+        if let Some(observation) = try_pause_receiver(cluster).await? {
+            return Ok(observation);
         }
     }
     None.context("the machine is too slow for this test")
@@ -219,8 +219,8 @@ async fn retains_log_for_snapshot_receiver() {
     let _serial = SERIAL.lock().await;
     let mut cluster = start("1GiB").await.unwrap();
     let PauseObservation {
-        last,
-        purged,
+        last_index: last,
+        purged_index: purged,
         installs,
     } = pause_receiver(&mut cluster).await.unwrap();
     assert!(
@@ -239,7 +239,7 @@ async fn retains_log_for_snapshot_receiver() {
 async fn retained_log_respects_catch_up_limit() {
     let _serial = SERIAL.lock().await;
     let mut cluster = start("64KiB").await.unwrap();
-    let PauseObservation { last, purged, .. } = pause_receiver(&mut cluster).await.unwrap();
+    let PauseObservation { last_index: last, purged_index: purged, .. } = pause_receiver(&mut cluster).await.unwrap();
     assert!(
         purged > last,
         "purged only up to {purged}: the log exceeds the limit for a node that needs the entries \
@@ -283,10 +283,10 @@ async fn snapshot_transfer_survives_stalled_receiver() {
     let receiver = SnapshotReceiver::start_transfer(&mut cluster)
         .await
         .unwrap();
-    cluster.pause(receiver.node).unwrap();
+    cluster.pause(receiver.follower).unwrap();
     assert!(receiver.is_receiving());
     tokio::time::sleep(STALL_DURATION).await;
-    cluster.resume(receiver.node).unwrap();
+    cluster.resume(receiver.follower).unwrap();
     cluster.wait_ready().await.unwrap();
     let log = std::fs::read_to_string(&cluster.node(receiver.leader).log).unwrap();
     assert!(!log.contains("failed to send a snapshot"), "{log}");

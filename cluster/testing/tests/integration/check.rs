@@ -78,7 +78,7 @@ async fn detects_stale_reads_and_cleans_up_keys() {
         "ping --rate 100",
     ] {
         // An election, or a disk that stalls, can take most of a second.
-        let measured = wait::retry(wait::ROUNDS, async |_| {
+        let measured = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
             let (code, report) = hearth(&endpoints, &format!("bench {workload} --duration 1s"))?;
             let requests = report["requests"].as_array().context("requests")?;
             let successes: u64 = requests

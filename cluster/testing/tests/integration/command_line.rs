@@ -14,7 +14,7 @@ use serde_json::Value;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `hearth` commands in-process against a fixed set of endpoints.
-struct Hearth {
+struct CliRunner {
     endpoints: String,
 }
 
@@ -24,7 +24,7 @@ struct CapturedOutput {
     stderr: String,
 }
 
-impl Hearth {
+impl CliRunner {
     fn new(endpoints: &[Endpoint]) -> Self {
         let endpoints: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
         Self {
@@ -53,20 +53,20 @@ impl Hearth {
     }
 
     /// Runs a command that must succeed, and returns its stdout.
-    async fn ok(&self, args: &str) -> Result<String> {
-        let (printed, result) = self.run(args).await;
+    async fn expect_success(&self, args: &str) -> Result<String> {
+        let (output, result) = self.run(args).await;
         result.with_context(|| format!("hearth {args}"))?;
         ensure!(
-            printed.stderr.is_empty(),
+            output.stderr.is_empty(),
             "hearth {args}: {}",
-            printed.stderr
+            output.stderr
         );
-        Ok(printed.stdout)
+        Ok(output.stdout)
     }
 
     /// Runs a command that must succeed with `-o json`, and parses its output.
-    async fn json(&self, args: &str) -> Result<Value> {
-        let text = self.ok(&format!("{args} -o json")).await?;
+    async fn run_json(&self, args: &str) -> Result<Value> {
+        let text = self.expect_success(&format!("{args} -o json")).await?;
         serde_json::from_str(&text).with_context(|| format!("hearth {args}: {text}"))
     }
 
@@ -86,11 +86,11 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
         panic!()
     };
     let [a, b, c] =
-        [first, second, third].map(|endpoint| Hearth::new(std::slice::from_ref(endpoint)));
+        [first, second, third].map(|endpoint| CliRunner::new(std::slice::from_ref(endpoint)));
 
-    let created = a.json("kv put k one --if-absent").await.unwrap();
+    let created = a.run_json("kv put k one --if-absent").await.unwrap();
     assert_eq!(created["created"], true);
-    assert_eq!(b.ok("kv get k").await.unwrap(), "one");
+    assert_eq!(b.expect_success("kv get k").await.unwrap(), "one");
     let already_exists = b.expect_failure("kv put k two --if-absent").await.unwrap();
     assert_eq!(
         already_exists,
@@ -106,7 +106,7 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
     assert!(mismatch.contains("precondition_failed"), "{mismatch}");
     let matching_put = format!("kv put k two --if-match {}", created["revision"]);
     assert!(
-        c.ok(&matching_put)
+        c.expect_success(&matching_put)
             .await
             .unwrap()
             .starts_with("updated, revision ")
@@ -118,10 +118,10 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
             .contains("precondition_failed")
     );
 
-    a.ok("kv put t x --ttl 1h --content-type x/y")
+    a.expect_success("kv put t x --ttl 1h --content-type x/y")
         .await
         .unwrap();
-    let found = b.json("kv get t").await.unwrap();
+    let found = b.run_json("kv get t").await.unwrap();
     assert_eq!(
         (&found["content_type"], &found["value"]),
         (&"x/y".into(), &"x".into())
@@ -135,15 +135,15 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
         "--max-staleness 10s",
         "--consistency linearizable",
     ] {
-        assert_eq!(a.ok(&format!("kv get t {freshness}")).await.unwrap(), "x");
+        assert_eq!(a.expect_success(&format!("kv get t {freshness}")).await.unwrap(), "x");
     }
 
     // A retry with the same idempotency key returns the same result through any node.
-    let first = a.ok("kv put once v --idempotency-key p-1").await.unwrap();
+    let first = a.expect_success("kv put once v --idempotency-key p-1").await.unwrap();
     for hearth in [&a, &b, &c] {
         assert_eq!(
             hearth
-                .ok("kv put once v --idempotency-key p-1")
+                .expect_success("kv put once v --idempotency-key p-1")
                 .await
                 .unwrap(),
             first
@@ -155,7 +155,7 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
         .unwrap();
     assert!(reused.contains("idempotency_key_reused"), "{reused}");
 
-    assert_eq!(a.ok("kv delete k").await.unwrap(), "deleted\n");
+    assert_eq!(a.expect_success("kv delete k").await.unwrap(), "deleted\n");
     assert_eq!(
         b.expect_failure("kv delete k").await.unwrap(),
         "key \"k\" not found"
@@ -169,9 +169,9 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
 #[tokio::test]
 async fn list_txn_age_and_compute_commands_work() {
     let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
-    let hearth = Hearth::new(&cluster.endpoints());
+    let hearth = CliRunner::new(&cluster.endpoints());
     for n in 0..5 {
-        hearth.ok(&format!("kv put list/{n} v{n}")).await.unwrap();
+        hearth.expect_success(&format!("kv put list/{n} v{n}")).await.unwrap();
     }
     let keys = |text: &str| -> Vec<String> {
         let key = |line| {
@@ -182,10 +182,10 @@ async fn list_txn_age_and_compute_commands_work() {
         };
         text.lines().map(key).collect()
     };
-    let listed = keys(&hearth.ok("kv list list/ --all -o json").await.unwrap());
+    let listed = keys(&hearth.expect_success("kv list list/ --all -o json").await.unwrap());
     assert_eq!(listed, ["list/0", "list/1", "list/2", "list/3", "list/4"]);
     let backwards = hearth
-        .ok("kv list list/ --reverse --after list/3 --values -o json")
+        .expect_success("kv list list/ --reverse --after list/3 --values -o json")
         .await
         .unwrap();
     assert_eq!(keys(&backwards), ["list/2", "list/1", "list/0"]);
@@ -198,10 +198,10 @@ async fn list_txn_age_and_compute_commands_work() {
         "hearth: more keys are available: continue with --after \"list/1\", or use --all\n"
     );
     assert_eq!(
-        hearth.ok("kv delete --prefix list/ --yes").await.unwrap(),
+        hearth.expect_success("kv delete --prefix list/ --yes").await.unwrap(),
         "deleted 5 keys\n"
     );
-    assert_eq!(hearth.ok("kv list list/ -o json").await.unwrap(), "");
+    assert_eq!(hearth.expect_success("kv list list/ -o json").await.unwrap(), "");
 
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("txn.json");
@@ -210,12 +210,12 @@ async fn list_txn_age_and_compute_commands_work() {
         "else":[{"op":"get","key":"lock"}]}"#;
     std::fs::write(&file, txn).unwrap();
     let command = format!("kv txn {}", file.display());
-    let taken = hearth.json(&command).await.unwrap();
+    let taken = hearth.run_json(&command).await.unwrap();
     assert_eq!(
         (&taken["succeeded"], &taken["results"][1]["result"]),
         (&true.into(), &1.into())
     );
-    let text = hearth.ok(&command).await.unwrap();
+    let text = hearth.expect_success(&command).await.unwrap();
     assert!(
         text.starts_with("conditions not met: applied `else`, revision "),
         "{text}"
@@ -230,37 +230,37 @@ async fn list_txn_age_and_compute_commands_work() {
 
     for _ in 0..2 {
         let added = hearth
-            .json("age put Ann 41 --idempotency-key a-1")
+            .run_json("age put Ann 41 --idempotency-key a-1")
             .await
             .unwrap();
         assert_eq!(added["age"], 41);
     }
-    hearth.ok("age put Ann 42").await.unwrap();
+    hearth.expect_success("age put Ann 42").await.unwrap();
     assert_eq!(
-        hearth.ok("age get Ann").await.unwrap(),
+        hearth.expect_success("age get Ann").await.unwrap(),
         "NAME  AGE\nAnn   41\nAnn   42\n"
     );
-    assert_eq!(hearth.ok("age delete Ann").await.unwrap(), "deleted\n");
-    assert_eq!(hearth.ok("age get Ann -o json").await.unwrap(), "[]\n");
+    assert_eq!(hearth.expect_success("age delete Ann").await.unwrap(), "deleted\n");
+    assert_eq!(hearth.expect_success("age get Ann -o json").await.unwrap(), "[]\n");
 
-    let sums = hearth.ok("cpu --count 3").await.unwrap();
-    let near = |line: &str| (4_900_000..5_100_000).contains(&line.parse::<u32>().unwrap());
+    let sums = hearth.expect_success("cpu --count 3").await.unwrap();
+    let is_plausible_sum = |line: &str| (4_900_000..5_100_000).contains(&line.parse::<u32>().unwrap());
     assert!(
-        sums.lines().count() == 3 && sums.lines().all(near),
+        sums.lines().count() == 3 && sums.lines().all(is_plausible_sum),
         "{sums}"
     );
-    assert!(near(hearth.ok("cpu").await.unwrap().trim()));
+    assert!(is_plausible_sum(hearth.expect_success("cpu").await.unwrap().trim()));
     let status: u8 = hearth
-        .ok("local-program")
+        .expect_success("local-program")
         .await
         .unwrap()
         .trim()
         .parse()
         .unwrap();
     assert!(status <= 99);
-    assert_eq!(hearth.ok("health").await.unwrap().lines().count(), 3);
+    assert_eq!(hearth.expect_success("health").await.unwrap().lines().count(), 3);
     assert_eq!(
-        hearth.json("status").await.unwrap()["members"]
+        hearth.run_json("status").await.unwrap()["members"]
             .as_array()
             .unwrap()
             .len(),
@@ -277,7 +277,7 @@ async fn commands_succeed_while_leaders_are_killed_or_hung() {
         // Put the node that is about to fail first in the endpoint list.
         let mut endpoints = cluster.endpoints();
         endpoints.rotate_left(leader);
-        let hearth = Hearth::new(&endpoints);
+        let hearth = CliRunner::new(&endpoints);
         let hangs = round % 2 == 1;
         if hangs {
             cluster.pause(leader).unwrap()
@@ -286,7 +286,7 @@ async fn commands_succeed_while_leaders_are_killed_or_hung() {
         }
         let started = Instant::now();
         hearth
-            .ok(&format!("age put n {round} --timeout 30s"))
+            .expect_success(&format!("age put n {round} --timeout 30s"))
             .await
             .unwrap();
         println!(
@@ -299,17 +299,17 @@ async fn commands_succeed_while_leaders_are_killed_or_hung() {
             started.elapsed()
         );
         hearth
-            .ok(&format!("kv put k {round} --timeout 30s"))
+            .expect_success(&format!("kv put k {round} --timeout 30s"))
             .await
             .unwrap();
         expected.push_str(&format!("n     {round}\n"));
         assert_eq!(
-            hearth.ok("age get n --timeout 30s").await.unwrap(),
+            hearth.expect_success("age get n --timeout 30s").await.unwrap(),
             expected
         );
         assert_eq!(
             hearth
-                .ok("kv list k --values --timeout 30s")
+                .expect_success("kv list k --values --timeout 30s")
                 .await
                 .unwrap()
                 .lines()
@@ -325,15 +325,15 @@ async fn commands_succeed_while_leaders_are_killed_or_hung() {
     // By now the resumed nodes have received the requests sent while they were paused. Those must
     // not be applied twice.
     cluster.wait_converged().await.unwrap();
-    let hearth = Hearth::new(&cluster.endpoints());
-    assert_eq!(hearth.ok("age get n").await.unwrap(), expected);
+    let hearth = CliRunner::new(&cluster.endpoints());
+    assert_eq!(hearth.expect_success("age get n").await.unwrap(), expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let hearth = Hearth::new(&cluster.endpoints());
-    hearth.ok("kv put k v").await.unwrap();
+    let hearth = CliRunner::new(&cluster.endpoints());
+    hearth.expect_success("kv put k v").await.unwrap();
     cluster.wait_converged().await.unwrap();
     cluster.kill(0).unwrap();
     cluster.kill(1).unwrap();
@@ -350,7 +350,7 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     );
     println!("without a quorum: {error}");
     assert_eq!(
-        hearth.ok("kv get k --consistency local").await.unwrap(),
+        hearth.expect_success("kv get k --consistency local").await.unwrap(),
         "v"
     );
     let (status, result) = hearth.run("status").await;
@@ -365,23 +365,23 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
         "{}",
         health.stdout
     );
-    hearth.ok("cpu").await.unwrap();
+    hearth.expect_success("cpu").await.unwrap();
 
     cluster.restart_all().await.unwrap();
-    let found = hearth.ok("kv get k").await.unwrap();
+    let found = hearth.expect_success("kv get k").await.unwrap();
     assert!(found == "v" || found == "w", "{found}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumes_on_another_node() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let hearth = Hearth::new(&cluster.endpoints());
-    let before = hearth.json("kv put before x").await.unwrap()["revision"].clone();
+    let hearth = CliRunner::new(&cluster.endpoints());
+    let before = hearth.run_json("kv put before x").await.unwrap()["revision"].clone();
     let args = format!("watch w/ --after {before} --limit 3 -o json");
     let watch = tokio::time::timeout(WAIT_TIMEOUT, hearth.run(&args));
     let (watch_result, put) = tokio::join!(watch, async {
-        let put = hearth.json("kv put w/1 one --ttl 1h").await.unwrap();
-        let watched = wait::until(
+        let put = hearth.run_json("kv put w/1 one --ttl 1h").await.unwrap();
+        let serving_node = wait::until(
             WAIT_TIMEOUT,
             "exactly one node serves the stream",
             async || {
@@ -390,19 +390,19 @@ async fn watch_resumes_on_another_node() {
                     let open = node.client.metric("hearth_watch_streams").await;
                     streams.push(open.map_err(|error| format!("{error:#}"))?);
                 }
-                let senders: Vec<usize> = (0..streams.len()).filter(|i| streams[*i] > 0).collect();
-                if let [node] = senders[..] {
+                let serving_nodes: Vec<usize> = (0..streams.len()).filter(|i| streams[*i] > 0).collect();
+                if let [node] = serving_nodes[..] {
                     Ok(node)
                 } else {
                     Err(format!("{streams:?} streams"))
                 }
             },
         );
-        let watched = watched.await.unwrap();
-        cluster.kill(watched).unwrap();
-        hearth.ok("kv put w/2 two --timeout 30s").await.unwrap();
-        hearth.ok("kv put other x --timeout 30s").await.unwrap();
-        hearth.ok("kv delete w/1 --timeout 30s").await.unwrap();
+        let serving_node = serving_node.await.unwrap();
+        cluster.kill(serving_node).unwrap();
+        hearth.expect_success("kv put w/2 two --timeout 30s").await.unwrap();
+        hearth.expect_success("kv put other x --timeout 30s").await.unwrap();
+        hearth.expect_success("kv delete w/1 --timeout 30s").await.unwrap();
         put
     });
     let (printed, result) = watch_result.unwrap();

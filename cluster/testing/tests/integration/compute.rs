@@ -12,7 +12,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of times to kill a node while it is spawning programs.
 const KILLS: usize = 20;
 
-fn source(reply: &Reply) -> &str {
+fn response_source(reply: &Reply) -> &str {
     assert_eq!(reply.status, 200, "{}", reply.text());
     reply.header("hearth-source")
 }
@@ -49,16 +49,16 @@ async fn compute_needs_no_quorum() {
     .await
     .unwrap();
 
-    let near = |sum: u64| sum.abs_diff(5_000_000) < 92_200;
+    let is_plausible_sum = |sum: u64| sum.abs_diff(5_000_000) < 92_200;
     let single = client.get("cpu").await.unwrap();
-    assert!(matches!(source(&single), "pool" | "live"));
+    assert!(matches!(response_source(&single), "pool" | "live"));
     assert!(
-        near(single.json().unwrap().as_u64().unwrap()),
+        is_plausible_sum(single.json().unwrap().as_u64().unwrap()),
         "{}",
         single.text()
     );
     let three = client.get("cpu?count=3").await.unwrap();
-    assert_eq!(source(&three), "live");
+    assert_eq!(response_source(&three), "live");
     let sums = three.json().unwrap();
     let sums: Vec<u64> = sums
         .as_array()
@@ -67,11 +67,11 @@ async fn compute_needs_no_quorum() {
         .map(|sum| sum.as_u64().unwrap())
         .collect();
     assert!(
-        sums.len() == 3 && sums.iter().all(|sum| near(*sum)),
+        sums.len() == 3 && sums.iter().all(|sum| is_plausible_sum(*sum)),
         "{sums:?}"
     );
     let status = client.get("local_program").await.unwrap();
-    assert_eq!(source(&status), "live");
+    assert_eq!(response_source(&status), "live");
     assert!(
         status.json().unwrap().as_u64().unwrap() < 100,
         "{}",
@@ -139,7 +139,7 @@ async fn restarts_after_kill_while_spawning_programs() {
         wait::until(WAIT_TIMEOUT, "enough responses", async || {
             match responses.load(Ordering::Relaxed) {
                 50.. => Ok(()),
-                few => Err(format!("{few} of 50")),
+                count => Err(format!("{count} of 50")),
             }
         })
         .await

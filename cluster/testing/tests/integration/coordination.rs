@@ -27,9 +27,9 @@ fn client(cluster: &Cluster) -> Client {
 }
 
 async fn open_renewed_session(client: &Client, name: String) -> Session {
-    let (new, deadline) = (NewSession { ttl: TTL, name }, Instant::now() + WAIT_TIMEOUT);
+    let (new_session, deadline) = (NewSession { ttl: TTL, name }, Instant::now() + WAIT_TIMEOUT);
     loop {
-        match client.keep_session(&new).await {
+        match client.open_session_with_keepalive(&new_session).await {
             Ok(session) => return session,
             Err(error) => assert!(Instant::now() < deadline, "cannot open a session: {error}"),
         }
@@ -75,13 +75,13 @@ async fn run_contention(
         lock.to_owned(),
         Arc::new(AtomicBool::new(false)),
     );
-    let until = Arc::clone(&done);
-    let contending =
-        tokio::spawn(async move { contend(&client, &lock, permits, contenders, until).await });
+    let stop_flag = Arc::clone(&done);
+    let contender_task =
+        tokio::spawn(async move { contend(&client, &lock, permits, contenders, stop_flag).await });
     disrupt_leaders(cluster, rounds).await;
     done.store(true, Ordering::Relaxed);
     // A timeout here means that a contender is starved.
-    let holds = tokio::time::timeout(WAIT_TIMEOUT * 3, contending)
+    let holds = tokio::time::timeout(WAIT_TIMEOUT * 3, contender_task)
         .await
         .unwrap()
         .unwrap()
@@ -129,10 +129,10 @@ async fn live_sessions_survive_leader_failure() {
 }
 
 async fn assert_all_live(client: &Client, sessions: &[Session]) {
-    let listed = client.sessions().await.unwrap();
+    let listed = client.list_sessions().await.unwrap();
     assert_eq!(listed.len(), sessions.len(), "{listed:?}");
     for session in sessions {
-        let lost = tokio::time::timeout(Duration::ZERO, session.lost()).await;
+        let lost = tokio::time::timeout(Duration::ZERO, session.wait_lost()).await;
         assert!(lost.is_err(), "session {}: {lost:?}", session.id());
     }
 }
@@ -185,29 +185,29 @@ async fn rejects_fenced_write_after_lock_is_lost() {
             .unwrap()
             .unwrap()
     };
-    let old = lock(&first).await;
+    let old_lock = lock(&first).await;
     let put = async |path: &str, fence: &AcquiredLock| {
-        let fence = fence.fence();
+        let fence = fence.if_fence_value();
         let headers = [("if-fence", fence.as_str())];
         node.request(Method::PUT, path, &headers, "v".to_owned())
             .await
             .unwrap()
     };
-    assert_eq!(put("v1/kv/k", &old).await.status, 201);
+    assert_eq!(put("v1/kv/k", &old_lock).await.status, 201);
     // Simulate a hung holder by no longer renewing its session.
     let id = first.id();
     drop(first);
     let started = Instant::now();
-    let new = lock(&second).await;
+    let new_lock = lock(&second).await;
     let waited = started.elapsed();
     println!("the next holder waited {waited:?} with a session TTL of {TTL:?}");
-    assert!(new.token > old.token);
-    let rejected = put("v1/kv/k", &old).await;
+    assert!(new_lock.token > old_lock.token);
+    let rejected = put("v1/kv/k", &old_lock).await;
     assert_eq!(
         (rejected.status, rejected.json().unwrap()["code"].as_str()),
         (412, Some("lock_lost"))
     );
-    assert_eq!(put("v1/kv/k", &new).await.status, 200);
+    assert_eq!(put("v1/kv/k", &new_lock).await.status, 200);
     assert!(
         !client
             .renew_session(id, Instant::now() + TTL)
@@ -235,7 +235,7 @@ async fn closing_session_deletes_its_keys_in_one_revision() {
     session.close().await.unwrap();
     let mut delete_revisions = Vec::new();
     while delete_revisions.len() < 2 {
-        let event = events.next().await.unwrap().unwrap();
+        let event = events.next_event().await.unwrap().unwrap();
         if event.kind == "delete" {
             delete_revisions.push(event.data["revision"].clone());
         }
@@ -250,13 +250,13 @@ async fn closing_session_deletes_its_keys_in_one_revision() {
 /// lock promptly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_waiter_acquires_lock_when_holder_expires() {
-    const MAX_HANDOFF_DELAY: Duration = Duration::from_secs(1);
+    const HANDOFF_DELAY_MAX: Duration = Duration::from_secs(1);
     let cluster = Cluster::start(Options::default()).await.unwrap();
     let client = client(&cluster);
-    let served = wait::retry(wait::ROUNDS, async |round| {
+    let attempts = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
         let lock = format!("jobs{round}");
         let next = open_renewed_session(&client, "next".to_owned()).await;
-        let died = Instant::now();
+        let holder_died_at = Instant::now();
         // This session is never renewed.
         let holder = client
             .open_session(&NewSession {
@@ -274,15 +274,15 @@ async fn next_waiter_acquires_lock_when_holder_expires() {
                 .is_some(),
             "the waiter did not acquire the lock"
         );
-        let elapsed = died.elapsed();
+        let elapsed = holder_died_at.elapsed();
         assert!(
             elapsed >= TTL,
             "{elapsed:?}: the lock was granted before the holder's TTL expired"
         );
-        ensure!(elapsed < TTL + MAX_HANDOFF_DELAY, "{elapsed:?}");
+        ensure!(elapsed < TTL + HANDOFF_DELAY_MAX, "{elapsed:?}");
         Ok(())
     });
-    served.await.unwrap();
+    attempts.await.unwrap();
 }
 
 /// A lock queue entry outlives the request that created it, so clients retry the request. This
@@ -306,28 +306,28 @@ async fn lock_waiters_survive_leader_crash() {
                 .unwrap()
                 .is_some()
         );
-        let mut waiting = JoinSet::new();
+        let mut waiters = JoinSet::new();
         for number in 0..WAITERS {
             let mut endpoints = cluster.endpoints();
             endpoints.rotate_left(number % 3);
             let waiter_client = Client::new(endpoints, ClientOptions::default()).unwrap();
             let (lock, lock_request) = (lock.clone(), lock_request.clone());
-            waiting.spawn(async move {
+            waiters.spawn(async move {
                 let session = open_renewed_session(&waiter_client, format!("waits {number}")).await;
                 let held = session.lock(&lock, &lock_request, None).await;
                 session.close().await.unwrap();
                 held.unwrap().unwrap();
             });
         }
-        while client.lock(&lock).await.unwrap().waiting.len() < WAITERS {
+        while client.get_lock(&lock).await.unwrap().waiting.len() < WAITERS {
             sleep(Duration::from_millis(20)).await;
         }
         let leader = cluster.leader().await.unwrap();
         cluster.kill(leader).unwrap();
         sleep(Duration::from_secs(1)).await;
         holder.close().await.unwrap();
-        let all = async { while waiting.join_next().await.transpose().unwrap().is_some() {} };
-        tokio::time::timeout(WAIT_TIMEOUT, all).await.unwrap();
+        let all_finished = async { while waiters.join_next().await.transpose().unwrap().is_some() {} };
+        tokio::time::timeout(WAIT_TIMEOUT, all_finished).await.unwrap();
         cluster.restart(leader).await.unwrap();
     }
 }
@@ -362,7 +362,7 @@ async fn command_runs_only_while_lock_is_held() {
         stdout.starts_with("a%2Fb/") && stderr.contains("acquired lock 'a/b'"),
         "{stdout}{stderr}"
     );
-    let mut taken = hearth(&[
+    let mut nested_lock = hearth(&[
         "lock",
         "x",
         "--",
@@ -370,8 +370,8 @@ async fn command_runs_only_while_lock_is_held() {
         "-c",
         "\"$0\" lock x --wait 1ms -- true",
     ]);
-    taken.arg(binary::hearth().unwrap());
-    let output = taken.output().await.unwrap();
+    nested_lock.arg(binary::hearth().unwrap());
+    let output = nested_lock.output().await.unwrap();
     assert!(
         String::from_utf8_lossy(&output.stderr).contains("lock 'x' is held by another session"),
         "{output:?}"
@@ -382,8 +382,7 @@ async fn command_runs_only_while_lock_is_held() {
         .unwrap();
     assert_eq!(output.status.code(), Some(127), "{output:?}");
 
-    // The scripts print a line once they run. The cluster lists a holder before `hearth` knows that
-    // it has the lock.
+    // The scripts print a line once they are running. Wait for that line, because the cluster lists a holder before `hearth` learns that it has acquired the lock.
     let script = "echo; exec sleep 600";
     let mut child = hearth(&["lock", "jobs", "--ttl", "3s", "--", "sh", "-c", script])
         .stdout(Stdio::piped())

@@ -40,7 +40,7 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
         .iter()
         .map(|node| node.client.clone())
         .collect();
-    let mut random = seed::random(0);
+    let mut random = seed::rng(0);
     let mut ledgers = Vec::new();
     for round in 1..=rounds().unwrap() {
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
@@ -67,19 +67,19 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
         };
         let ledger = writes.stop().await.unwrap();
         cluster.restart_all().await.unwrap();
-        let (index, hash) = cluster.wait_equal().await.unwrap();
+        let (index, hash) = cluster.wait_replicas_equal().await.unwrap();
         let acknowledged = ledger.count(Outcome::Acknowledged);
         println!(
             "round {round}: killed {victim}, {acknowledged} acknowledged; all nodes at index \
              {index}, hash {hash}"
         );
         ledger
-            .check(&clients[random.random_range(0..3)])
+            .verify(&clients[random.random_range(0..3)])
             .await
             .unwrap();
         ledgers.push(ledger);
     }
     for ledger in &ledgers {
-        ledger.check(&clients[0]).await.unwrap();
+        ledger.verify(&clients[0]).await.unwrap();
     }
 }

@@ -35,8 +35,8 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
     flags.iter().for_each(|flag| cluster.add_flag(0, flag));
     cluster.spawn(0).unwrap();
 
-    let hearth = |line: &str| -> Output {
-        let mut command = cli::command(&[], &line.split(' ').collect::<Vec<_>>()).unwrap();
+    let hearth = |command_line: &str| -> Output {
+        let mut command = cli::command(&[], &command_line.split(' ').collect::<Vec<_>>()).unwrap();
         command
             .env("HEARTH_ENDPOINTS", format!("https://{http}"))
             .env("HEARTH_CA", "ca.crt");
@@ -46,16 +46,16 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
         "token list --token-file admin.token",
         "token list --cert admin.crt --key admin.key",
     );
-    let until = async |line: &str, succeeds: bool| {
-        let attempt = async || match hearth(line) {
+    let wait_for_result = async |command_line: &str, succeeds: bool| {
+        let attempt = async || match hearth(command_line) {
             output if output.status.success() == succeeds => {
                 Ok(String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
             }
             output => Err(format!("{output:?}")),
         };
-        wait::until(READY_TIMEOUT, line, attempt).await.unwrap()
+        wait::until(READY_TIMEOUT, command_line, attempt).await.unwrap()
     };
-    let listed = until(by_certificate, true).await;
+    let listed = wait_for_result(by_certificate, true).await;
     assert!(
         listed.contains("certificate") && listed.contains("configuration"),
         "{listed}"
@@ -90,7 +90,7 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
         ),
         (vec![("tokens.toml", Vec::new())], "lists no token"),
     ] {
-        let good: Vec<_> = files
+        let valid_files: Vec<_> = files
             .iter()
             .map(|(name, _)| (*name, read(&format!("n1/{name}"))))
             .collect();
@@ -122,7 +122,7 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
             !check.status.success() && String::from_utf8_lossy(&check.stderr).contains(expected),
             "{check:?}"
         );
-        install(&good);
+        install(&valid_files);
     }
 
     assert!(hearth("security revoke --dir . admin").status.success());
@@ -132,9 +132,9 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
             .success()
     );
     assert!(
-        until(by_certificate, false)
+        wait_for_result(by_certificate, false)
             .await
             .contains("certificate was revoked")
     );
-    assert!(until(by_token, false).await.contains("401"));
+    assert!(wait_for_result(by_token, false).await.contains("401"));
 }

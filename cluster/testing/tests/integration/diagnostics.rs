@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_client::client::Client;
-use hearth_client::logs::{LogEvent, LogLine, Logs, LogsOptions};
+use hearth_client::logs::{LogEvent, LogLine, LogStream, LogsOptions};
 use hearth_client::options::Options as ClientOptions;
 use hearth_testing::{Cluster, Options, wait};
 use hyper::Method;
@@ -40,7 +40,7 @@ async fn send_logged_request(cluster: &Cluster, i: usize, request_id: &str) -> R
 }
 
 /// Fetches log lines through node `i`.
-async fn lines(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
+async fn fetch_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
     let reply = cluster
         .node(i)
         .client
@@ -54,11 +54,10 @@ async fn lines(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
         .collect()
 }
 
-/// Like `lines`, but retries until every member responds. The lines of a member that stalls for a
-/// second are omitted.
-async fn all_lines(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
+/// Like `fetch_logs`, but retries until every member responds, because the server omits the logs of a member that stalls for a second.
+async fn fetch_complete_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
     wait::until(WAIT_TIMEOUT, "log lines from all members", async || {
-        let found = lines(cluster, i, query)
+        let found = fetch_logs(cluster, i, query)
             .await
             .map_err(|error| format!("{error:#}"))?;
         let is_complete = found.iter().all(|line| line["unreachable"].is_null());
@@ -72,7 +71,7 @@ async fn all_lines(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value
 }
 
 /// Returns the values of the field `name` in `lines`.
-fn field<'a>(lines: &'a [Value], name: &str) -> Vec<&'a str> {
+fn field_values<'a>(lines: &'a [Value], name: &str) -> Vec<&'a str> {
     lines
         .iter()
         .filter_map(|line| line[name].as_str())
@@ -87,35 +86,35 @@ async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
         send_logged_request(&cluster, i, "r-1").await.unwrap();
     }
     for i in 0..3 {
-        let found = all_lines(&cluster, i, "request_id=r-1").await.unwrap();
-        let nodes: Vec<&str> = field(&found, "node");
+        let found = fetch_complete_logs(&cluster, i, "request_id=r-1").await.unwrap();
+        let nodes: Vec<&str> = field_values(&found, "node");
         assert_eq!(
             nodes,
             order.map(|i| ["n1", "n2", "n3"][i]),
             "through node {i}: {found:?}"
         );
-        let times = field(&found, "timestamp");
+        let times = field_values(&found, "timestamp");
         assert!(times.is_sorted(), "{times:?}");
-        let single_node = all_lines(&cluster, i, "request_id=r-1&node=n2")
+        let single_node = fetch_complete_logs(&cluster, i, "request_id=r-1&node=n2")
             .await
             .unwrap();
-        assert_eq!(field(&single_node, "node"), ["n2", "n2"]);
+        assert_eq!(field_values(&single_node, "node"), ["n2", "n2"]);
         assert_eq!(
-            all_lines(&cluster, i, "request_id=r-1&limit=4")
+            fetch_complete_logs(&cluster, i, "request_id=r-1&limit=4")
                 .await
                 .unwrap(),
             found[2..]
         );
         assert!(
-            all_lines(&cluster, i, "request_id=r-1&level=info")
+            fetch_complete_logs(&cluster, i, "request_id=r-1&level=info")
                 .await
                 .unwrap()
                 .is_empty()
         );
     }
     assert_eq!(
-        field(
-            &lines(&cluster, 1, "scope=node&request_id=r-1")
+        field_values(
+            &fetch_logs(&cluster, 1, "scope=node&request_id=r-1")
                 .await
                 .unwrap(),
             "node"
@@ -129,13 +128,13 @@ async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
         WAIT_TIMEOUT,
         "the newest line, with only n3 reported as unreachable",
         async || {
-            let found = lines(&cluster, 0, "request_id=r-1&limit=1").await;
+            let found = fetch_logs(&cluster, 0, "request_id=r-1&limit=1").await;
             let found = found.map_err(|error| format!("{error:#}"))?;
             let reason = found
                 .last()
                 .and_then(|notice| notice["unreachable"].as_str())
                 .unwrap_or_default();
-            let is_expected = field(&found, "node") == ["n1", "n3"] && reason.contains("refused");
+            let is_expected = field_values(&found, "node") == ["n1", "n3"] && reason.contains("refused");
             if is_expected {
                 Ok(())
             } else {
@@ -152,14 +151,14 @@ fn is_request_line(line: &LogLine) -> bool {
     line.fields.contains_key("request_id")
 }
 
-/// A followed log stream that counts its disconnects.
-struct LogFollower {
-    logs: Logs,
+/// A streaming (`--follow`) log request that counts its disconnects.
+struct LogTail {
+    logs: LogStream,
     disconnects: usize,
 }
 
-impl LogFollower {
-    async fn next(&mut self) -> Result<LogLine> {
+impl LogTail {
+    async fn next_line(&mut self) -> Result<LogLine> {
         loop {
             match tokio::time::timeout(WAIT_TIMEOUT, self.logs.next()).await?? {
                 LogEvent::Line(line) => return Ok(line),
@@ -175,12 +174,12 @@ impl LogFollower {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followed_log_resumes_on_another_node_without_gaps_or_duplicates() {
+async fn log_stream_resumes_on_another_node_without_gaps_or_duplicates() {
     let mut cluster = start().await.unwrap();
     let text = |line: &LogLine, name: &str| line.fields[name].as_str().unwrap().to_owned();
     // If a member stalls for a second, its lines arrive after newer ones, with a notice. Retry in
     // that case.
-    let followed = wait::retry(wait::ROUNDS, async |round| {
+    let followed = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
         cluster.restart_all().await?;
         let request_id = format!("r-{round}");
         // Use a new client in each round, so that it starts at the first endpoint.
@@ -191,12 +190,12 @@ async fn followed_log_resumes_on_another_node_without_gaps_or_duplicates() {
             reconnect_timeout: WAIT_TIMEOUT,
             ..LogsOptions::default()
         };
-        let mut followed = LogFollower {
+        let mut followed = LogTail {
             logs: client.logs(options),
             disconnects: 0,
         };
         send_logged_request(&cluster, 1, &request_id).await?;
-        let first = followed.next().await?;
+        let first = followed.next_line().await?;
         ensure!(is_request_line(&first), "{first:?}");
         // The first endpoint serves the stream.
         cluster.kill(0)?;
@@ -205,7 +204,7 @@ async fn followed_log_resumes_on_another_node_without_gaps_or_duplicates() {
         }
         let mut lines = vec![first];
         while lines.len() < 5 {
-            let line = followed.next().await.unwrap();
+            let line = followed.next_line().await.unwrap();
             if is_request_line(&line) {
                 lines.push(line);
             } else {
@@ -230,7 +229,7 @@ async fn followed_log_resumes_on_another_node_without_gaps_or_duplicates() {
         cluster.restart(0).await?;
         send_logged_request(&cluster, 0, &request_id).await?;
         loop {
-            let line = followed.next().await?;
+            let line = followed.next_line().await?;
             if text(&line, "node") == "n1" && is_request_line(&line) {
                 return Ok(());
             }

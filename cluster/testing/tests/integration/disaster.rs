@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::membership::wait_members;
+use hearth_testing::membership::wait_for_members;
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, cli, wait};
 use serde_json::json;
 
-use crate::fixture::{assert_error, one_node};
+use crate::fixture::{assert_error, start_single_node};
 
 fn hearth(cluster: &Cluster, arguments: &[&str]) -> Output {
     let mut command = cli::command(&cluster.endpoints(), arguments).unwrap();
@@ -47,7 +47,7 @@ fn hearth_on_data_dir(cluster: &Cluster, i: usize, arguments: &[&str]) -> Output
 
 fn lose_disk(cluster: &mut Cluster, i: usize) {
     cluster.kill(i).unwrap();
-    cluster.wipe(i).unwrap();
+    cluster.wipe_data_dir(i).unwrap();
 }
 
 /// Waits for node `i` to fail, and returns its log.
@@ -70,13 +70,13 @@ async fn put(cluster: &Cluster, key: &str) {
         .unwrap();
 }
 
-async fn assert_three_voters_have(cluster: &mut Cluster, key: &str) {
-    wait_members(cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
+async fn assert_key_on_three_voters(cluster: &mut Cluster, key: &str) {
+    wait_for_members(cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
         .await
         .unwrap();
-    for node in cluster.running() {
+    for node in cluster.running_nodes() {
         assert_eq!(
-            node.client.key(key).await.unwrap().as_deref(),
+            node.client.get_key(key).await.unwrap().as_deref(),
             Some("v"),
             "{}",
             node.name
@@ -84,7 +84,7 @@ async fn assert_three_voters_have(cluster: &mut Cluster, key: &str) {
     }
 }
 
-/// Starts a cluster of n1 alone, adds n2 and n3, and writes the key `old`.
+/// Starts a single-node cluster (n1), adds n2 and n3, and writes the key `old`.
 async fn start_cluster_grown_from_one_node() -> Cluster {
     let mut cluster = Cluster::start(Options {
         nodes: 1,
@@ -96,12 +96,12 @@ async fn start_cluster_grown_from_one_node() -> Cluster {
         cluster.add_node(name, &[]).unwrap();
     }
     cluster.restart_all().await.unwrap();
-    wait_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
         .await
         .unwrap();
     // This write follows the promotion in the log, so n2 and n3 no longer need n1 for a quorum.
     put(&cluster, "old").await;
-    assert_three_voters_have(&mut cluster, "old").await;
+    assert_key_on_three_voters(&mut cluster, "old").await;
     cluster
 }
 
@@ -109,7 +109,7 @@ async fn rejoin_first_node(cluster: &mut Cluster) {
     cluster.add_flag(0, format!("--join={}", cluster.node(1).peer));
     cluster.add_flag(0, "--rejoin");
     cluster.restart(0).await.unwrap();
-    assert_three_voters_have(cluster, "old").await;
+    assert_key_on_three_voters(cluster, "old").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,13 +149,12 @@ fn backup_flag(cluster: &Cluster) -> String {
     )
 }
 
-/// Restarts n1 with an empty disk while the others are down, and then starts them.
+/// Restarts n1 with an empty disk while the other nodes are down, then starts them and asserts that n1 stops.
 async fn assert_superseded(mut cluster: Cluster) {
     cluster.kill_all().unwrap();
-    cluster.wipe(0).unwrap();
+    cluster.wipe_data_dir(0).unwrap();
     cluster.restart(0).await.unwrap();
-    // Their join setting names n1, and a node refuses to start if only another cluster responds
-    // there.
+    // Pause n1, because n2 and n3 are configured to join through it, and a node refuses to start if its join address responds only as a different cluster.
     cluster.pause(0).unwrap();
     for i in [1, 2] {
         cluster.spawn(i).unwrap();
@@ -227,7 +226,7 @@ async fn rejoin_never_evicts_a_running_member() {
     );
     cluster.retire(impostor).unwrap();
     put(&cluster, "k").await;
-    assert_three_voters_have(&mut cluster, "k").await;
+    assert_key_on_three_voters(&mut cluster, "k").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -237,13 +236,13 @@ async fn rejoin_works_while_replace_is_still_configured() {
     cluster.retire(2).unwrap();
     let n4 = cluster.add_node("n4", &["--replace=n3"]).unwrap();
     cluster.restart(n4).await.unwrap();
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT)
         .await
         .unwrap();
     lose_disk(&mut cluster, n4);
     cluster.add_flag(n4, "--rejoin");
     cluster.restart(n4).await.unwrap();
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT)
         .await
         .unwrap();
 
@@ -268,7 +267,7 @@ async fn health_and_status_report_two_clusters() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     cluster.wait_converged().await.unwrap();
     cluster.kill_all().unwrap();
-    cluster.wait_released(2).unwrap();
+    cluster.wait_data_dir_unlocked(2).unwrap();
     expect_exit_code(
         0,
         hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]),
@@ -307,7 +306,7 @@ async fn empty_nodes_join_a_restored_member_with_their_old_configuration() {
     cluster.spawn(1).unwrap();
     wait_for_log(&cluster, 1, "data_dir is empty").await;
     cluster.kill(1).unwrap();
-    cluster.wait_released(1).unwrap();
+    cluster.wait_data_dir_unlocked(1).unwrap();
     let mut restore = cli::command(
         &[],
         &["backup", "restore", "-", "--name", "n2", "--data-dir"],
@@ -318,7 +317,7 @@ async fn empty_nodes_join_a_restored_member_with_their_old_configuration() {
         .stdin(File::open(backups.join("hearth-2.backup")).unwrap());
     expect_exit_code(0, restore.output().unwrap());
     cluster.restart_all().await.unwrap();
-    assert_three_voters_have(&mut cluster, "old").await;
+    assert_key_on_three_voters(&mut cluster, "old").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -326,11 +325,11 @@ async fn bootstraps_from_newest_backup_only_once() {
     let (mut cluster, backups) = lost_cluster_with_backup().await;
     (0..3).for_each(|i| cluster.add_flag(i, format!("--bootstrap-backup={}", backups.display())));
     cluster.restart_all().await.unwrap();
-    assert_three_voters_have(&mut cluster, "old").await;
+    assert_key_on_three_voters(&mut cluster, "old").await;
     put(&cluster, "new").await;
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();
-    assert_three_voters_have(&mut cluster, "new").await;
+    assert_key_on_three_voters(&mut cluster, "new").await;
     lose_disk(&mut cluster, 0);
     cluster.spawn(0).unwrap();
     assert!(
@@ -341,10 +340,10 @@ async fn bootstraps_from_newest_backup_only_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restoring_twice_repeats_no_fencing_token_and_revives_nothing() {
-    let (mut cluster, admin) = one_node(&[]).await;
-    let app = admin.token(json!({ "name": "app", "role": "write" })).await;
-    let session = admin.session().await;
+async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
+    let (mut cluster, admin) = start_single_node(&[]).await;
+    let app = admin.create_token(json!({ "name": "app", "role": "write" })).await;
+    let session = admin.open_session().await;
     let (acquire, idempotency_header) = (
         format!("PUT /v1/locks/job?session={session}"),
         [("idempotency-key", "first")],
@@ -354,13 +353,13 @@ async fn restoring_twice_repeats_no_fencing_token_and_revives_nothing() {
         200
     );
     admin
-        .ok(&format!("PUT /v1/kv/owner?session={session}"), "x")
+        .send_ok(&format!("PUT /v1/kv/owner?session={session}"), "x")
         .await;
-    admin.ok("PUT /v1/kv/kept", "x").await;
+    admin.send_ok("PUT /v1/kv/kept", "x").await;
     expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
-    admin.ok("DELETE /v1/tokens/app", "").await;
+    admin.send_ok("DELETE /v1/tokens/app", "").await;
 
-    let mut newest = admin.revision().await;
+    let mut latest_revision = admin.revision().await;
     for keeps_tokens in [false, true, false] {
         lose_disk(&mut cluster, 0);
         let arguments = ["backup", "restore", "b", "--name", "n1", "--keep-tokens"];
@@ -389,14 +388,14 @@ async fn restoring_twice_repeats_no_fencing_token_and_revives_nothing() {
             "session_not_found",
         );
         let lock = admin
-            .ok(
-                &format!("PUT /v1/locks/job?session={}", admin.session().await),
+            .send_ok(
+                &format!("PUT /v1/locks/job?session={}", admin.open_session().await),
                 "",
             )
             .await;
         let token = lock["token"].as_u64().unwrap();
-        assert!(token > newest, "{token} after {newest}");
-        newest = admin.revision().await;
+        assert!(token > latest_revision, "{token} after {latest_revision}");
+        latest_revision = admin.revision().await;
     }
 }
 
@@ -442,8 +441,8 @@ async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
     cluster.kill_all().unwrap();
-    cluster.wait_released(0).unwrap();
-    cluster.wipe(1).unwrap();
+    cluster.wait_data_dir_unlocked(0).unwrap();
+    cluster.wipe_data_dir(1).unwrap();
     fs::create_dir_all(&cluster.node(1).data_dir).unwrap();
     fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).unwrap();
     for (i, command) in [

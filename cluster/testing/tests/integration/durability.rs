@@ -12,9 +12,9 @@ const WRITERS_PER_NODE: usize = 2;
 const WRITES_TIMEOUT: Duration = Duration::from_secs(60);
 const ALL_KILLED_ROUNDS: usize = 4;
 /// The failover guarantee: maximum time from the leader's death until a new leader responds.
-const MAX_FAILOVER_TIME: Duration = Duration::from_secs(2);
+const FAILOVER_TIME_MAX: Duration = Duration::from_secs(2);
 
-fn report(round: &str, ledger: &Ledger) {
+fn print_outcomes(round: &str, ledger: &Ledger) {
     let [acknowledged, not_applied, unknown] =
         [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown]
             .map(|outcome| ledger.count(outcome));
@@ -23,7 +23,7 @@ fn report(round: &str, ledger: &Ledger) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
-    let mut random = seed::random(u64::MAX);
+    let mut random = seed::rng(u64::MAX);
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let clients: Vec<Client> = cluster
         .nodes()
@@ -34,7 +34,7 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
     // Kill the leader while clients write through every node. The machine may be busy, so only the
     // fastest of several elections must meet the limit.
     let mut ledgers = Vec::new();
-    let killed = wait::retry(wait::ROUNDS, async |round| {
+    let killed = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
         let leader = cluster.leader().await.unwrap();
         let survivors: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
         let writes = Workload::start(&clients, WRITERS_PER_NODE, &format!("leader-{round}"));
@@ -45,10 +45,10 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
         cluster.kill(leader).unwrap();
         let killed = Instant::now();
         cluster.leader_among(&survivors).await.unwrap();
-        let elected = killed.elapsed();
+        let failover_time = killed.elapsed();
         println!(
             "a new leader responded {} ms after the kill",
-            elected.as_millis()
+            failover_time.as_millis()
         );
         writes
             .wait_acknowledged(&survivors, 1, WRITES_TIMEOUT)
@@ -63,19 +63,19 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
             .await
             .unwrap();
         let ledger = writes.stop().await.unwrap();
-        report("leader killed", &ledger);
+        print_outcomes("leader killed", &ledger);
         for survivor in &survivors {
-            ledger.check(&clients[*survivor]).await.unwrap();
+            ledger.verify(&clients[*survivor]).await.unwrap();
         }
 
         // The killed node restarts and catches up.
         cluster.restart(leader).await.unwrap();
         cluster.wait_converged().await.unwrap();
-        ledger.check(&clients[leader]).await.unwrap();
+        ledger.verify(&clients[leader]).await.unwrap();
         ledgers.push(ledger);
         ensure!(
-            elected < MAX_FAILOVER_TIME,
-            "electing a new leader took {elected:?}"
+            failover_time < FAILOVER_TIME_MAX,
+            "electing a new leader took {failover_time:?}"
         );
         Ok(())
     });
@@ -92,7 +92,7 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
             .unwrap();
         cluster.kill_all().unwrap();
         let ledger = writes.stop().await.unwrap();
-        report("all killed", &ledger);
+        print_outcomes("all killed", &ledger);
         ledgers.push(ledger);
         cluster.restart_all().await.unwrap();
         cluster.wait_converged().await.unwrap();
@@ -100,7 +100,7 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
             .iter()
             .flat_map(|client| ledgers.iter().map(move |ledger| (client, ledger)))
         {
-            ledger.check(client).await.unwrap();
+            ledger.verify(client).await.unwrap();
         }
     }
 }
@@ -122,11 +122,11 @@ async fn paused_leader_is_replaced_and_resumes_without_data_loss() {
         .unwrap();
 
     cluster.pause(leader).unwrap();
-    let paused = Instant::now();
+    let paused_at = Instant::now();
     cluster.leader_among(&survivors).await.unwrap();
     println!(
         "a new leader responded {} ms after the pause",
-        paused.elapsed().as_millis()
+        paused_at.elapsed().as_millis()
     );
     writes
         .wait_acknowledged(&survivors, 20, WRITES_TIMEOUT)
@@ -139,8 +139,8 @@ async fn paused_leader_is_replaced_and_resumes_without_data_loss() {
         .unwrap();
 
     let ledger = writes.stop().await.unwrap();
-    report("leader paused", &ledger);
+    print_outcomes("leader paused", &ledger);
     for client in &clients {
-        ledger.check(client).await.unwrap();
+        ledger.verify(client).await.unwrap();
     }
 }

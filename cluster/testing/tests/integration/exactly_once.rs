@@ -26,7 +26,7 @@ const WRITERS: usize = 8;
 const AGE_MAX: usize = 150;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
-fn ages() -> Result<usize> {
+fn age_count() -> Result<usize> {
     match std::env::var("HEARTH_ONCE_AGES") {
         Ok(ages) => ages.parse().context("HEARTH_ONCE_AGES"),
         Err(_) => Ok(AGES_DEFAULT),
@@ -62,21 +62,21 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
     };
     let mut cluster = Cluster::start(options).await.unwrap();
     let clients = clients(&cluster).unwrap();
-    let (total, done) = (ages().unwrap(), Arc::new(AtomicUsize::new(0)));
+    let (total, appended) = (age_count().unwrap(), Arc::new(AtomicUsize::new(0)));
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         let count = total / WRITERS + usize::from(writer < total % WRITERS);
-        writers.spawn(append(clients.clone(), writer, count, Arc::clone(&done)));
+        writers.spawn(append(clients.clone(), writer, count, Arc::clone(&appended)));
     }
     let mut kills = 0;
     for part in 1..=4 {
         let target = total * part / 5;
         wait::until(WAIT_TIMEOUT, "ages appended", async || {
-            let done = done.load(Ordering::Relaxed);
-            if done >= target {
+            let appended = appended.load(Ordering::Relaxed);
+            if appended >= target {
                 Ok(())
             } else {
-                Err(format!("{done} of {target}"))
+                Err(format!("{appended} of {target}"))
             }
         })
         .await
@@ -100,7 +100,7 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
     cluster.wait_converged().await.unwrap();
     for writer in 0..WRITERS {
         let count = total / WRITERS + usize::from(writer < total % WRITERS);
-        check(&clients[writer % clients.len()], writer, count)
+        verify_age_lists(&clients[writer % clients.len()], writer, count)
             .await
             .unwrap();
     }
@@ -112,7 +112,7 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
 /// expired.
 #[tokio::test]
 async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
-    // Half of the window covers the time for which a leader may delay a write.
+    // Half of the idempotency window covers the time for which a leader may delay a write.
     const WINDOW: Duration = Duration::from_secs(6);
     let window = format!("--idempotency-window={}s", WINDOW.as_secs());
     let flags = [window.as_str(), "--request-timeout=3s"]
@@ -128,27 +128,27 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
     .unwrap();
     // Unless the retries succeed promptly, there is no cached response to expire and the round is
     // inconclusive.
-    let repeated = wait::retry(wait::ROUNDS, async |round| {
+    let repeated = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
         let name = format!("stopped-{round}");
         let leader = cluster.leader().await?;
-        let (stopped, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        let mut open = raw::send(cluster.node(stopped).http, put_age(&name, 1))?;
-        let response = raw::read_until(&mut open, "}")?;
+        let (paused, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let mut open_connection = raw::send(cluster.node(paused).http, put_age_request(&name, 1))?;
+        let response = raw::read_until(&mut open_connection, "}")?;
         ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
 
-        cluster.pause(stopped).unwrap();
-        open.write_all(put_age(&name, 2).as_bytes()).unwrap();
-        let mut queued = raw::send(cluster.node(stopped).http, put_age(&name, 3)).unwrap();
+        cluster.pause(paused).unwrap();
+        open_connection.write_all(put_age_request(&name, 2).as_bytes()).unwrap();
+        let mut queued_connection = raw::send(cluster.node(paused).http, put_age_request(&name, 3)).unwrap();
         let client = cluster.node(other).client.clone();
         let mut outcomes = Vec::new();
         for age in [2, 3] {
-            outcomes.push(client.put_age_once(&name, age, &key(&name, age)).await);
+            outcomes.push(client.put_age_idempotent(&name, age, &idempotency_key(&name, age)).await);
         }
         // Let the window pass on the cluster clock, which keeps advancing.
         tokio::time::sleep(WINDOW + Duration::from_secs(2)).await;
-        cluster.resume(stopped).unwrap();
+        cluster.resume(paused).unwrap();
         ensure!(outcomes == [Outcome::Acknowledged; 2], "{outcomes:?}");
-        for connection in [&mut open, &mut queued] {
+        for connection in [&mut open_connection, &mut queued_connection] {
             let response = raw::read_until(connection, "}").unwrap();
             assert!(
                 response.contains("outcome_unknown") && response.contains("was first sent"),
@@ -157,27 +157,27 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
         }
         let ages = wait::until(WAIT_TIMEOUT, "the ages", async || {
             client
-                .ages(&name)
+                .get_ages(&name)
                 .await
                 .map_err(|error| format!("{error:#}"))
         });
         assert_eq!(ages.await.unwrap(), [1, 2, 3]);
         // Requests that arrive after the pause are fresh, and are applied normally.
-        open.write_all(put_age(&name, 4).as_bytes())?;
-        let response = raw::read_until(&mut open, "}")?;
+        open_connection.write_all(put_age_request(&name, 4).as_bytes())?;
+        let response = raw::read_until(&mut open_connection, "}")?;
         ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
         Ok(())
     });
     repeated.await.unwrap();
 }
 
-fn key(name: &str, age: u8) -> String {
+fn idempotency_key(name: &str, age: u8) -> String {
     format!("{name}-{age}")
 }
 
-fn put_age(name: &str, age: u8) -> String {
+fn put_age_request(name: &str, age: u8) -> String {
     let (key, body) = (
-        key(name, age),
+        idempotency_key(name, age),
         format!(r#"{{"name":"{name}","age":{age}}}"#),
     );
     let length = body.len();
@@ -197,19 +197,19 @@ async fn append(
     clients: Vec<Client>,
     writer: usize,
     count: usize,
-    done: Arc<AtomicUsize>,
+    appended: Arc<AtomicUsize>,
 ) -> Result<(usize, usize)> {
-    let mut random = seed::random(writer as u64);
+    let mut random = seed::rng(writer as u64);
     let (mut resent, mut replayed) = (0, 0);
     for number in 0..count {
         let key: IdempotencyKey = format!("w{writer}-{number}").parse()?;
         let (name, age) = (
-            name(writer, number / (AGE_MAX + 1)),
+            list_name(writer, number / (AGE_MAX + 1)),
             u8::try_from(number % (AGE_MAX + 1))?,
         );
         let mut append = async || {
             let client = &clients[random.random_range(0..clients.len())];
-            let written = client.age_put(&name, age, Some(&key)).await;
+            let written = client.append_age(&name, age, Some(&key)).await;
             (
                 written.with_context(|| format!("{key}")),
                 random.random_ratio(1, 10),
@@ -226,21 +226,21 @@ async fn append(
             ensure!(same && second.replayed, "{key}: {first:?}, then {second:?}");
             (resent, replayed) = (resent + 1, replayed + 1);
         }
-        done.fetch_add(1, Ordering::Relaxed);
+        appended.fetch_add(1, Ordering::Relaxed);
     }
     Ok((resent, replayed))
 }
 
-fn name(writer: usize, list: usize) -> String {
+fn list_name(writer: usize, list: usize) -> String {
     format!("once-{writer}-{list}")
 }
 
-async fn check(client: &Client, writer: usize, count: usize) -> Result<()> {
+async fn verify_age_lists(client: &Client, writer: usize, count: usize) -> Result<()> {
     for list in 0..=count / (AGE_MAX + 1) {
         let expected: Vec<usize> =
             (0..count.saturating_sub(list * (AGE_MAX + 1)).min(AGE_MAX + 1)).collect();
-        let name = name(writer, list);
-        let found = client.age_get(&name, Consistency::Linearizable).await?;
+        let name = list_name(writer, list);
+        let found = client.list_ages(&name, Consistency::Linearizable).await?;
         let found: Vec<usize> = found.into_iter().map(|(_, age)| usize::from(age)).collect();
         ensure!(found == expected, "{name}: {found:?}");
     }

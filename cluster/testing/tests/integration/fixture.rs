@@ -5,10 +5,10 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use hearth_testing::cluster::options::{Links, STABLE_LEADER_FLAGS};
-use hearth_testing::events::{Event, Events};
+use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
+use hearth_testing::events::{Event, EventStream};
 use hearth_testing::http::{Client, Reply, raw};
-use hearth_testing::membership::wait_members;
+use hearth_testing::membership::wait_for_members;
 use hearth_testing::{Cluster, Node, Options, wait};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -21,7 +21,7 @@ async fn start(nodes: usize, flags: &[&str]) -> Cluster {
     let options = Options {
         nodes,
         flags,
-        links: Links::Simulated,
+        network: NetworkMode::Simulated,
         authentication: true,
         ..Options::default()
     };
@@ -29,33 +29,33 @@ async fn start(nodes: usize, flags: &[&str]) -> Cluster {
 }
 
 /// Starts one node, and returns it with an admin client.
-pub async fn one_node(flags: &[&str]) -> (Cluster, Api) {
+pub async fn start_single_node(flags: &[&str]) -> (Cluster, ApiClient) {
     let cluster = start(
         1,
         &[flags, &STABLE_LEADER_FLAGS, &["--request-timeout=50s"]].concat(),
     )
     .await;
-    let admin = Api::admin(cluster.node(0));
+    let admin = ApiClient::admin(cluster.node(0));
     (cluster, admin)
 }
 
 /// Three voters, with admin clients of the leader and of one follower.
 pub struct ThreeNodes {
     pub cluster: Cluster,
-    pub leader: Api,
-    pub follower: Api,
+    pub leader: ApiClient,
+    pub follower: ApiClient,
     pub follower_index: usize,
 }
 
 impl ThreeNodes {
     pub async fn start(flags: &[&str]) -> Self {
         let mut cluster = start(3, &[flags, &["--request-timeout=15s"]].concat()).await;
-        wait_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT)
+        wait_for_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT)
             .await
             .unwrap();
         let leader = cluster.leader().await.unwrap();
         let follower_index = (leader + 1) % 3;
-        let [leader, follower] = [leader, follower_index].map(|i| Api::admin(cluster.node(i)));
+        let [leader, follower] = [leader, follower_index].map(|i| ApiClient::admin(cluster.node(i)));
         Self {
             cluster,
             leader,
@@ -65,14 +65,14 @@ impl ThreeNodes {
     }
 }
 
-/// One principal's client of one node. A `line` is a method and a target, such as `GET /v1/kv/a`.
+/// A client that sends one principal's requests to one node. A `line` argument is an HTTP method and a target, such as `GET /v1/kv/a`.
 #[derive(Clone)]
-pub struct Api {
+pub struct ApiClient {
     pub client: Client,
     address: SocketAddr,
 }
 
-impl Api {
+impl ApiClient {
     fn admin(node: &Node) -> Self {
         let client = Client::with_timeout(node.http, WAIT_TIMEOUT)
             .unwrap()
@@ -84,17 +84,17 @@ impl Api {
     }
 
     /// Creates a token, and returns a client that uses it.
-    pub async fn token(&self, token: Value) -> Self {
-        let created = self.ok("POST /v1/tokens", token).await;
+    pub async fn create_token(&self, token: Value) -> Self {
+        let created = self.send_ok("POST /v1/tokens", token).await;
         Self {
             client: self.client.with_token(created["token"].as_str()),
             address: self.address,
         }
     }
 
-    /// Creates a token that may write below `name/`, and returns a client that uses it.
-    pub async fn tenant(&self, name: &str) -> Self {
-        self.token(json!({ "name": name, "role": "write", "prefixes": [format!("{name}/")] }))
+    /// Creates a token with write access to the prefix `name/`, and returns a client that uses it.
+    pub async fn create_tenant(&self, name: &str) -> Self {
+        self.create_token(json!({ "name": name, "role": "write", "prefixes": [format!("{name}/")] }))
             .await
     }
 
@@ -107,7 +107,7 @@ impl Api {
     }
 
     /// Sends a request that must succeed, and returns its JSON body or null.
-    pub async fn ok(&self, line: &str, body: impl ToString) -> Value {
+    pub async fn send_ok(&self, line: &str, body: impl ToString) -> Value {
         let reply = self.send(line, &[], body).await;
         assert!(
             reply.status < 300,
@@ -132,7 +132,7 @@ impl Api {
     pub fn send_unread(&self, line: &str) -> TcpStream {
         raw::send(
             self.address,
-            raw::request(line, &[&self.authorization()], ""),
+            raw::format_request(line, &[&self.authorization()], ""),
         )
         .unwrap()
     }
@@ -140,14 +140,14 @@ impl Api {
     /// Sends the headers and waits until the handler requests the body. The returned function sends
     /// the body.
     pub fn withhold_body(&self, line: &str, body: String) -> impl FnOnce() -> TcpStream + use<> {
-        let request = raw::request(
+        let request = raw::format_request(
             line,
             &[&self.authorization(), "expect: 100-continue"],
             &body,
         );
         let mut stream = raw::send(self.address, request.strip_suffix(&body).unwrap()).unwrap();
         let response = raw::read_until(&mut stream, "\r\n\r\n").unwrap();
-        assert_eq!(raw::status(&response).unwrap(), 100, "{response}");
+        assert_eq!(raw::parse_status(&response).unwrap(), 100, "{response}");
         move || {
             stream.write_all(body.as_bytes()).unwrap();
             stream
@@ -161,37 +161,36 @@ impl Api {
     /// Writes `count` values of one million bytes each.
     pub async fn put_megabytes(&self, prefix: &str, count: usize) {
         for i in 0..count {
-            self.ok(&format!("PUT /v1/kv/{prefix}{i}"), "x".repeat(1_000_000))
+            self.send_ok(&format!("PUT /v1/kv/{prefix}{i}"), "x".repeat(1_000_000))
                 .await;
         }
     }
 
     /// Returns the current revision, from a linearizable read.
     pub async fn revision(&self) -> u64 {
-        self.ok("GET /v1/kv?limit=1", "").await["revision"]
+        self.send_ok("GET /v1/kv?limit=1", "").await["revision"]
             .as_u64()
             .unwrap()
     }
 
     /// Opens a session that outlives the test.
-    pub async fn session(&self) -> u64 {
-        self.ok("POST /v1/sessions?ttl=1h", "").await["session"]
+    pub async fn open_session(&self) -> u64 {
+        self.send_ok("POST /v1/sessions?ttl=1h", "").await["session"]
             .as_u64()
             .unwrap()
     }
 
     /// Acquires `lock` with a new session, and returns that session.
-    pub async fn acquire(&self, lock: &str) -> u64 {
-        let session = self.session().await;
-        self.ok(&format!("PUT /v1/locks/{lock}?session={session}"), "")
+    pub async fn acquire_lock(&self, lock: &str) -> u64 {
+        let session = self.open_session().await;
+        self.send_ok(&format!("PUT /v1/locks/{lock}?session={session}"), "")
             .await;
         session
     }
 
-    /// Starts a wait with a new session. Returns both once the session is queued or the wait has
-    /// ended.
-    pub async fn enqueue(&self, lock: &str, wait: Duration) -> (u64, JoinHandle<Reply>) {
-        let session = self.session().await;
+    /// Requests `lock` in the background with a new session. Returns the session ID and the request task once the session is queued or the request has finished.
+    pub async fn spawn_lock_wait(&self, lock: &str, wait: Duration) -> (u64, JoinHandle<Reply>) {
+        let session = self.open_session().await;
         let request = self.spawn(
             &format!(
                 "PUT /v1/locks/{lock}?session={session}&wait={}s",
@@ -199,8 +198,8 @@ impl Api {
             ),
             "",
         );
-        until("the session is queued", async || {
-            let lock = self.ok(&format!("GET /v1/locks/{lock}"), "").await;
+        wait_until("the session is queued", async || {
+            let lock = self.send_ok(&format!("GET /v1/locks/{lock}"), "").await;
             request.is_finished()
                 || lock["waiting"]
                     .as_array()
@@ -213,15 +212,15 @@ impl Api {
     }
 
     /// Returns the session that holds `lock`.
-    pub async fn holder(&self, lock: &str) -> Option<u64> {
-        self.ok(&format!("GET /v1/locks/{lock}"), "").await["holders"][0]["session"].as_u64()
+    pub async fn lock_holder(&self, lock: &str) -> Option<u64> {
+        self.send_ok(&format!("GET /v1/locks/{lock}"), "").await["holders"][0]["session"].as_u64()
     }
 
     /// Opens the stream of an election that has a leader, and consumes the initial event.
-    pub async fn observe(&self, election: &str) -> Events {
+    pub async fn observe_election(&self, election: &str) -> EventStream {
         let mut events = self
             .client
-            .stream(&format!("v1/elections/{election}?watch=true"), &[])
+            .open_event_stream(&format!("v1/elections/{election}?watch=true"), &[])
             .await
             .unwrap();
         assert_eq!(next_event(&mut events).await.kind, "leader");
@@ -234,9 +233,9 @@ impl Api {
 }
 
 /// A lock wait that does not time out during a test.
-pub const FOREVER: Duration = Duration::from_secs(3600);
+pub const LONG_LOCK_WAIT: Duration = Duration::from_secs(3600);
 
-pub async fn until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let poll = async || {
         condition()
             .await
@@ -246,8 +245,8 @@ pub async fn until(description: &str, mut condition: impl AsyncFnMut() -> bool) 
     wait::until(WAIT_TIMEOUT, description, poll).await.unwrap();
 }
 
-pub async fn next_event(events: &mut Events) -> Event {
-    tokio::time::timeout(WAIT_TIMEOUT, events.next())
+pub async fn next_event(events: &mut EventStream) -> Event {
+    tokio::time::timeout(WAIT_TIMEOUT, events.next_event())
         .await
         .expect("the stream sent only heartbeats")
         .unwrap()
@@ -256,7 +255,7 @@ pub async fn next_event(events: &mut Events) -> Event {
 
 /// Reads a response and returns its status.
 pub fn read_status(mut stream: TcpStream) -> u16 {
-    raw::status(&raw::read_to_end(&mut stream).unwrap()).unwrap()
+    raw::parse_status(&raw::read_to_end(&mut stream).unwrap()).unwrap()
 }
 
 #[track_caller]

@@ -32,7 +32,7 @@ async fn wait_status(client: &Client, path: &str, status: u16) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
-async fn full_disk_blocks_only_growth_and_recovers_automatically() {
+async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
     let flags = ["--storage-disk-free-min=24MiB"]
         .into_iter()
         .chain(STABLE_LEADER_FLAGS)
@@ -59,12 +59,12 @@ async fn full_disk_blocks_only_growth_and_recovers_automatically() {
 
     for node in cluster.nodes() {
         // Leave more than half of the required free space, so that overwrites are still allowed.
-        node.volume.as_ref().unwrap().fill(18 * MIB).unwrap();
+        node.volume.as_ref().unwrap().fill_leaving(18 * MIB).unwrap();
     }
     // Use a new key each time, because overwriting a key would not grow the data.
     let mut tries = 0;
     for client in &clients[1..] {
-        let rejected = wait::until(WAIT_TIMEOUT, "growth is rejected", async || {
+        let rejected = wait::until(WAIT_TIMEOUT, "writes that add data are rejected", async || {
             tries += 1;
             match client.put_key_reply(&format!("try{tries}"), "value").await {
                 Ok(reply) if reply.status == 507 => Ok(reply),
@@ -82,7 +82,7 @@ async fn full_disk_blocks_only_growth_and_recovers_automatically() {
 
     // All other operations keep working on every node.
     for client in &clients {
-        assert_eq!(client.key("a").await.unwrap().as_deref(), Some("value"));
+        assert_eq!(client.get_key("a").await.unwrap().as_deref(), Some("value"));
         assert_eq!(client.get("cpu").await.unwrap().status, 200);
         // Each node checks its own disk a few times per second.
         wait_status(client, "readyz", 503).await.unwrap();
@@ -93,9 +93,9 @@ async fn full_disk_blocks_only_growth_and_recovers_automatically() {
     assert_eq!(
         clients[1].put_key("a", "less").await,
         Outcome::Acknowledged,
-        "an overwrite that does not grow"
+        "an overwrite that adds no data must succeed"
     );
-    assert_eq!(clients[2].delete_key("b").await.unwrap(), 204);
+    assert_eq!(clients[2].delete_key_status("b").await.unwrap(), 204);
 
     // A follower can restart on a completely full disk.
     let leader = cluster.leader().await.unwrap();
@@ -106,22 +106,22 @@ async fn full_disk_blocks_only_growth_and_recovers_automatically() {
         .volume
         .as_ref()
         .unwrap()
-        .fill(0)
+        .fill_leaving(0)
         .unwrap();
     cluster.spawn(follower).unwrap();
     wait_status(&clients[follower], "readyz?exclude=disk", 200)
         .await
         .unwrap();
     assert_eq!(
-        clients[follower].key("a").await.unwrap().as_deref(),
+        clients[follower].get_key("a").await.unwrap().as_deref(),
         Some("less")
     );
 
-    // Once space is freed, growth is accepted again without operator action.
+    // Once space is freed, writes that add data are accepted again without operator action.
     for node in cluster.nodes() {
         node.volume.as_ref().unwrap().remove_filler().unwrap();
     }
-    wait::until(WAIT_TIMEOUT, "growth is accepted", async || {
+    wait::until(WAIT_TIMEOUT, "writes that add data are accepted", async || {
         match clients[1].put_key("c", "value").await {
             Outcome::Acknowledged => Ok(()),
             other => Err(format!("{other:?}")),
@@ -131,8 +131,8 @@ async fn full_disk_blocks_only_growth_and_recovers_automatically() {
     .unwrap();
     cluster.wait_ready().await.unwrap();
     for client in &clients {
-        assert_eq!(client.key("c").await.unwrap().as_deref(), Some("value"));
-        assert_eq!(client.key("b").await.unwrap(), None);
+        assert_eq!(client.get_key("c").await.unwrap().as_deref(), Some("value"));
+        assert_eq!(client.get_key("b").await.unwrap(), None);
     }
 }
 
@@ -172,12 +172,12 @@ async fn deletes_succeed_when_another_process_fills_disk() {
         })
     })
     .await;
-    cluster.node(0).volume.as_ref().unwrap().fill(0).unwrap();
+    cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
     for_each_key(&|number| {
         let client = client.clone();
         tokio::spawn(async move {
             assert_eq!(
-                client.remove_key(&key(number)).await,
+                client.delete_key(&key(number)).await,
                 Outcome::Acknowledged,
                 "delete {number}"
             );
@@ -231,7 +231,7 @@ async fn log_appends_block_on_full_disk_and_resume() {
                 .volume
                 .as_ref()
                 .unwrap()
-                .fill(0)
+                .fill_leaving(0)
                 .map_err(|error| format!("{error:#}"))?;
             let key = format!("k{number}");
             number += 1;
@@ -266,7 +266,7 @@ async fn log_appends_block_on_full_disk_and_resume() {
     assert_eq!(clients[leader].get("cpu").await.unwrap().status, 200);
     assert!(
         clients[leader]
-            .key_local(&acknowledged[0])
+            .get_key_local(&acknowledged[0])
             .await
             .unwrap()
             .is_some()
@@ -280,10 +280,10 @@ async fn log_appends_block_on_full_disk_and_resume() {
         .remove_filler()
         .unwrap();
     cluster.wait_ready().await.unwrap();
-    cluster.wait_equal().await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
     for key in &acknowledged {
         assert!(
-            clients[leader].key_local(key).await.unwrap().is_some(),
+            clients[leader].get_key_local(key).await.unwrap().is_some(),
             "{key} is lost"
         );
     }
@@ -308,17 +308,17 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     for key in ["deleted", "large", "small"] {
         assert_eq!(client.put_key(key, &value).await, Outcome::Acknowledged);
     }
-    cluster.node(0).volume.as_ref().unwrap().fill(0).unwrap();
+    cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
     let log = cluster.node(0).log.clone();
     let log_contains =
         |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
-    assert_eq!(client.delete_key("deleted").await.unwrap(), 204);
+    assert_eq!(client.delete_key_status("deleted").await.unwrap(), 204);
     wait::until(WAIT_TIMEOUT, "a checkpoint runs out of space", async || {
         // The node frees space when it releases its ballast or removes old files, and one page is
         // enough for a journal.
-        cluster.node(0).volume.as_ref().unwrap().fill(0).unwrap();
+        cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
         // This fits in the log's preallocated space. Only the first iteration deletes the key.
-        assert!([204, 404].contains(&client.delete_key("small").await.unwrap()));
+        assert!([204, 404].contains(&client.delete_key_status("small").await.unwrap()));
         if log_contains("not enough disk space for a checkpoint") {
             Ok(())
         } else {
@@ -327,7 +327,7 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     })
     .await
     .unwrap();
-    assert_eq!(client.key("large").await.unwrap().as_deref(), Some(&*value));
+    assert_eq!(client.get_key("large").await.unwrap().as_deref(), Some(&*value));
     wait::until(
         WAIT_TIMEOUT,
         "the node detects the full disk",
@@ -345,7 +345,7 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
         "an overwrite needs space before it frees any: {}",
         rejected.text()
     );
-    let written = client.metric("hearth_raft_snapshot_index").await.unwrap();
+    let snapshot_index_before = client.metric("hearth_raft_snapshot_index").await.unwrap();
 
     cluster
         .node(0)
@@ -356,15 +356,15 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
         .unwrap();
     wait::until(WAIT_TIMEOUT, "the checkpoint", async || {
         match client.metric("hearth_raft_snapshot_index").await {
-            Ok(index) if index > written => Ok(()),
-            other => Err(format!("{other:?} after {written}")),
+            Ok(index) if index > snapshot_index_before => Ok(()),
+            other => Err(format!("{other:?} after {snapshot_index_before}")),
         }
     })
     .await
     .unwrap();
     cluster.kill(0).unwrap();
     cluster.restart(0).await.unwrap();
-    assert_eq!(client.key("deleted").await.unwrap(), None);
-    assert_eq!(client.key("small").await.unwrap(), None);
-    assert_eq!(client.key("large").await.unwrap().as_deref(), Some(&*value));
+    assert_eq!(client.get_key("deleted").await.unwrap(), None);
+    assert_eq!(client.get_key("small").await.unwrap(), None);
+    assert_eq!(client.get_key("large").await.unwrap().as_deref(), Some(&*value));
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::cluster::options::{Links, STABLE_LEADER_FLAGS};
+use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
 use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, wait};
 use serde_json::Value;
@@ -33,7 +33,7 @@ async fn start(nodes: usize) -> Result<Cluster> {
 /// may be slow to respond. Returns early if a mismatch is found. Returns each member's finding, in
 /// order, and the full response.
 async fn verify(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
-    let stopped = cluster.nodes().len() - cluster.running().len();
+    let stopped = cluster.nodes().len() - cluster.running_nodes().len();
     wait::until(
         READY_TIMEOUT,
         "all running members are compared",
@@ -77,7 +77,7 @@ async fn verify_once(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)
 }
 
 /// Returns the number of hash checks with the given result, summed over all nodes.
-async fn verifications(cluster: &Cluster, result: &str) -> Result<u64> {
+async fn count_verifications(cluster: &Cluster, result: &str) -> Result<u64> {
     let (mut sum, label) = (0, format!("result=\"{result}\""));
     for node in cluster.nodes() {
         let metrics = node.client.metrics().await?;
@@ -124,12 +124,12 @@ async fn wait_quarantined(cluster: &Cluster, i: usize) -> Result<()> {
 async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()> {
     let mut cluster = start(3).await?;
     let leader = cluster.leader().await?;
-    let bad = if corrupt_leader {
+    let corrupt = if corrupt_leader {
         leader
     } else {
         (leader + 1) % 3
     };
-    let good: Vec<usize> = (0..3).filter(|i| *i != bad).collect();
+    let healthy: Vec<usize> = (0..3).filter(|i| *i != corrupt).collect();
     put_until_acknowledged(
         &cluster.node(leader).client,
         "damaged",
@@ -138,23 +138,23 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
     )
     .await?;
     cluster.wait_converged().await?;
-    ensure!(verify(&cluster, bad).await?.0 == ["equal"; 3]);
+    ensure!(verify(&cluster, corrupt).await?.0 == ["equal"; 3]);
 
     cluster
-        .node(bad)
+        .node(corrupt)
         .process()?
         .corrupt_memory(VALUE.as_bytes())?;
     let corrupted_at = Instant::now();
     // No checks are requested manually, so one runs per interval. A check that is already in
     // progress may miss the corruption, but the next one must not. Their duration depends on the
     // machine.
-    let equal = verifications(&cluster, "equal").await?;
-    wait_quarantined(&cluster, bad).await?;
+    let equal_checks_before = count_verifications(&cluster, "equal").await?;
+    wait_quarantined(&cluster, corrupt).await?;
     println!(
         "detected after {:?}, with a hash check every {INTERVAL:?}",
         corrupted_at.elapsed()
     );
-    let missed = verifications(&cluster, "equal").await? - equal;
+    let missed = count_verifications(&cluster, "equal").await? - equal_checks_before;
     ensure!(
         missed <= 1,
         "{missed} hash checks found all members equal after the corruption"
@@ -167,26 +167,26 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
         "v1/kv?prefix=d",
         "v1/watch?after=0",
     ] {
-        let reply = cluster.node(bad).client.get(path).await?;
+        let reply = cluster.node(corrupt).client.get(path).await?;
         ensure!(
             reply.status == 503 && reply.json()?["code"] == "state_damaged",
             "{path}: {}",
             reply.text()
         );
     }
-    let leader = cluster.leader_among(&good).await?;
-    for i in &good {
-        ensure!(cluster.node(*i).client.key("damaged").await?.as_deref() == Some(VALUE));
+    let leader = cluster.leader_among(&healthy).await?;
+    for i in &healthy {
+        ensure!(cluster.node(*i).client.get_key("damaged").await?.as_deref() == Some(VALUE));
     }
     let (findings, response) = verify(&cluster, leader).await?;
     ensure!(
-        findings[bad] == "quarantined" && good.iter().all(|i| findings[*i] == "equal"),
+        findings[corrupt] == "quarantined" && healthy.iter().all(|i| findings[*i] == "equal"),
         "{response}"
     );
 
     // Its log is still trusted, so it counts towards quorum and the cluster survives the loss of
     // another node.
-    let other = good
+    let other = healthy
         .into_iter()
         .find(|i| *i != leader)
         .context("three nodes")?;
@@ -195,12 +195,12 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
 
     // A restart rebuilds the correct state from the log, but the node cannot verify that and stays
     // quarantined.
-    cluster.kill(bad)?;
-    cluster.spawn(bad)?;
-    wait_quarantined(&cluster, bad).await?;
+    cluster.kill(corrupt)?;
+    cluster.spawn(corrupt)?;
+    wait_quarantined(&cluster, corrupt).await?;
     ensure!(
         cluster
-            .node(bad)
+            .node(corrupt)
             .client
             .get("v1/kv/damaged?consistency=local")
             .await?
@@ -211,11 +211,11 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
 
     // The node recovers by rejoining as a new member that replaces its old identity.
     cluster.spawn(other)?;
-    cluster.kill(bad)?;
-    cluster.add_flag(bad, "--rejoin");
-    cluster.restart(bad).await?;
+    cluster.kill(corrupt)?;
+    cluster.add_flag(corrupt, "--rejoin");
+    cluster.restart(corrupt).await?;
     wait::until(READY_TIMEOUT, "three equal members", async || {
-        let (findings, response) = verify(&cluster, bad)
+        let (findings, response) = verify(&cluster, corrupt)
             .await
             .map_err(|error| error.to_string())?;
         if findings == ["equal"; 3] {
@@ -248,12 +248,12 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
     let flags = vec!["--cluster-verify-interval=1s".to_owned()];
     let options = Options {
         flags,
-        links: Links::Simulated,
+        network: NetworkMode::Simulated,
         ..Options::default()
     };
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();
-    let (bad, good) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (corrupt, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
     put_until_acknowledged(
         &cluster.node(leader).client,
         "damaged",
@@ -264,14 +264,14 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
     .unwrap();
     cluster.wait_converged().await.unwrap();
     cluster
-        .node(bad)
+        .node(corrupt)
         .process()
         .unwrap()
         .corrupt_memory(VALUE.as_bytes())
         .unwrap();
-    wait_quarantined(&cluster, bad).await.unwrap();
+    wait_quarantined(&cluster, corrupt).await.unwrap();
 
-    cluster.block_replication(&[good]).unwrap();
+    cluster.block_replication(&[healthy]).unwrap();
     let workload = Workload::start(&[cluster.node(leader).client.clone()], 8, "last");
     workload
         .wait_acknowledged(&[0], WRITES, 2 * READY_TIMEOUT)
@@ -281,13 +281,13 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
     let ledger = workload.stop().await.unwrap();
     cluster.block_replication(&[]).unwrap();
 
-    let killed = Instant::now();
-    cluster.leader_among(&[good]).await.unwrap();
-    println!("a new leader was elected after {:?}", killed.elapsed());
-    put_until_acknowledged(&cluster.node(good).client, "after", "v", READY_TIMEOUT)
+    let killed_at = Instant::now();
+    cluster.leader_among(&[healthy]).await.unwrap();
+    println!("a new leader was elected after {:?}", killed_at.elapsed());
+    put_until_acknowledged(&cluster.node(healthy).client, "after", "v", READY_TIMEOUT)
         .await
         .unwrap();
-    ledger.check(&cluster.node(good).client).await.unwrap();
+    ledger.verify(&cluster.node(healthy).client).await.unwrap();
 }
 
 #[tokio::test]
@@ -343,10 +343,10 @@ async fn healthy_members_never_differ() {
         cluster.restart(i).await.unwrap();
     }
     let ledger = workload.stop().await.unwrap();
-    ledger.check(&cluster.node(0).client).await.unwrap();
+    ledger.verify(&cluster.node(0).client).await.unwrap();
     let (findings, response) = verify(&cluster, 0).await.unwrap();
     assert_eq!(findings, ["equal"; 3], "{response}");
-    assert!(verifications(&cluster, "equal").await.unwrap() > 0);
-    assert_eq!(verifications(&cluster, "different").await.unwrap(), 0);
+    assert!(count_verifications(&cluster, "equal").await.unwrap() > 0);
+    assert_eq!(count_verifications(&cluster, "different").await.unwrap(), 0);
     cluster.wait_ready().await.unwrap();
 }

@@ -213,41 +213,41 @@ impl Operation<'_> {
 }
 
 /// Collects JSON pointers to all scalar values in `value`.
-fn collect_leaves(value: &Value, at: &str, found: &mut Vec<String>) {
+fn collect_leaves(value: &Value, pointer: &str, pointers: &mut Vec<String>) {
     match value {
         Value::Object(properties) => {
             properties
                 .iter()
-                .for_each(|(name, value)| collect_leaves(value, &format!("{at}/{name}"), found));
+                .for_each(|(name, value)| collect_leaves(value, &format!("{pointer}/{name}"), pointers));
         }
         Value::Array(items) => {
             items
                 .iter()
                 .enumerate()
-                .for_each(|(i, value)| collect_leaves(value, &format!("{at}/{i}"), found));
+                .for_each(|(i, value)| collect_leaves(value, &format!("{pointer}/{i}"), pointers));
         }
-        _ => found.push(at.to_owned()),
+        _ => pointers.push(pointer.to_owned()),
     }
 }
 
 /// Collects the names of all properties that `schema` allows.
-fn collect_properties(document: &Value, schema: &Value, found: &mut BTreeSet<String>) {
+fn collect_properties(document: &Value, schema: &Value, names: &mut BTreeSet<String>) {
     if let Some(pointer) = schema["$ref"].as_str() {
         return collect_properties(
             document,
             document.pointer(&pointer[1..]).unwrap_or(&Value::Null),
-            found,
+            names,
         );
     }
     for option in schema["oneOf"].as_array().into_iter().flatten() {
-        collect_properties(document, option, found);
+        collect_properties(document, option, names);
     }
     for (name, schema) in schema["properties"].as_object().into_iter().flatten() {
-        found.insert(name.clone());
-        collect_properties(document, schema, found);
+        names.insert(name.clone());
+        collect_properties(document, schema, names);
     }
     if schema["items"].is_object() {
-        collect_properties(document, &schema["items"], found);
+        collect_properties(document, &schema["items"], names);
     }
 }
 
@@ -301,7 +301,7 @@ fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
 
 /// Checks that the payload was either accepted unchanged or rejected with an error that names the
 /// field, and that it injected no header.
-fn check(reply: &Reply, field: &str, text: &str) -> Result<()> {
+fn check_reply(reply: &Reply, field: &str, text: &str) -> Result<()> {
     ensure!(
         reply.status < 500 && !reply.headers.contains_key("set-cookie"),
         "{reply:?}"
@@ -384,7 +384,7 @@ async fn check_round_trip(client: &Client, text: &str) -> Result<()> {
         client.put_age(text, 36).await == Outcome::Acknowledged,
         "the age was not accepted"
     );
-    ensure!(client.ages(text).await? == [36], "the age was lost");
+    ensure!(client.get_ages(text).await? == [36], "the age was lost");
     Ok(())
 }
 
@@ -420,12 +420,12 @@ async fn check_identifiers(client: &Client, text: &str) -> Result<()> {
 }
 
 /// Checks that a watch stream delivers an event for every payload.
-async fn check_watch_events(client: &Client, texts: &[String]) -> Result<()> {
-    let mut missing: BTreeSet<&str> = texts.iter().map(String::as_str).collect();
+async fn check_watch_events(client: &Client, payloads: &[String]) -> Result<()> {
+    let mut missing: BTreeSet<&str> = payloads.iter().map(String::as_str).collect();
     let mut events = client.watch("", "0").await?;
     while !missing.is_empty() {
         let event = events
-            .next()
+            .next_event()
             .await?
             .with_context(|| format!("the stream ended without {missing:?}"))?;
         let key = event.data["key"].as_str().context("key")?;
@@ -448,8 +448,8 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
     .await?;
     let (node, marker) = (cluster.node(0), cluster.directory().join("mark"));
     let client = &node.client;
-    let texts = corpus(&marker);
-    for text in &texts {
+    let payloads = corpus(&marker);
+    for text in &payloads {
         check_identifiers(client, text)
             .await
             .with_context(|| format!("{text:?}"))?;
@@ -457,12 +457,12 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
             .await
             .with_context(|| format!("{text:?}"))?;
     }
-    check_watch_events(client, &texts).await?;
+    check_watch_events(client, &payloads).await?;
     let document = client.get_json("openapi.json").await?;
     let mut sent = 0;
     for operation in operations(&document)? {
         for field in operation.fields() {
-            for text in &texts {
+            for text in &payloads {
                 let describe_request = || {
                     format!(
                         "{} {}, {}: {text:?}",
@@ -478,7 +478,7 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
                 else {
                     continue;
                 };
-                check(&reply, field.name(), text).with_context(describe_request)?;
+                check_reply(&reply, field.name(), text).with_context(describe_request)?;
                 sent += 1;
             }
         }

@@ -51,13 +51,13 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
     let [a, b, c] = &clients[..] else { panic!() };
 
     // If-None-Match: *, then If-Match with the returned ETag.
-    let only_new = [("if-none-match", "*"), ("content-type", "text/plain")];
-    let created = send(a, Method::PUT, "v1/kv/k", &only_new, "one")
+    let create_only = [("if-none-match", "*"), ("content-type", "text/plain")];
+    let created = send(a, Method::PUT, "v1/kv/k", &create_only, "one")
         .await
         .unwrap();
     assert_eq!(created.status, 201, "{}", created.text());
     let etag = created.header("etag").to_owned();
-    let rejected = send(b, Method::PUT, "v1/kv/k", &only_new, "two")
+    let rejected = send(b, Method::PUT, "v1/kv/k", &create_only, "two")
         .await
         .unwrap();
     assert_eq!((rejected.status, rejected.header("etag")), (412, &*etag));
@@ -117,7 +117,7 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
     );
 
     // Paginate forwards and backwards. No page may be older than the first.
-    let mut newest = 0;
+    let mut last_revision = 0;
     for n in 0..7 {
         let path = format!("v1/kv/list/{n}");
         let put = send(
@@ -129,11 +129,11 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
         )
         .await
         .unwrap();
-        newest = put.header("hearth-revision").parse().unwrap();
+        last_revision = put.header("hearth-revision").parse().unwrap();
     }
     for reverse in [false, true] {
         // The node that serves the first page may be lagging.
-        let (mut keys, mut after, mut at) = (Vec::new(), String::new(), newest);
+        let (mut keys, mut after, mut at) = (Vec::new(), String::new(), last_revision);
         for client in clients.iter().cycle() {
             let path =
                 format!("v1/kv?prefix=list/&limit=3&values=true&reverse={reverse}&at={at}{after}");
@@ -206,19 +206,19 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
         (409, &json!("not_an_integer"))
     );
     assert!(second.text().contains("else[0]"), "{}", second.text());
-    assert_eq!(c.key("counter").await.unwrap().as_deref(), Some("5"));
+    assert_eq!(c.get_key("counter").await.unwrap().as_deref(), Some("5"));
 
     // A request with the same idempotency key is applied once, and returns the same response on
     // every node.
-    let keyed = [json_type, ("idempotency-key", "order-1")];
+    let idempotent_headers = [json_type, ("idempotency-key", "order-1")];
     let add = json!({"then": [{"op": "add", "key": "counter", "by": 1}]}).to_string();
-    let first = send(a, Method::POST, "v1/txn", &keyed, &add).await.unwrap();
+    let first = send(a, Method::POST, "v1/txn", &idempotent_headers, &add).await.unwrap();
     assert_eq!(
         (first.status, first.header("hearth-idempotent-replay")),
         (200, "")
     );
     for client in &clients {
-        let retry = send(client, Method::POST, "v1/txn", &keyed, &add)
+        let retry = send(client, Method::POST, "v1/txn", &idempotent_headers, &add)
             .await
             .unwrap();
         assert_eq!(
@@ -230,7 +230,7 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
             (first.text(), first.header("hearth-revision"))
         );
     }
-    assert_eq!(c.key("counter").await.unwrap().as_deref(), Some("6"));
+    assert_eq!(c.get_key("counter").await.unwrap().as_deref(), Some("6"));
     let other = send(
         b,
         Method::PUT,
@@ -244,7 +244,7 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
         (other.status, &other.json().unwrap()["code"]),
         (422, &json!("idempotency_key_reused"))
     );
-    assert_eq!(c.key("x").await.unwrap(), None);
+    assert_eq!(c.get_key("x").await.unwrap(), None);
 }
 
 /// The expected state of a key.
@@ -252,19 +252,19 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
 struct ModelEntry {
     value: String,
     revision: u64,
-    created: u64,
+    created_revision: u64,
 }
 
 #[tokio::test]
 async fn nodes_match_reference_model() {
     let cluster = start().await.unwrap();
     let clients = clients(&cluster);
-    let mut random = seed::random(77);
+    let mut random = seed::rng(77);
     let mut model = BTreeMap::new();
     for number in 0..STEPS {
         let client = &clients[random.random_range(0..3)];
-        let wrote = step(&mut model, client, &mut random).await;
-        wrote.unwrap_or_else(|error| panic!("step {number}: {error:#}"));
+        let result = apply_random_write(&mut model, client, &mut random).await;
+        result.unwrap_or_else(|error| panic!("step {number}: {error:#}"));
         let reader = &clients[random.random_range(0..3)];
         check_against_model(&model, reader, random.random_bool(0.5))
             .await
@@ -274,7 +274,7 @@ async fn nodes_match_reference_model() {
 
 /// Sends one random write through `client`, checks the response against the model, and updates the
 /// model.
-async fn step(
+async fn apply_random_write(
     model: &mut BTreeMap<String, ModelEntry>,
     client: &Client,
     random: &mut StdRng,
@@ -288,7 +288,7 @@ async fn step(
     });
     match random.random_range(0..8) {
         choice @ 0..=3 => {
-            let (headers, holds): (Vec<(&str, &str)>, bool) = match choice {
+            let (headers, precondition_holds): (Vec<(&str, &str)>, bool) = match choice {
                 0 => (vec![("if-none-match", "*")], current.is_none()),
                 1 => (vec![("if-match", &tag)], current.is_some()),
                 2 => (vec![("if-match", "\"1\"")], false),
@@ -298,7 +298,7 @@ async fn step(
             let reply = client
                 .request(Method::PUT, &path, &headers, value.clone())
                 .await?;
-            if !holds {
+            if !precondition_holds {
                 ensure!(
                     reply.status == 412,
                     "PUT {key} {headers:?}: {} {}",
@@ -321,13 +321,13 @@ async fn step(
                 reply.text()
             );
             let revision = revision(&reply)?;
-            let created = current.map_or(revision, |entry| entry.created);
+            let created = current.map_or(revision, |entry| entry.created_revision);
             model.insert(
                 key.to_owned(),
                 ModelEntry {
                     value,
                     revision,
-                    created,
+                    created_revision: created,
                 },
             );
         }
@@ -387,7 +387,7 @@ async fn step(
             let (response, revision) = (reply.json()?, revision(&reply)?);
             let succeeded = model.contains_key("b") == must_exist;
             ensure!(response["succeeded"] == json!(succeeded), "{response}");
-            let created = |old: Option<&ModelEntry>| old.map_or(revision, |entry| entry.created);
+            let created = |old: Option<&ModelEntry>| old.map_or(revision, |entry| entry.created_revision);
             if succeeded {
                 let sum = current
                     .as_ref()
@@ -401,7 +401,7 @@ async fn step(
                 let new = ModelEntry {
                     value: sum.to_string(),
                     revision,
-                    created: created(current.as_ref()),
+                    created_revision: created(current.as_ref()),
                 };
                 model.insert(key.to_owned(), new);
             } else {
@@ -415,7 +415,7 @@ async fn step(
                     ModelEntry {
                         value: "7".to_owned(),
                         revision,
-                        created,
+                        created_revision: created,
                     },
                 );
             }
@@ -460,7 +460,7 @@ async fn check_against_model(
             (
                 json!(key),
                 json!(found.revision),
-                json!(found.created),
+                json!(found.created_revision),
                 base64(&found.value),
             )
         })

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hearth_testing::cluster::options::Links;
+use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::http::Outcome;
 use hearth_testing::{Cluster, Options, wait};
 
@@ -20,7 +20,7 @@ fn long_timeout_options() -> Options {
     let flags = LONG_TIMEOUT_FLAGS.map(str::to_owned).to_vec();
     Options {
         flags,
-        links: Links::Simulated,
+        network: NetworkMode::Simulated,
         ..Options::default()
     }
 }
@@ -52,9 +52,9 @@ async fn crashed_leader_is_replaced_before_election_timeout() {
 /// vote is needed to replace it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_voter_helps_replace_crashed_leader() {
-    for (links, restart_first) in [(Links::Direct, true), (Links::Simulated, false)] {
+    for (links, restart_first) in [(NetworkMode::Direct, true), (NetworkMode::Simulated, false)] {
         let mut cluster = Cluster::start(Options {
-            links,
+            network: links,
             ..long_timeout_options()
         })
         .await
@@ -94,7 +94,7 @@ async fn connection_resets_do_not_depose_leader() {
     let mut cluster = Cluster::start(long_timeout_options()).await.unwrap();
     // Retry, because a leader that stalls just as it is reset accepts no new connection and is
     // considered dead.
-    let stayed = wait::retry(wait::ROUNDS, async |_| {
+    let attempts = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
         let leader = cluster.leader().await?;
         let name = cluster.node(leader).name.clone();
         let client = cluster.node(leader).client.clone();
@@ -102,7 +102,7 @@ async fn connection_resets_do_not_depose_leader() {
         let network = cluster.network().unwrap();
         let before = network.disruptions();
         for number in 0..50 {
-            network.reset(&name);
+            network.reset_connections(&name);
             let key = format!("k{number}");
             wait::until(
                 WAIT_TIMEOUT,
@@ -127,7 +127,7 @@ async fn connection_resets_do_not_depose_leader() {
         ensure!(resets > 50, "too few connections were reset: {resets}");
         Ok(())
     });
-    stayed.await.unwrap();
+    attempts.await.unwrap();
 }
 
 /// A leader that restarts before its failure is detected must not continue in its old term. Entries
@@ -139,7 +139,7 @@ async fn quickly_restarted_leader_starts_new_term() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     for round in 0..3u8 {
         let leader = cluster.leader().await.unwrap();
-        let before = cluster
+        let term_before = cluster
             .node(leader)
             .client
             .metric("hearth_raft_term")
@@ -153,25 +153,25 @@ async fn quickly_restarted_leader_starts_new_term() {
         wait::until(
             WAIT_TIMEOUT,
             "an acknowledged append",
-            async || match client.put_age_once("n", round, &key).await {
+            async || match client.put_age_idempotent("n", round, &key).await {
                 Outcome::Acknowledged => Ok(()),
                 other => Err(format!("{other:?}")),
             },
         )
         .await
         .unwrap();
-        let after = client.metric("hearth_raft_term").await.unwrap();
+        let term_after = client.metric("hearth_raft_term").await.unwrap();
         println!(
-            "leader {leader} restarted in term {before}; {new_leader} is leader in term {after}"
+            "leader {leader} restarted in term {term_before}; {new_leader} is leader in term {term_after}"
         );
         assert!(
-            after > before,
-            "the restarted leader continued in term {before}"
+            term_after > term_before,
+            "the restarted leader continued in term {term_before}"
         );
     }
     assert_eq!(ages(&cluster).await.unwrap(), [0, 1, 2]);
 }
 
 async fn ages(cluster: &Cluster) -> Result<Vec<u8>> {
-    cluster.node(0).client.ages("n").await
+    cluster.node(0).client.get_ages("n").await
 }

@@ -25,13 +25,13 @@ const QUEUED_READS: usize = 30;
 /// The highest ETag returned so far, and the number of responses from each node.
 #[derive(Default)]
 struct Observations {
-    etag: AtomicU64,
+    highest_etag: AtomicU64,
     responses: [AtomicU64; 3],
 }
 
 impl Observations {
-    fn etag(&self) -> u64 {
-        self.etag.load(Ordering::SeqCst)
+    fn highest_etag(&self) -> u64 {
+        self.highest_etag.load(Ordering::SeqCst)
     }
 
     fn responses(&self) -> [u64; 3] {
@@ -39,12 +39,12 @@ impl Observations {
     }
 
     fn record(&self, node: usize, etag: u64) {
-        self.etag.fetch_max(etag, Ordering::SeqCst);
+        self.highest_etag.fetch_max(etag, Ordering::SeqCst);
         self.responses[node].fetch_add(1, Ordering::SeqCst);
     }
 }
 
-fn etag(reply: &Reply) -> Result<u64> {
+fn parse_etag(reply: &Reply) -> Result<u64> {
     let etag = reply.header("etag");
     etag.trim_matches('"')
         .parse()
@@ -54,7 +54,7 @@ fn etag(reply: &Reply) -> Result<u64> {
 /// Writes once. An unacknowledged write may still be applied later, with a higher ETag.
 async fn write(client: &Client, node: usize, observations: &Observations) -> Result<()> {
     match client.put_key_reply("k", "v").await {
-        Ok(reply) if reply.status < 300 => observations.record(node, etag(&reply)?),
+        Ok(reply) if reply.status < 300 => observations.record(node, parse_etag(&reply)?),
         _ => tokio::task::yield_now().await,
     }
     Ok(())
@@ -62,18 +62,18 @@ async fn write(client: &Client, node: usize, observations: &Observations) -> Res
 
 /// Reads once. A timeout or a rejection does not count as a stale read.
 async fn read(client: &Client, node: usize, observations: &Observations) -> Result<()> {
-    let at_least = observations.etag();
+    let etag_min = observations.highest_etag();
     if let Ok(reply) = client.get("v1/kv/k").await
         && (reply.status == 200 || reply.status == 404)
     {
         let found = if reply.status == 200 {
-            etag(&reply)?
+            parse_etag(&reply)?
         } else {
             0
         };
         ensure!(
-            found >= at_least,
-            "stale read: node {node} returned {found}, but {at_least} was returned earlier"
+            found >= etag_min,
+            "stale read: node {node} returned {found}, but {etag_min} was returned earlier"
         );
         observations.record(node, found);
     }
@@ -113,7 +113,7 @@ async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
             });
         }
     }
-    let mut random = seed::random(0);
+    let mut random = seed::rng(0);
     for round in 1..=ROUNDS {
         wait_for_all_nodes(&observations).await.unwrap();
         let leader = cluster.leader().await.unwrap();
@@ -151,23 +151,23 @@ async fn pause_with_queued_reads(
     observations: &Arc<Observations>,
 ) -> Result<()> {
     cluster.pause(leader)?;
-    let before = observations.etag();
+    let before = observations.highest_etag();
     wait::until(
         WAIT_TIMEOUT,
         "writes through the next leader",
-        async || match observations.etag() {
+        async || match observations.highest_etag() {
             etag if etag > before + 20 => Ok(()),
             etag => Err(format!("ETag {etag}, was {before} at the pause")),
         },
     )
     .await?;
-    let mut waiting = JoinSet::new();
+    let mut queued_reads = JoinSet::new();
     for _ in 0..QUEUED_READS {
         let (client, observations) = (
             cluster.node(leader).client.clone(),
             Arc::clone(observations),
         );
-        waiting.spawn(async move { read(&client, leader, &observations).await });
+        queued_reads.spawn(async move { read(&client, leader, &observations).await });
     }
     let address = cluster.node(leader).http;
     wait::until(
@@ -180,7 +180,7 @@ async fn pause_with_queued_reads(
     )
     .await?;
     cluster.resume(leader)?;
-    while let Some(result) = waiting.join_next().await {
+    while let Some(result) = queued_reads.join_next().await {
         result??;
     }
     Ok(())
@@ -189,11 +189,11 @@ async fn pause_with_queued_reads(
 async fn wait_for_all_nodes(observations: &Observations) -> Result<()> {
     let before = observations.responses();
     wait::until(WAIT_TIMEOUT, "responses from all nodes", async || {
-        let now = observations.responses();
-        if (0..3).all(|node| now[node] >= before[node] + 20) {
+        let current = observations.responses();
+        if (0..3).all(|node| current[node] >= before[node] + 20) {
             Ok(())
         } else {
-            Err(format!("{now:?}"))
+            Err(format!("{current:?}"))
         }
     })
     .await

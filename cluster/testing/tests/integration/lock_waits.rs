@@ -9,9 +9,9 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hyper::Method;
 use tokio::time::sleep;
 
-use crate::fixture::{FOREVER, ThreeNodes, assert_error, until};
+use crate::fixture::{LONG_LOCK_WAIT, ThreeNodes, assert_error, wait_until};
 
-const WAIT: Duration = Duration::from_secs(2);
+const LOCK_WAIT: Duration = Duration::from_secs(2);
 const MARGIN: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -22,14 +22,14 @@ async fn cancelled_wait_is_never_granted() {
         follower,
         follower_index,
     } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
-    let first = leader.acquire("job").await;
-    let (waiter, wait) = follower.enqueue("job", WAIT).await;
+    let first_holder = leader.acquire_lock("job").await;
+    let (waiter, wait) = follower.spawn_lock_wait("job", LOCK_WAIT).await;
     cluster.partition(&[follower_index]).unwrap();
-    sleep(WAIT + MARGIN).await;
+    sleep(LOCK_WAIT + MARGIN).await;
     leader
-        .ok(&format!("DELETE /v1/locks/job?session={first}"), "")
+        .send_ok(&format!("DELETE /v1/locks/job?session={first_holder}"), "")
         .await;
-    let holder = leader.holder("job").await;
+    let holder = leader.lock_holder("job").await;
     cluster.partition(&[]).unwrap();
 
     let reply = wait.await.unwrap();
@@ -38,17 +38,17 @@ async fn cancelled_wait_is_never_granted() {
         409 => assert_eq!(holder, None, "{}", reply.text()),
         _ => assert_error(&reply, 503, "wait_interrupted"),
     }
-    assert_eq!(leader.holder("job").await, holder);
+    assert_eq!(leader.lock_holder("job").await, holder);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_wait_timeout_does_not_release_lock() {
-    cancel_duplicate_after_grant(WAIT).await;
+    cancel_duplicate_after_grant(LOCK_WAIT).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_wait_disconnect_does_not_release_lock() {
-    cancel_duplicate_after_grant(FOREVER).await;
+    cancel_duplicate_after_grant(LONG_LOCK_WAIT).await;
 }
 
 async fn cancel_duplicate_after_grant(wait: Duration) {
@@ -58,20 +58,20 @@ async fn cancel_duplicate_after_grant(wait: Duration) {
         follower,
         follower_index,
     } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
-    let first = leader.acquire("job").await;
-    let (waiter, original) = leader.enqueue("job", FOREVER).await;
+    let first_holder = leader.acquire_lock("job").await;
+    let (waiter, original) = leader.spawn_lock_wait("job", LONG_LOCK_WAIT).await;
     let before = leader.revision().await;
     let client = follower.client.clone();
     let path = format!("v1/locks/job?session={waiter}&wait={}s", wait.as_secs());
     let duplicate =
-        tokio::spawn(async move { client.abandon(Method::PUT, &path, pending()).await.unwrap() });
-    until("the duplicate is applied", async || {
+        tokio::spawn(async move { client.send_and_disconnect(Method::PUT, &path, pending()).await.unwrap() });
+    wait_until("the duplicate is applied", async || {
         follower.revision().await > before
     })
     .await;
     cluster.block_replication(&[follower_index]).unwrap();
     leader
-        .ok(&format!("DELETE /v1/locks/job?session={first}"), "")
+        .send_ok(&format!("DELETE /v1/locks/job?session={first_holder}"), "")
         .await;
 
     let reply = original.await.unwrap();
@@ -79,12 +79,12 @@ async fn cancel_duplicate_after_grant(wait: Duration) {
     if reply.status != 200 {
         assert_error(&reply, 412, "lock_lost");
     }
-    sleep(WAIT).await;
+    sleep(LOCK_WAIT).await;
     duplicate.abort();
     sleep(MARGIN).await;
     cluster.block_replication(&[]).unwrap();
     assert_eq!(
-        follower.holder("job").await,
+        follower.lock_holder("job").await,
         (reply.status == 200).then_some(waiter)
     );
 }

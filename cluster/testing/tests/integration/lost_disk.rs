@@ -9,7 +9,7 @@ use std::time::Duration;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Client, Outcome};
-use hearth_testing::membership::{remove, wait_members, wait_removed};
+use hearth_testing::membership::{remove_member, wait_for_members, wait_removed};
 use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
@@ -26,7 +26,7 @@ fn lose_disk(cluster: &mut Cluster, i: usize) {
     cluster.kill(i).unwrap();
     // The node may have been killed before it created its data directory.
     if cluster.node(i).data_dir.exists() {
-        cluster.wipe(i).unwrap();
+        cluster.wipe_data_dir(i).unwrap();
     }
     cluster.spawn(i).unwrap();
 }
@@ -55,7 +55,7 @@ async fn startup_error(cluster: &mut Cluster, i: usize) -> Option<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survives_disk_loss_during_bootstrap() {
-    let mut random = seed::random(1);
+    let mut random = seed::rng(1);
     for round in 0..BOOTSTRAP_ROUNDS {
         let mut cluster = Cluster::prepare(Options::default()).unwrap();
         for i in 0..3 {
@@ -84,14 +84,14 @@ async fn survives_disk_loss_during_bootstrap() {
             .await
             .unwrap();
         for node in cluster.nodes().iter().filter(|node| node.is_started()) {
-            assert_eq!(node.client.key("k").await.unwrap().as_deref(), Some("v"));
+            assert_eq!(node.client.get_key("k").await.unwrap().as_deref(), Some("v"));
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survives_disk_loss_under_load_while_another_node_restarts() {
-    let mut random = seed::random(2);
+    let mut random = seed::rng(2);
     for round in 0..LOAD_ROUNDS {
         let mut cluster = Cluster::start(Options::default()).await.unwrap();
         let clients: Vec<Client> = cluster
@@ -124,12 +124,12 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
         let ledger = writes.stop().await.unwrap();
         println!("{} acknowledged", ledger.count(Outcome::Acknowledged));
         for node in [restarted, survivor] {
-            ledger.check(&clients[node]).await.unwrap();
+            ledger.verify(&clients[node]).await.unwrap();
         }
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     assert!(
         Command::new("cp")
             .arg("-a")
@@ -159,7 +159,7 @@ async fn rolled_back_data_directory_prevents_start() {
         cluster.directory().join("old"),
     );
     assert_eq!(cluster.terminate(victim).await.unwrap().code(), Some(0));
-    copy(&data_dir, &old);
+    copy_directory(&data_dir, &old);
     cluster.restart(victim).await.unwrap();
     for key in ["a", "b", "c"] {
         assert_eq!(client.put_key(key, "v").await, Outcome::Acknowledged);
@@ -167,8 +167,8 @@ async fn rolled_back_data_directory_prevents_start() {
     cluster.wait_converged().await.unwrap();
 
     cluster.kill(victim).unwrap();
-    cluster.wipe(victim).unwrap();
-    copy(&old, &data_dir);
+    cluster.wipe_data_dir(victim).unwrap();
+    copy_directory(&old, &data_dir);
     cluster.spawn(victim).unwrap();
     let exit = wait::until(READY_TIMEOUT, "the node exits", async || {
         cluster
@@ -196,7 +196,7 @@ async fn rolled_back_data_directory_prevents_start() {
     assert_eq!(client.put_key("d", "v").await, Outcome::Acknowledged);
     cluster.add_flag(victim, "--rejoin");
     cluster.restart(victim).await.unwrap();
-    cluster.wait_equal().await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,7 +204,7 @@ async fn removed_node_rejoins_as_new_member() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let removed = (cluster.leader().await.unwrap() + 1) % 3;
     let name = cluster.node(removed).name.clone();
-    remove(&cluster.running(), &name, Some("even-voters"))
+    remove_member(&cluster.running_nodes(), &name, Some("even-voters"))
         .await
         .unwrap();
     println!(
@@ -216,7 +216,7 @@ async fn removed_node_rejoins_as_new_member() {
     cluster.kill(removed).unwrap();
     cluster.add_flag(removed, "--rejoin");
     cluster.restart(removed).await.unwrap();
-    wait_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
         .await
         .unwrap();
 }

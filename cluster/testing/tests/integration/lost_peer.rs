@@ -30,7 +30,7 @@ async fn leader_logs_peer_loss_and_recovery_once_each() {
     .unwrap();
     for outage in [Outage::Killed, Outage::Paused] {
         // Retry, because a one-second machine stall causes an election and additional log lines.
-        wait::retry(wait::ROUNDS, async |round| {
+        wait::retry(wait::DEFAULT_ROUNDS, async |round| {
             check_outage_logging(&mut cluster, outage, round).await
         })
         .await
@@ -84,7 +84,7 @@ async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usiz
 /// The lines that a node has logged about a peer since a given point.
 struct PeerLog {
     path: std::path::PathBuf,
-    skipped: usize,
+    skipped_lines: usize,
     peer: String,
 }
 
@@ -94,7 +94,7 @@ impl PeerLog {
         let skipped = std::fs::read_to_string(&path)?.lines().count();
         Ok(Self {
             path,
-            skipped,
+            skipped_lines: skipped,
             peer: cluster.node(peer).peer.to_string(),
         })
     }
@@ -105,7 +105,7 @@ impl PeerLog {
         let is_relevant = |line: &&str| line.contains(" WARN ") || line.contains(&self.peer);
         Ok(text
             .lines()
-            .skip(self.skipped)
+            .skip(self.skipped_lines)
             .filter(is_relevant)
             .map(str::to_owned)
             .collect())

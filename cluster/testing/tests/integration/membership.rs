@@ -10,10 +10,10 @@ use hearth_client::error::Error;
 use hearth_client::membership::{MembershipChange, NewMember, NewRole};
 use hearth_testing::churn::Churn;
 use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::cluster::options::{Links, STABLE_LEADER_FLAGS};
+use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::membership::{
-    change, leaders_by_term, remove, status_from, status_from_leader, wait_members, wait_removed,
+    change_membership, leaders_by_term, remove_member, status_from, status_from_leader, wait_for_members, wait_removed,
 };
 use hearth_testing::process::run_to_exit;
 use hearth_testing::workload::{Workload, put_until_acknowledged};
@@ -27,7 +27,7 @@ const WAIT_TIMEOUT: Duration = READY_TIMEOUT;
 /// Maximum election timeout of the nodes.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(600);
 
-fn member(name: &str) -> String {
+fn member_name(name: &str) -> String {
     name.to_owned()
 }
 
@@ -56,7 +56,7 @@ fn rejection_code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
 }
 
 /// Adds nodes with these names and waits until they are ready.
-async fn join(cluster: &mut Cluster, names: &[&str], flags: &[&str]) {
+async fn join_nodes(cluster: &mut Cluster, names: &[&str], flags: &[&str]) {
     for name in names {
         let node = cluster.add_node(name, flags).unwrap();
         cluster.spawn(node).unwrap();
@@ -79,16 +79,16 @@ async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
         .await
         .unwrap();
 
-    join(&mut cluster, &["n2", "n3"], &[]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT)
+    join_nodes(&mut cluster, &["n2", "n3"], &[]).await;
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT)
         .await
         .unwrap();
     writes
         .wait_acknowledged(&[0], 20, WAIT_TIMEOUT)
         .await
         .unwrap();
-    join(&mut cluster, &["n4", "n5"], &[]).await;
-    wait_members(&cluster, &["n1", "n2", "n3", "n4", "n5"], &[], WAIT_TIMEOUT)
+    join_nodes(&mut cluster, &["n4", "n5"], &[]).await;
+    wait_for_members(&cluster, &["n1", "n2", "n3", "n4", "n5"], &[], WAIT_TIMEOUT)
         .await
         .unwrap();
     let clients: Vec<Client> = cluster
@@ -96,13 +96,13 @@ async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
         .iter()
         .map(|node| node.client.clone())
         .collect();
-    let more = Workload::start(&clients, 1, "all");
-    more.wait_acknowledged(&[0, 1, 2, 3, 4], 5, WAIT_TIMEOUT)
+    let all_node_writes = Workload::start(&clients, 1, "all");
+    all_node_writes.wait_acknowledged(&[0, 1, 2, 3, 4], 5, WAIT_TIMEOUT)
         .await
         .unwrap();
 
     for removed in ["n4", "n2"] {
-        if let Some(changed) = remove(&cluster.running(), removed, None).await.unwrap() {
+        if let Some(changed) = remove_member(&cluster.running_nodes(), removed, None).await.unwrap() {
             println!(
                 "{}: quorum {} -> {}",
                 changed.change, changed.before.quorum, changed.after.quorum
@@ -121,18 +121,18 @@ async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
         );
         cluster.retire(node).unwrap();
     }
-    wait_members(&cluster, &["n1", "n3", "n5"], &[], WAIT_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n3", "n5"], &[], WAIT_TIMEOUT)
         .await
         .unwrap();
-    more.wait_acknowledged(&[0, 2, 4], 5, WAIT_TIMEOUT)
+    all_node_writes.wait_acknowledged(&[0, 2, 4], 5, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let ledgers = [writes.stop().await.unwrap(), more.stop().await.unwrap()];
-    cluster.wait_equal().await.unwrap();
+    let ledgers = [writes.stop().await.unwrap(), all_node_writes.stop().await.unwrap()];
+    cluster.wait_replicas_equal().await.unwrap();
     for ledger in &ledgers {
         println!("{} acknowledged", ledger.count(Outcome::Acknowledged));
-        for i in cluster.present() {
-            ledger.check(&cluster.node(i).client).await.unwrap();
+        for i in cluster.active_indexes() {
+            ledger.verify(&cluster.node(i).client).await.unwrap();
         }
     }
     leaders_by_term(&cluster).unwrap();
@@ -149,8 +149,8 @@ async fn replaces_dead_voter_with_new_or_same_name() {
         .collect();
     let writes = Workload::start(&clients, 2, "r");
     cluster.kill(2).unwrap();
-    join(&mut cluster, &["n4"], &["--replace", "n3"]).await;
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT)
+    join_nodes(&mut cluster, &["n4"], &["--replace", "n3"]).await;
+    wait_for_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT)
         .await
         .unwrap();
 
@@ -162,11 +162,10 @@ async fn replaces_dead_voter_with_new_or_same_name() {
     );
     cluster.retire(2).unwrap();
 
-    // After a disk loss the node cannot resume its old identity, so it joins as its own
-    // replacement.
+    // After a disk loss the node cannot resume its old identity, so it joins under the same name, replacing the old member.
     cluster.kill(3).unwrap();
     let before = status_from_leader(&cluster).await.unwrap();
-    join(&mut cluster, &["n4"], &["--replace", "n4"]).await;
+    join_nodes(&mut cluster, &["n4"], &["--replace", "n4"]).await;
     cluster.retire(3).unwrap();
     let id = |status: &hearth_client::cluster::ClusterStatus| {
         status
@@ -194,7 +193,7 @@ async fn replaces_dead_voter_with_new_or_same_name() {
     )
     .await
     .unwrap();
-    wait_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT)
         .await
         .unwrap();
 
@@ -203,9 +202,9 @@ async fn replaces_dead_voter_with_new_or_same_name() {
         .await
         .unwrap();
     let ledger = writes.stop().await.unwrap();
-    cluster.wait_equal().await.unwrap();
-    for i in cluster.present() {
-        ledger.check(&cluster.node(i).client).await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    for i in cluster.active_indexes() {
+        ledger.verify(&cluster.node(i).client).await.unwrap();
     }
 }
 
@@ -271,13 +270,13 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     let leader = cluster.leader().await.unwrap();
     let name = cluster.node(leader).name.clone();
     let started = Instant::now();
-    let changed = remove(&cluster.running(), &name, None).await.unwrap();
-    let next = changed.and_then(|changed| changed.after.leader);
+    let changed = remove_member(&cluster.running_nodes(), &name, None).await.unwrap();
+    let new_leader = changed.and_then(|changed| changed.after.leader);
     println!(
-        "the leader was removed after {:?}; the new leader is {next:?}",
+        "the leader was removed after {:?}; the new leader is {new_leader:?}",
         started.elapsed()
     );
-    assert_ne!(next.as_ref(), Some(&name));
+    assert_ne!(new_leader.as_ref(), Some(&name));
     println!(
         "{name}: {}",
         wait_removed(cluster.node(leader), WAIT_TIMEOUT)
@@ -289,7 +288,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     let offline = (leader + 1) % 5;
     let name = cluster.node(offline).name.clone();
     cluster.kill(offline).unwrap();
-    remove(&cluster.running(), &name, None).await.unwrap();
+    remove_member(&cluster.running_nodes(), &name, None).await.unwrap();
     cluster.spawn(offline).unwrap();
     println!(
         "{name}: {}",
@@ -322,9 +321,9 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
         cluster.retire(removed).unwrap();
     }
     let ledger = writes.stop().await.unwrap();
-    cluster.wait_equal().await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
     for i in others {
-        ledger.check(&cluster.node(i).client).await.unwrap();
+        ledger.verify(&cluster.node(i).client).await.unwrap();
     }
 }
 
@@ -332,12 +331,12 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_removed_while_paused_reports_removal() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    join(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
+    join_nodes(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
         .await
         .unwrap();
     cluster.pause(3).unwrap();
-    remove(&cluster.running()[..3], "n4", None).await.unwrap();
+    remove_member(&cluster.running_nodes()[..3], "n4", None).await.unwrap();
     cluster.resume(3).unwrap();
     println!(
         "n4: {}",
@@ -363,8 +362,8 @@ async fn learner_serves_full_api() {
     })
     .await
     .unwrap();
-    join(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
+    join_nodes(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
         .await
         .unwrap();
     let learner = cluster.node(3);
@@ -372,8 +371,8 @@ async fn learner_serves_full_api() {
 
     let mut events = client.watch("k", "").await.unwrap();
     assert_eq!(client.put_key("k1", "v").await, Outcome::Acknowledged);
-    assert_eq!(client.key("k1").await.unwrap().as_deref(), Some("v"));
-    let event = events.next().await.unwrap().unwrap();
+    assert_eq!(client.get_key("k1").await.unwrap().as_deref(), Some("v"));
+    let event = events.next_event().await.unwrap().unwrap();
     assert_eq!(
         (event.kind.as_str(), &event.data["key"]),
         ("put", &json!("k1"))
@@ -401,7 +400,7 @@ async fn learner_serves_full_api() {
         .collect();
     assert_eq!(keys, ["k1", "k2"]);
     assert_eq!(client.put_age("n", 36).await, Outcome::Acknowledged);
-    assert_eq!(client.ages("n").await.unwrap(), [36]);
+    assert_eq!(client.get_ages("n").await.unwrap(), [36]);
 
     assert!(client.get_json("cpu").await.unwrap().is_u64());
     assert!(client.get_json("local_program").await.unwrap().is_u64());
@@ -433,7 +432,7 @@ async fn removes_only_dead_voter() {
     let survivors = ["n1", "n2", "n3", "n4"];
     cluster.kill(4).unwrap();
     let killed = Instant::now();
-    wait_members(&cluster, &survivors, &[], WAIT_TIMEOUT)
+    wait_for_members(&cluster, &survivors, &[], WAIT_TIMEOUT)
         .await
         .unwrap();
     println!("n5 was removed after {:?}", killed.elapsed());
@@ -443,7 +442,7 @@ async fn removes_only_dead_voter() {
         wait_removed(cluster.node(4), WAIT_TIMEOUT).await.unwrap()
     );
     cluster.retire(4).unwrap();
-    wait_members(&cluster, &survivors, &[], WAIT_TIMEOUT)
+    wait_for_members(&cluster, &survivors, &[], WAIT_TIMEOUT)
         .await
         .unwrap();
     put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT)
@@ -465,14 +464,14 @@ async fn concurrent_changes_are_serialized() {
     let flags = flags.map(str::to_owned).to_vec();
     let options = Options {
         flags,
-        links: Links::Simulated,
+        network: NetworkMode::Simulated,
         ..Options::default()
     };
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     let submit = async |node: usize, requested: MembershipChange| {
-        change(&[cluster.node(node)], &requested, None).await
+        change_membership(&[cluster.node(node)], &requested, None).await
     };
     let members = async || {
         let status = status_from_leader(&cluster).await.unwrap();
@@ -485,7 +484,7 @@ async fn concurrent_changes_are_serialized() {
         // Skip the three initial members.
         members.split_off(3)
     };
-    let named = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
+    let name_and_peer = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
 
     // Two changes request the same name.
     let (first, second) = tokio::join!(
@@ -498,39 +497,39 @@ async fn concurrent_changes_are_serialized() {
         ("127.0.0.1:2", first)
     };
     assert_eq!(rejection_code(rejected), "name_taken");
-    assert_eq!(members().await, [named("n4", accepted)]);
+    assert_eq!(members().await, [name_and_peer("n4", accepted)]);
 
     // Two independent changes.
     let (removed, added) = tokio::join!(
-        submit(leader, MembershipChange::Remove(member("n4"))),
+        submit(leader, MembershipChange::Remove(member_name("n4"))),
         submit(leader, reserve_member("n5", "127.0.0.1:3"))
     );
     removed.unwrap();
     added.unwrap();
-    assert_eq!(members().await, [named("n5", "127.0.0.1:3")]);
+    assert_eq!(members().await, [name_and_peer("n5", "127.0.0.1:3")]);
 
     // The first change stalls because its entry is not replicated. The second is sent through
     // another node.
     cluster.block_replication(&followers).unwrap();
-    let log_end = async || {
+    let last_log_index = async || {
         cluster
             .node(leader)
             .client
             .metric("hearth_raft_last_log_index")
             .await
     };
-    let before = log_end().await.unwrap();
+    let before = last_log_index().await.unwrap();
     let second = async {
         let in_progress = wait::until(
             WAIT_TIMEOUT,
             "the first change is in progress",
-            async || match log_end().await {
-                Ok(now) if now > before => Ok(()),
+            async || match last_log_index().await {
+                Ok(index) if index > before => Ok(()),
                 other => Err(format!("the last log index is {other:?}, and was {before}")),
             },
         );
         in_progress.await.unwrap();
-        let rejected = submit(followers[0], MembershipChange::Remove(member("n5"))).await;
+        let rejected = submit(followers[0], MembershipChange::Remove(member_name("n5"))).await;
         cluster.block_replication(&[]).unwrap();
         rejected
     };
@@ -540,12 +539,12 @@ async fn concurrent_changes_are_serialized() {
     accepted.unwrap();
     assert_eq!(
         members().await,
-        [named("n5", "127.0.0.1:3"), named("n6", "127.0.0.1:4")]
+        [name_and_peer("n5", "127.0.0.1:3"), name_and_peer("n6", "127.0.0.1:4")]
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejects_impossible_and_risky_changes() {
+async fn rejects_invalid_and_unsafe_changes() {
     let flags = ["--cluster-promote-lag", "10"]
         .into_iter()
         .chain(STABLE_LEADER_FLAGS)
@@ -553,12 +552,12 @@ async fn rejects_impossible_and_risky_changes() {
         .collect();
     let options = Options {
         flags,
-        links: Links::Simulated,
+        network: NetworkMode::Simulated,
         ..Options::default()
     };
     let mut cluster = Cluster::start(options).await.unwrap();
-    join(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
+    join_nodes(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
         .await
         .unwrap();
 
@@ -574,9 +573,9 @@ async fn rejects_impossible_and_risky_changes() {
     }
     assert_eq!(
         rejection_code(
-            change(
-                &cluster.running(),
-                &MembershipChange::Promote(member("n4")),
+            change_membership(
+                &cluster.running_nodes(),
+                &MembershipChange::Promote(member_name("n4")),
                 None
             )
             .await
@@ -586,21 +585,21 @@ async fn rejects_impossible_and_risky_changes() {
     cluster.block_replication(&[]).unwrap();
 
     for (requested, expected) in [
-        (MembershipChange::Remove(member("n9")), "member_not_found"),
-        (MembershipChange::Promote(member("n1")), "pointless_change"),
-        (MembershipChange::Demote(member("n4")), "pointless_change"),
+        (MembershipChange::Remove(member_name("n9")), "member_not_found"),
+        (MembershipChange::Promote(member_name("n1")), "pointless_change"),
+        (MembershipChange::Demote(member_name("n4")), "pointless_change"),
         (
-            MembershipChange::Transfer(Some(member("n4"))),
+            MembershipChange::TransferLeadership(Some(member_name("n4"))),
             "impossible_change",
         ),
         (
-            MembershipChange::Transfer(Some(cluster.node(leader).name.clone())),
+            MembershipChange::TransferLeadership(Some(cluster.node(leader).name.clone())),
             "pointless_change",
         ),
         (MembershipChange::Upgrade, "pointless_change"),
     ] {
         assert_eq!(
-            rejection_code(change(&cluster.running(), &requested, None).await),
+            rejection_code(change_membership(&cluster.running_nodes(), &requested, None).await),
             expected,
             "{requested:?}"
         );
@@ -613,14 +612,14 @@ async fn rejects_impossible_and_risky_changes() {
     cluster.kill(follower).unwrap();
     let requested = MembershipChange::Demote(other);
     assert_eq!(
-        rejection_code(change(&cluster.running(), &requested, Some("even-voters")).await),
+        rejection_code(change_membership(&cluster.running_nodes(), &requested, Some("even-voters")).await),
         "no_quorum"
     );
     assert_eq!(
         cluster.node(leader).client.put_key("k", "w").await,
         Outcome::Acknowledged
     );
-    wait_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
         .await
         .unwrap();
 }
@@ -661,7 +660,7 @@ async fn node_with_data_from_another_cluster_cannot_join() {
     // Its data is unchanged.
     other.restart(0).await.unwrap();
     assert_eq!(
-        other.node(0).client.key("k").await.unwrap().as_deref(),
+        other.node(0).client.get_key("k").await.unwrap().as_deref(),
         Some("other")
     );
 }
@@ -675,7 +674,7 @@ async fn survives_change_of_all_addresses() {
     for i in 0..3 {
         cluster.terminate(i).await.unwrap();
     }
-    cluster.move_nodes(&[0, 1, 2]).unwrap();
+    cluster.change_addresses(&[0, 1, 2]).unwrap();
     cluster.restart_all().await.unwrap();
     let expected: Vec<(String, String)> = cluster
         .nodes()
@@ -705,24 +704,24 @@ async fn survives_change_of_all_addresses() {
     .unwrap();
     for i in 0..3 {
         assert_eq!(
-            cluster.node(i).client.key("k").await.unwrap().as_deref(),
+            cluster.node(i).client.get_key("k").await.unwrap().as_deref(),
             Some("v")
         );
     }
 
     // A single node can change its address without causing an election.
-    let found = wait::retry(wait::ROUNDS, async |_| {
+    let found = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % 3;
         let term = status_from(cluster.node(leader)).await?.term;
         cluster.terminate(follower).await.unwrap();
-        cluster.move_nodes(&[follower]).unwrap();
+        cluster.change_addresses(&[follower]).unwrap();
         cluster.restart(follower).await.unwrap();
         let put = cluster.node(follower).client.put_key("k", "w").await;
-        let now = status_from(cluster.node(leader)).await?.term;
+        let current_term = status_from(cluster.node(leader)).await?.term;
         ensure!(
-            put == Outcome::Acknowledged && now == term,
-            "put outcome {put:?}; term {term}, then {now}"
+            put == Outcome::Acknowledged && current_term == term,
+            "put outcome {put:?}; term {term}, then {current_term}"
         );
         Ok(())
     });
@@ -734,12 +733,12 @@ async fn survives_change_of_all_addresses() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_while_transfer_target_is_paused() {
     let mut cluster = Cluster::start(Options {
-        links: Links::Simulated,
+        network: NetworkMode::Simulated,
         ..Options::default()
     })
     .await
     .unwrap();
-    let mut random = seed::random(4);
+    let mut random = seed::rng(4);
     // Retry inconclusive rounds. If the target is paused too early, the transfer is rejected and
     // writes never stop. If it is paused too late, it has already voted for a new leader.
     let round = wait::retry(10, async |_| {
@@ -750,42 +749,42 @@ async fn writes_resume_while_transfer_target_is_paused() {
         // Make the target miss an entry, so that it cannot become leader before it is paused.
         cluster.block_replication(&[target])?;
         let put = client.put_key("k", "v").await;
-        let to = MembershipChange::Transfer(Some(cluster.node(target).name.clone()));
+        let transfer = MembershipChange::TransferLeadership(Some(cluster.node(target).name.clone()));
         let via_leader = [cluster.node(leader)];
         let pause_after = Duration::from_millis(random.random_range(100..300));
         let writes = longest_gap(&client, 4 * ELECTION_TIMEOUT);
-        let freeze = async {
+        let pause_target = async {
             tokio::time::sleep(pause_after).await;
             cluster.pause(target).unwrap();
             client.metric("hearth_raft_term").await
         };
         let (result, gap, term_at_pause) =
-            tokio::join!(change(&via_leader, &to, None), writes, freeze);
+            tokio::join!(change_membership(&via_leader, &transfer, None), writes, pause_target);
         let outcome = result
             .as_ref()
             .map_or_else(ToString::to_string, |_| "the transfer succeeded".to_owned());
         // The leader returns these errors when it has started the transfer but the target did not
         // take over.
-        let is_late =
+        let is_failed_transfer =
             |error: Error| error.has_code("impossible_change") || error.has_code("outcome_unknown");
         let is_conclusive = put == Outcome::Acknowledged
-            && result.is_err_and(is_late)
+            && result.is_err_and(is_failed_transfer)
             && term_at_pause.is_ok_and(|term_at_pause| term_at_pause == term);
         if is_conclusive {
             wait::until(
                 WAIT_TIMEOUT,
                 "a write without the paused node",
                 async || {
-                    let (put, now) = (
+                    let (put, current_term) = (
                         client.put_key("k", "w").await,
                         client.metric("hearth_raft_term").await,
                     );
                     let has_recovered =
-                        put == Outcome::Acknowledged && now.as_ref().is_ok_and(|now| *now > term);
+                        put == Outcome::Acknowledged && current_term.as_ref().is_ok_and(|current_term| *current_term > term);
                     if has_recovered {
                         Ok(())
                     } else {
-                        Err(format!("{put:?} in term {now:?}, previous term {term}"))
+                        Err(format!("{put:?} in term {current_term:?}, previous term {term}"))
                     }
                 },
             )
@@ -833,7 +832,7 @@ async fn longest_gap(client: &Client, period: Duration) -> Duration {
 /// A short version of `chaos churn`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn membership_changes_survive_kills_pauses_and_partitions() {
-    let mut churn = Churn::start(seed::random(3)).await.unwrap();
+    let mut churn = Churn::start(seed::rng(3)).await.unwrap();
     while churn.changes_applied() < 15 {
         churn.step().await.unwrap();
     }

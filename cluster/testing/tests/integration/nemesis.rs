@@ -2,30 +2,30 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_testing::cluster::options::Links;
+use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::misbehaving::{HEARTBEAT_FLAG, LONG_PARTITION, MisbehavingClients};
 use hearth_testing::nemesis::{CONTENDERS, Nemesis};
 use hearth_testing::{Cluster, Options, seed};
 use tokio::time::sleep;
 
-/// The test continues up to this limit until enough kinds of faults have taken effect.
+/// Maximum test duration. The test continues until enough kinds of faults have taken effect.
 const DURATION_MAX: Duration = Duration::from_secs(20 * 60);
 const ROUND_DURATION: Duration = Duration::from_secs(30);
 /// Maximum number of fault kinds that may never take effect. Most kinds take effect within a round
 /// or two.
-const KINDS_MISSED_MAX: usize = 2;
+const INEFFECTIVE_KINDS_MAX: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misbehaving_clients_break_no_guarantee() {
     let flags = vec![HEARTBEAT_FLAG.to_owned()];
     let options = Options {
         flags,
-        links: Links::Simulated,
+        network: NetworkMode::Simulated,
         authentication: true,
         ..Options::default()
     };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients = MisbehavingClients::start(&cluster, "test", &mut seed::random(0));
+    let clients = MisbehavingClients::start(&cluster, "test", &mut seed::rng(0));
     clients.wait_for_checks().await.unwrap();
 
     let leader = cluster.leader().await.unwrap();
@@ -55,18 +55,18 @@ async fn soak_composed_faults_break_no_guarantee() {
 
 async fn run_for_at_least(duration: Duration) {
     let (mut nemesis, started) = (
-        Nemesis::start(3, CONTENDERS, seed::random(9))
+        Nemesis::start(3, CONTENDERS, seed::rng(9))
             .await
             .unwrap(),
         Instant::now(),
     );
     let is_enough = |nemesis: &Nemesis| {
-        nemesis.operations() > 0 && nemesis.ineffective_kinds().len() <= KINDS_MISSED_MAX
+        nemesis.operations() > 0 && nemesis.ineffective_kinds().len() <= INEFFECTIVE_KINDS_MAX
     };
     while started.elapsed() < duration || !is_enough(&nemesis) && started.elapsed() < DURATION_MAX {
         match nemesis.run_round(ROUND_DURATION).await {
             Ok(report) => println!("{report}"),
-            Err(error) => panic!("{error:#}\ndata and logs: {}", nemesis.keep().display()),
+            Err(error) => panic!("{error:#}\ndata and logs: {}", nemesis.preserve_data_dir().display()),
         }
     }
     println!(
@@ -74,11 +74,11 @@ async fn run_for_at_least(duration: Duration) {
         nemesis.operations(),
         nemesis.fault_counts()
     );
-    // A round in which every stream broke permanently checks no operations.
+    // A round in which no watch stream could be resumed checks no operations.
     assert!(nemesis.operations() > 0, "no operations were checked");
     let missed = nemesis.ineffective_kinds();
     assert!(
-        missed.len() <= KINDS_MISSED_MAX,
+        missed.len() <= INEFFECTIVE_KINDS_MAX,
         "these fault kinds never took effect: {missed:?}"
     );
 }

@@ -8,7 +8,7 @@
 //! - Each host is a loopback address, and its `/etc/hearth` and `/var/lib/hearth` are temporary
 //!   directories.
 //! - All machines share one working directory and one user.
-//! - `systemctl` is this test. Like systemd, it waits for the node's readiness notification.
+//! - `systemctl` is emulated by this test. Like systemd, it waits for the node's readiness notification.
 //! - `--yes` is added to commands that would prompt.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use hearth_testing::address::own_loopback;
+use hearth_testing::address::process_loopback;
 use hearth_testing::cluster::{READY_TIMEOUT, STOP_TIMEOUT};
 use hearth_testing::process::{self, Process, log_tail, run_to_exit};
 use hearth_testing::{binary, wait};
@@ -37,8 +37,8 @@ const GUIDES: &str = concat!(
     include_str!("../../../../docs/runbooks/disaster-recovery.md"),
     include_str!("../../../../docs/runbooks/alerts.md"),
 );
-/// The section that the others build on.
-const SETUP: &str = "## Install and bootstrap";
+/// Title of the section that runs before each of the other sections.
+const SETUP_SECTION_TITLE: &str = "## Install and bootstrap";
 /// The `hearth` commands that prompt for confirmation.
 const PROMPTING_COMMANDS: [&str; 10] = [
     "cluster add",
@@ -158,7 +158,7 @@ impl Machines {
             line,
         }: &GuideCommand,
     ) -> Result<()> {
-        let IpAddr::V4(loopback) = own_loopback() else {
+        let IpAddr::V4(loopback) = process_loopback() else {
             bail!("the loopback address is not IPv4")
         };
         let [_, _, third, fourth] = loopback.octets();
@@ -179,7 +179,7 @@ impl Machines {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["export", ref assignments @ ..] => {
                 self.variables
-                    .extend(assignments.iter().map(|text| assignment(text)));
+                    .extend(assignments.iter().map(|text| parse_assignment(text)));
                 Ok(())
             }
             ["unset", name] => self
@@ -193,17 +193,17 @@ impl Machines {
                     .systemctl(action, argument)
                     .await
             }
-            _ => self.shell(&with_confirmation(&line)).await,
+            _ => self.run_shell(&with_confirmation(&line)).await,
         }
     }
 
     /// Runs `line` in a shell with `hearth` on the `PATH`, and checks that it succeeds.
-    async fn shell(&self, line: &str) -> Result<()> {
+    async fn run_shell(&self, line: &str) -> Result<()> {
         let hearth = binary::hearth()?;
-        let programs = hearth
+        let bin_dir = hearth
             .parent()
             .context("the hearth binary has no parent directory")?;
-        let path = format!("{}:{}", programs.display(), std::env::var("PATH")?);
+        let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH")?);
         let mut command = tokio::process::Command::from(process::command("sh".as_ref(), &[]));
         command
             .args(["-c", line])
@@ -235,8 +235,8 @@ impl Machines {
                 let logs = self
                     .machines
                     .iter()
-                    .filter(|machine| machine.log().exists());
-                let logs: String = logs.map(|machine| log_tail(&machine.log())).collect();
+                    .filter(|machine| machine.log_path().exists());
+                let logs: String = logs.map(|machine| log_tail(&machine.log_path())).collect();
                 bail!("{}: {:?}: {error:#}\n{logs}", section.title, command.line);
             }
         }
@@ -245,7 +245,7 @@ impl Machines {
 }
 
 impl Machine {
-    fn log(&self) -> PathBuf {
+    fn log_path(&self) -> PathBuf {
         self.directory.join("log")
     }
 
@@ -270,7 +270,7 @@ impl Machine {
 
     async fn systemctl(&mut self, action: &str, argument: &str) -> Result<()> {
         match action {
-            "set-environment" => self.environment.extend([assignment(argument)]),
+            "set-environment" => self.environment.extend([parse_assignment(argument)]),
             "unset-environment" => drop(
                 self.environment
                     .remove(argument)
@@ -299,7 +299,7 @@ impl Machine {
             binary::hearthd()?,
             &self.arguments()?,
             &environment,
-            &self.log(),
+            &self.log_path(),
         )?);
         let mut message = [0; 256];
         tokio::time::timeout(READY_TIMEOUT, socket.recv(&mut message))
@@ -322,7 +322,7 @@ impl Machine {
         .await?;
         ensure!(check.status.success(), "{check:?}");
         let reloads = || {
-            std::fs::read_to_string(self.log())
+            std::fs::read_to_string(self.log_path())
                 .unwrap()
                 .matches("reloaded certificates")
                 .count()
@@ -336,7 +336,7 @@ impl Machine {
             if reloads() > before {
                 Ok(())
             } else {
-                Err(log_tail(&self.log()))
+                Err(log_tail(&self.log_path()))
             }
         };
         wait::until(READY_TIMEOUT, "the node reloads its files", reloaded).await
@@ -351,7 +351,7 @@ impl Machine {
     }
 }
 
-fn assignment(text: &str) -> (String, String) {
+fn parse_assignment(text: &str) -> (String, String) {
     let (name, value) = text.split_once('=').unwrap();
     (name.to_owned(), value.to_owned())
 }
@@ -373,13 +373,13 @@ async fn run_section(setup: &Section, section: &Section) -> Result<()> {
     machines.run_commands(setup).await?;
     for key in KEYS {
         machines
-            .shell(&format!("hearth kv put {key} value"))
+            .run_shell(&format!("hearth kv put {key} value"))
             .await
             .context("write the initial keys")?;
     }
     machines.run_commands(section).await?;
     machines
-        .shell("hearth kv get KEY && hearth kv put KEY new")
+        .run_shell("hearth kv get KEY && hearth kv put KEY new")
         .await
         .context(section.title.clone())
 }
@@ -392,7 +392,7 @@ async fn run_section(setup: &Section, section: &Section) -> Result<()> {
 async fn all_commands_in_operations_guide_work() {
     let (setup, sections): (Vec<_>, Vec<_>) = parse_sections(GUIDES)
         .into_iter()
-        .partition(|section| section.title == SETUP);
+        .partition(|section| section.title == SETUP_SECTION_TITLE);
     assert!(
         sections.len() >= 15,
         "the guides have too few sections with commands"
@@ -401,7 +401,7 @@ async fn all_commands_in_operations_guide_work() {
         println!("{}", section.title);
         // A leader change may fail a command or leave its outcome unknown, so retry the whole
         // section.
-        wait::retry(wait::ROUNDS, async |_| {
+        wait::retry(wait::DEFAULT_ROUNDS, async |_| {
             run_section(&setup[0], section).await
         })
         .await
@@ -417,12 +417,12 @@ fn hearth_commands_appear_only_in_sh_blocks() {
             continue;
         };
         let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-        let hidden = block
+        let hearth_command = block
             .iter()
             .find(|line| line.starts_with("hearth ") || line.starts_with("hearthd "));
         assert!(
-            language == "sh" || hidden.is_none(),
-            "mark this block as sh: {hidden:?}"
+            language == "sh" || hearth_command.is_none(),
+            "mark this block as sh: {hearth_command:?}"
         );
     }
 }
@@ -430,16 +430,16 @@ fn hearth_commands_appear_only_in_sh_blocks() {
 #[test]
 fn inline_commands_also_appear_in_sh_blocks() {
     let sections = parse_sections(GUIDES);
-    let run: Vec<&str> = sections
+    let executed_commands: Vec<&str> = sections
         .iter()
         .flat_map(|section| &section.commands)
         .map(|guide_command| guide_command.line.as_str())
         .collect();
-    let mut is_block = false;
+    let mut in_code_block = false;
     let sentences = GUIDES.lines().map(str::trim).filter(|line| {
         let is_fence = line.starts_with("```");
-        is_block ^= is_fence;
-        !is_block && !is_fence
+        in_code_block ^= is_fence;
+        !in_code_block && !is_fence
     });
     let sentences = sentences.collect::<Vec<_>>().join(" ");
     for command in sentences
@@ -452,7 +452,7 @@ fn inline_commands_also_appear_in_sh_blocks() {
             .iter()
             .any(|other| command.starts_with(other));
         assert!(
-            is_elsewhere || run.iter().any(|line| line.starts_with(command)),
+            is_elsewhere || executed_commands.iter().any(|line| line.starts_with(command)),
             "add this command to an sh block as well: {command}"
         );
     }

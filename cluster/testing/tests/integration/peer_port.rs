@@ -1,5 +1,4 @@
-//! Hostile and invalid input on the peer port. It never stops a node, and rejected peers receive a
-//! reason.
+//! Hostile and invalid input on the peer port. Such input never stops a node, and rejected peers receive a reason.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hearth_testing::address::free_address;
 use hearth_testing::cluster::node::node_arguments;
-use hearth_testing::peer::{CHANNELS, Channel, Handshake, PeerConnection, VERSION, write_request};
+use hearth_testing::peer::{CHANNELS, Channel, Handshake, PeerConnection, VERSION, encode_write_request};
 use hearth_testing::process::{Process, run_to_exit};
 use hearth_testing::{Cluster, Options, binary, peer_fuzz, seed, wait};
 use tokio::io::AsyncReadExt;
@@ -21,7 +20,7 @@ const UNIDENTIFIED_CONNECTIONS: usize = 300;
 
 async fn start_with_absent_member() -> Result<(Cluster, u128)> {
     let options = Options {
-        absent: vec![free_address()?],
+        absent_peers: vec![free_address()?],
         ..Options::default()
     };
     let cluster = Cluster::start(options).await?;
@@ -76,7 +75,7 @@ async fn rejects_outdated_peer_with_migration_advice() {
             from: 2,
             to: 1,
         }
-        .record();
+        .encode();
         // The version range of commit 5c7bca9, after the format byte and the magic.
         handshake[9..13].copy_from_slice(&[2, 0, 6, 0]);
         let stream = TcpStream::connect(node.peer).await.unwrap();
@@ -103,8 +102,7 @@ async fn rejects_outdated_peer_with_migration_advice() {
     .unwrap();
 }
 
-/// If such a command reached the log, every node would stop on applying it, and again after every
-/// restart.
+/// If a command that cannot be applied reached the log, every node would stop on applying it, and again after every restart.
 #[tokio::test]
 async fn rejects_inapplicable_command_before_logging_it() {
     let (mut cluster, id) = start_with_absent_member().await.unwrap();
@@ -117,7 +115,7 @@ async fn rejects_inapplicable_command_before_logging_it() {
         ("014d000000", "operation"),
         ("01010000000000000000000000", "key"),
     ] {
-        member.send(&write_request(operation)).await.unwrap();
+        member.send(&encode_write_request(operation)).await.unwrap();
         let response = member.receive(WAIT_TIMEOUT).await.unwrap();
         // The response rejects the write as invalid and names the field.
         assert_eq!(
@@ -140,27 +138,27 @@ async fn rejects_inapplicable_command_before_logging_it() {
 #[tokio::test]
 async fn abandons_stalled_snapshot_sender() {
     let (cluster, id) = start_with_absent_member().await.unwrap();
-    let begin = |term: u8| {
+    let snapshot_begin_request = |term: u8| {
         let vote = [
             &[term, 1, 0, 0, 0, 0, 0, 0][..],
             &ABSENT_MEMBER_ID.to_le_bytes(),
             &[1],
         ]
         .concat();
-        let last = [
+        let last_log_id = [
             &[1, 1, 0, 0, 0, 0, 0, 0, 0][..],
             &[255, 0, 0, 0, 0, 0, 0, 0],
         ]
         .concat();
         // An empty membership: no log ID, voters or members.
-        [&[1, 7, 0, 0, 0][..], &vote, &last, &[0; 17]].concat()
+        [&[1, 7, 0, 0, 0][..], &vote, &last_log_id, &[0; 17]].concat()
     };
     let mut senders = Vec::new();
     for term in [1, 2] {
         let mut sender = connect_as_absent_member(&cluster, id, Channel::Snapshot, 0)
             .await
             .unwrap();
-        sender.send(&begin(term)).await.unwrap();
+        sender.send(&snapshot_begin_request(term)).await.unwrap();
         senders.push(sender);
         wait::until(WAIT_TIMEOUT, "the first transfer starts", async || {
             let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
@@ -187,12 +185,12 @@ async fn rejects_cloned_node_and_names_original() {
     cluster.restart(2).await.unwrap();
 
     let initial = &cluster.node(2).arguments;
-    let at = initial
+    let flag_index = initial
         .iter()
         .position(|argument| argument == "--initial-cluster")
         .unwrap();
     let (http, peer) = (free_address().unwrap(), free_address().unwrap());
-    let arguments = node_arguments("n3", &copy, http, peer, &initial[at + 1]);
+    let arguments = node_arguments("n3", &copy, http, peer, &initial[flag_index + 1]);
     let output = run_to_exit(&arguments, WAIT_TIMEOUT).await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
@@ -224,7 +222,7 @@ async fn rejects_cloned_node_and_names_original() {
 async fn mismatched_initial_cluster_is_reported_without_flooding_log() {
     let absent_address = free_address().unwrap();
     let cluster = Cluster::start(Options {
-        absent: vec![absent_address],
+        absent_peers: vec![absent_address],
         ..Options::default()
     })
     .await
@@ -288,12 +286,12 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
     assert!(non_member.starts_with("refused: "), "{non_member:?}");
 
     // Unidentified peers open as many connections as they can, and send nothing.
-    let flood = wait::retry(wait::ROUNDS, async |_| {
+    let flood = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
         let leader = cluster.leader().await?;
         let other = (leader + 1) % 3;
-        let mut silent = Vec::new();
+        let mut idle_connections = Vec::new();
         for _ in 0..UNIDENTIFIED_CONNECTIONS {
-            silent.push(TcpStream::connect(cluster.node(leader).peer).await.unwrap());
+            idle_connections.push(TcpStream::connect(cluster.node(leader).peer).await.unwrap());
         }
         cluster.kill(other).unwrap();
         cluster.restart(other).await.unwrap();
@@ -302,9 +300,9 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
             current_leader == leader,
             "the leader changed from index {leader} to {current_leader}"
         );
-        Ok((silent, other))
+        Ok((idle_connections, other))
     });
-    let (mut silent, other) = flood.await.unwrap();
+    let (mut idle_connections, other) = flood.await.unwrap();
     wait::until(
         WAIT_TIMEOUT,
         "a write through the restarted node",
@@ -324,7 +322,7 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
     )
     .await
     .unwrap();
-    for stream in &mut silent {
+    for stream in &mut idle_connections {
         let result = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut [0; 8]))
             .await
             .unwrap();

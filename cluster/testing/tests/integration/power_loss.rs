@@ -10,7 +10,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use hearth_testing::fault_injection::{
-    FREQUENT_CHECKPOINT_FLAGS, Fault, Injection, Phase, Target, Trial,
+    FREQUENT_CHECKPOINT_FLAGS, Fault, Injection, Phase, FaultTarget, Trial,
 };
 use hearth_testing::http::Outcome;
 use hearth_testing::power_loss::Disk;
@@ -20,12 +20,12 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tempfile::TempDir;
 
-const PAGE: usize = 4096;
-const SECTOR: usize = 512;
+const PAGE_BYTES: usize = 4096;
+const SECTOR_BYTES: usize = 512;
 const FILES: usize = 32;
 
 /// Runs `work` on a new disk, simulates a power loss, and returns the remounted disk.
-fn after_loss(
+fn disk_after_power_loss(
     semantics: DirectorySemantics,
     loss: Loss,
     seed: u64,
@@ -35,7 +35,7 @@ fn after_loss(
     let mut disk = Disk::mount(&directory.path().join("disk"), semantics)?;
     work(disk.path());
     disk.cut_power();
-    disk.restore(loss, &mut StdRng::seed_from_u64(seed))?;
+    disk.restore_power(loss, &mut StdRng::seed_from_u64(seed))?;
     Ok((disk, directory))
 }
 
@@ -43,7 +43,7 @@ fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-fn names(path: &Path) -> io::Result<BTreeSet<String>> {
+fn file_names(path: &Path) -> io::Result<BTreeSet<String>> {
     fs::read_dir(path)?
         .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
         .collect()
@@ -54,11 +54,11 @@ fn names(path: &Path) -> io::Result<BTreeSet<String>> {
 fn unsynced_data_is_lost_fully_or_partially() {
     for loss in [Loss::All, Loss::Pages, Loss::Sectors] {
         let overwrite = |with_sync: bool| {
-            let (disk, _directory) = after_loss(DirectorySemantics::Ext4, loss, 7, |path| {
+            let (disk, _directory) = disk_after_power_loss(DirectorySemantics::Ext4, loss, 7, |path| {
                 let mut file = File::create_new(path.join("file")).unwrap();
-                file.write_all(&[1; 32 * PAGE]).unwrap();
+                file.write_all(&[1; 32 * PAGE_BYTES]).unwrap();
                 file.sync_all().unwrap();
-                file.write_all_at(&[2; 32 * PAGE], 0).unwrap();
+                file.write_all_at(&[2; 32 * PAGE_BYTES], 0).unwrap();
                 if with_sync {
                     file.sync_data().unwrap();
                 } else {
@@ -91,7 +91,7 @@ fn unsynced_data_is_lost_fully_or_partially() {
             Loss::Sectors | Loss::Dirents => (true, true, false),
         };
         assert_eq!(
-            (mixed(found.len()), mixed(PAGE), mixed(SECTOR)),
+            (mixed(found.len()), mixed(PAGE_BYTES), mixed(SECTOR_BYTES)),
             expected,
             "{loss}"
         );
@@ -104,7 +104,7 @@ fn unsynced_data_is_lost_fully_or_partially() {
 fn unsynced_directory_changes_are_lost_as_semantics_allow() {
     for semantics in [DirectorySemantics::Ext4, DirectorySemantics::Strict] {
         let change = |with_sync: bool| {
-            let (disk, _directory) = after_loss(semantics, Loss::Dirents, 7, |path| {
+            let (disk, _directory) = disk_after_power_loss(semantics, Loss::Dirents, 7, |path| {
                 for number in 0..FILES {
                     fs::write(path.join(format!("removed-{number}")), "").unwrap();
                     fs::write(path.join(format!("old-{number}")), "").unwrap();
@@ -124,7 +124,7 @@ fn unsynced_directory_changes_are_lost_as_semantics_allow() {
                 }
             })
             .unwrap();
-            names(disk.path()).unwrap()
+            file_names(disk.path()).unwrap()
         };
         let synced = change(true);
         assert_eq!(synced.len(), 2 * FILES, "{semantics}: {synced:?}");
@@ -156,14 +156,14 @@ fn unsynced_directory_changes_are_lost_as_semantics_allow() {
 #[test]
 #[ignore = "needs root: mounts a FUSE file system"]
 fn strict_semantics_require_directory_sync_for_new_file() {
-    let write = |semantics, also_directories: bool| {
-        let (disk, _directory) = after_loss(semantics, Loss::All, 1, |path| {
+    let write = |semantics, sync_directories: bool| {
+        let (disk, _directory) = disk_after_power_loss(semantics, Loss::All, 1, |path| {
             let directory = path.join("directory");
             fs::create_dir(&directory).unwrap();
             let mut file = File::create_new(directory.join("file")).unwrap();
             file.write_all(b"synced").unwrap();
             file.sync_all().unwrap();
-            if also_directories {
+            if sync_directories {
                 sync(&directory).unwrap();
                 sync(path).unwrap();
             }
@@ -183,7 +183,7 @@ fn dsync_write_is_durable_and_retried_fsync_does_not_recover_data() {
     let mut disk = Disk::mount(&directory.path().join("disk"), DirectorySemantics::Ext4).unwrap();
     let path = disk.path().join("file");
     let file = File::create_new(&path).unwrap();
-    file.write_all_at(&[1; PAGE], 0).unwrap();
+    file.write_all_at(&[1; PAGE_BYTES], 0).unwrap();
     file.sync_all().unwrap();
 
     let dsync_file = OpenOptions::new()
@@ -207,7 +207,7 @@ fn dsync_write_is_durable_and_retried_fsync_does_not_recover_data() {
     drop((file, dsync_file));
 
     disk.cut_power();
-    disk.restore(Loss::Pages, &mut StdRng::seed_from_u64(1))
+    disk.restore_power(Loss::Pages, &mut StdRng::seed_from_u64(1))
         .unwrap();
     assert_eq!(fs::read(&path).unwrap()[..20], [[2; 10], [1; 10]].concat());
 }
@@ -247,7 +247,7 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
         .unwrap()
         .fail_next_sync("00000001.wal");
     // Span several pages, because the next append rewrites the last one.
-    let value = "v".repeat(5 * PAGE);
+    let value = "v".repeat(5 * PAGE_BYTES);
     assert_ne!(
         client.put_key("failed", &value).await,
         Outcome::Acknowledged
@@ -255,7 +255,7 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
     assert_eq!(cluster.wait_stopped(0).await.unwrap().code(), Some(1));
 
     cluster.restart(0).await.unwrap();
-    let found = client.key("failed").await.unwrap();
+    let found = client.get_key("failed").await.unwrap();
     assert!(
         found == Some(value),
         "the intact record in the page cache must be recovered"
@@ -265,11 +265,11 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
         .unwrap();
     cluster.restart(0).await.unwrap();
     assert!(
-        client.key("failed").await.unwrap() == found,
+        client.get_key("failed").await.unwrap() == found,
         "a value that was read before the power loss must survive it"
     );
     assert_eq!(
-        client.key("before").await.unwrap().as_deref(),
+        client.get_key("before").await.unwrap().as_deref(),
         Some("value")
     );
 }
@@ -284,12 +284,12 @@ async fn acknowledged_writes_survive_power_loss() {
         power_loss: Some(DirectorySemantics::Strict),
         ..Options::default()
     };
-    let mut trial = Trial::new(options, seed::random(0)).unwrap();
+    let mut trial = Trial::new(options, seed::rng(0)).unwrap();
     for (phase, loss, target) in [
-        (Phase::Bootstrap, Loss::Dirents, Target::All),
-        (Phase::Load, Loss::Sectors, Target::All),
-        (Phase::Checkpoint, Loss::Pages, Target::All),
-        (Phase::Idle, Loss::All, Target::One),
+        (Phase::Bootstrap, Loss::Dirents, FaultTarget::All),
+        (Phase::Load, Loss::Sectors, FaultTarget::All),
+        (Phase::Checkpoint, Loss::Pages, FaultTarget::All),
+        (Phase::Idle, Loss::All, FaultTarget::One),
     ] {
         let injection = Injection {
             phase,
@@ -302,7 +302,7 @@ async fn acknowledged_writes_survive_power_loss() {
             }
             Err(error) => panic!(
                 "{injection}: {error:?}\ndata and logs: {}",
-                trial.keep().unwrap().display()
+                trial.preserve_data_dir().unwrap().display()
             ),
         }
     }

@@ -71,16 +71,16 @@ async fn isolated_node_serves_only_stale_reads_and_reports_staleness() {
         client.get("v1/kv/k?max_staleness=1h").await.unwrap().text(),
         "v"
     );
-    let first = staleness_ms(&client).await.unwrap();
+    let initial_staleness_ms = staleness_ms(&client).await.unwrap();
     assert!(
-        first >= 700,
-        "{first} ms, after a read that waited 700 ms for a leader"
+        initial_staleness_ms >= 700,
+        "{initial_staleness_ms} ms, after a read that waited 700 ms for a leader"
     );
     wait::until(
         WAIT_TIMEOUT,
         "the staleness grows",
         async || match staleness_ms(&client).await? {
-            ms if ms >= first + 300 => Ok(()),
+            ms if ms >= initial_staleness_ms + 300 => Ok(()),
             ms => Err(format!("{ms} ms")),
         },
     )

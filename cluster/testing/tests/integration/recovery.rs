@@ -18,14 +18,14 @@ async fn recovers_cluster_from_single_survivor() {
         .iter()
         .map(|node| node.client.clone())
         .collect();
-    let writes = Workload::start_with(WriteMix::Varied, &clients, 2, "old");
+    let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "old");
     writes
         .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
         .await
         .unwrap();
     let ledger = writes.stop().await.unwrap();
-    let last = cluster.wait_converged().await.unwrap();
-    let (_, hash) = clients[0].state().await.unwrap();
+    let last_index = cluster.wait_converged().await.unwrap();
+    let (_, hash) = clients[0].applied_index_and_hash().await.unwrap();
     let recover = |data_dir: &Path, flags: &[&str]| {
         let mut command = cli::command(&[], &["cluster", "recover", "--data-dir"]).unwrap();
         command.arg(data_dir).args(flags).output().unwrap()
@@ -37,9 +37,9 @@ async fn recovers_cluster_from_single_survivor() {
         "{message}"
     );
     cluster.kill_all().unwrap();
-    cluster.wait_released(0).unwrap();
-    cluster.wipe(1).unwrap();
-    cluster.wipe(2).unwrap();
+    cluster.wait_data_dir_unlocked(0).unwrap();
+    cluster.wipe_data_dir(1).unwrap();
+    cluster.wipe_data_dir(2).unwrap();
 
     let survivor = cluster.node(0).data_dir.clone();
     let identity = std::fs::read(survivor.join("identity.json")).unwrap();
@@ -67,8 +67,8 @@ async fn recovers_cluster_from_single_survivor() {
         .split_once("ends at index ")
         .and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
     assert!(
-        recovered.status.success() && end.is_some_and(|end: u64| end >= last),
-        "{last}: {report}"
+        recovered.status.success() && end.is_some_and(|end: u64| end >= last_index),
+        "{last_index}: {report}"
     );
     let old_data_dir = stdout_text
         .lines()
@@ -106,12 +106,12 @@ async fn recovers_cluster_from_single_survivor() {
     std::fs::rename(&survivor, &single_node.node(0).data_dir).unwrap();
     single_node.restart_all().await.unwrap();
     let client = &single_node.node(0).client;
-    let (applied, found) = client.state().await.unwrap();
+    let (applied, recovered_hash) = client.applied_index_and_hash().await.unwrap();
     assert!(
-        found == hash && applied > last,
-        "hash {found} at index {applied}, previously {hash} at index {last}"
+        recovered_hash == hash && applied > last_index,
+        "hash {recovered_hash} at index {applied}, previously {hash} at index {last_index}"
     );
-    ledger.check(client).await.unwrap();
+    ledger.verify(client).await.unwrap();
     assert_eq!(
         client.put_key("after", "value").await,
         Outcome::Acknowledged
@@ -153,7 +153,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
         .iter()
         .map(|node| node.client.clone())
         .collect();
-    let writes = Workload::start_with(WriteMix::Varied, &clients, 2, "old");
+    let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "old");
     writes
         .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
         .await
@@ -165,7 +165,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
 
     // No other node is running, so this may be the last copy of the data.
     cluster.kill_all().unwrap();
-    let (file, damaged) = corrupt_log(&data_dir);
+    let (file, corrupt_bytes) = corrupt_log(&data_dir);
     cluster.spawn(victim).unwrap();
     let message = fatal_error(&mut cluster, victim).await;
     assert!(message.contains("start it once with --rejoin"), "{message}");
@@ -178,7 +178,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     );
     assert_eq!(
         std::fs::read(&file).unwrap(),
-        damaged,
+        corrupt_bytes,
         "the corrupt file was modified"
     );
 
@@ -188,8 +188,8 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     }
     cluster.wait_ready().await.unwrap();
     cluster.restart(victim).await.unwrap();
-    cluster.wait_equal().await.unwrap();
-    ledger.check(&clients[victim]).await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    ledger.verify(&clients[victim]).await.unwrap();
     let aside = std::fs::read_dir(&data_dir)
         .unwrap()
         .map(|entry| entry.unwrap().path());
@@ -199,7 +199,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
         .unwrap();
     assert_eq!(
         std::fs::read(aside.join("log").join(file.file_name().unwrap())).unwrap(),
-        damaged
+        corrupt_bytes
     );
 
     // The number of voters is restored, and the flag has no effect on an intact node.

@@ -7,24 +7,24 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::raw;
 use serde_json::json;
 
-use crate::fixture::{FOREVER, ThreeNodes, assert_error, next_event, one_node, read_status};
+use crate::fixture::{LONG_LOCK_WAIT, ThreeNodes, assert_error, next_event, start_single_node, read_status};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_expired_token_as_expired() {
-    let (_cluster, admin) = one_node(&[]).await;
+    let (_cluster, admin) = start_single_node(&[]).await;
     let app = admin
-        .token(json!({ "name": "app", "role": "read", "ttl": "1s" }))
+        .create_token(json!({ "name": "app", "role": "read", "ttl": "1s" }))
         .await;
     // Once a key created after the token has expired, the node has also processed the token's
     // expiry.
     let mut events = admin.client.watch("clock", "").await.unwrap();
-    admin.ok("PUT /v1/kv/clock?ttl=1s", "").await;
+    admin.send_ok("PUT /v1/kv/clock?ttl=1s", "").await;
     while next_event(&mut events).await.kind != "expire" {}
 
     let reply = app.send("GET /v1/kv", &[], "").await;
     assert_error(&reply, 401, "unauthenticated");
     assert!(reply.text().contains("has expired"), "{}", reply.text());
-    let tokens = admin.ok("GET /v1/tokens", "").await;
+    let tokens = admin.send_ok("GET /v1/tokens", "").await;
     let token = tokens["items"]
         .as_array()
         .unwrap()
@@ -39,23 +39,23 @@ async fn reports_expired_token_as_expired() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn predicted_session_id_does_not_bypass_ownership() {
-    let (_cluster, admin) = one_node(&[]).await;
-    let (intruder, owner) = (admin.tenant("intruder").await, admin.tenant("owner").await);
+    let (_cluster, admin) = start_single_node(&[]).await;
+    let (intruder, owner) = (admin.create_tenant("intruder").await, admin.create_tenant("owner").await);
     // A session's ID is its revision. Several guesses allow for background log entries.
-    let next = admin.revision().await + 1;
+    let next_revision = admin.revision().await + 1;
     let put = |id| {
         intruder.withhold_body(
             &format!("PUT /v1/kv/intruder/k?session={id}"),
             "x".to_owned(),
         )
     };
-    let puts: Vec<_> = (next..next + 10).map(|id| (id, put(id))).collect();
-    let session = owner.session().await;
+    let puts: Vec<_> = (next_revision..next_revision + 10).map(|id| (id, put(id))).collect();
+    let session = owner.open_session().await;
 
     let (_, send_body) = puts.into_iter().find(|(id, _)| *id == session).unwrap();
     assert_eq!(read_status(send_body()), 403);
     assert_eq!(
-        owner.ok(&format!("GET /v1/sessions/{session}"), "").await["keys"],
+        owner.send_ok(&format!("GET /v1/sessions/{session}"), "").await["keys"],
         0
     );
 }
@@ -69,13 +69,13 @@ async fn lagging_node_rejects_revoked_token() {
         follower_index,
     } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let app = follower
-        .token(json!({ "name": "app", "role": "admin" }))
+        .create_token(json!({ "name": "app", "role": "admin" }))
         .await;
-    let keepalive = format!("POST /v1/sessions/{}/keepalive", app.session().await);
+    let keepalive = format!("POST /v1/sessions/{}/keepalive", app.open_session().await);
     app.revision().await;
     cluster.block_replication(&[follower_index]).unwrap();
-    leader.ok("DELETE /v1/tokens/app", "").await;
-    leader.ok("PUT /v1/kv/secret", "x").await;
+    leader.send_ok("DELETE /v1/tokens/app", "").await;
+    leader.send_ok("PUT /v1/kv/secret", "x").await;
 
     let requests = [
         ("PUT /v1/kv/forbidden", "x"),
@@ -101,9 +101,9 @@ async fn lagging_node_rejects_revoked_token() {
         statuses.iter().all(|(_, status)| *status == 401),
         "{statuses:?}"
     );
-    assert_eq!(leader.client.key("forbidden").await.unwrap(), None);
+    assert_eq!(leader.client.get_key("forbidden").await.unwrap(), None);
     assert_eq!(
-        leader.ok("GET /v1/cluster", "").await["members"]
+        leader.send_ok("GET /v1/cluster", "").await["members"]
             .as_array()
             .unwrap()
             .len(),
@@ -113,14 +113,14 @@ async fn lagging_node_rejects_revoked_token() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_reader_gets_no_event_written_after_revocation() {
-    let (_cluster, admin) = one_node(&[]).await;
-    let (app, start) = (admin.tenant("app").await, admin.revision().await);
+    let (_cluster, admin) = start_single_node(&[]).await;
+    let (app, start) = (admin.create_tenant("app").await, admin.revision().await);
     // The backlog exceeds the socket buffers, so the stream never has to wait for an event.
     admin.put_megabytes("app/", 8).await;
     let mut stream = app.send_unread(&format!("GET /v1/watch?prefix=app/&after={start}"));
     raw::read_until(&mut stream, ": watching").unwrap();
-    admin.ok("DELETE /v1/tokens/app", "").await;
-    admin.ok("PUT /v1/kv/app/secret", "x").await;
+    admin.send_ok("DELETE /v1/tokens/app", "").await;
+    admin.send_ok("PUT /v1/kv/app/secret", "x").await;
     assert!(
         !raw::read_to_end(&mut stream)
             .unwrap()
@@ -130,10 +130,10 @@ async fn lagging_reader_gets_no_event_written_after_revocation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revocation_ends_idle_waits_and_streams() {
-    let (_cluster, admin) = one_node(&["--watch-heartbeat-interval=10m"]).await;
-    let app = admin.tenant("app").await;
-    let holder = admin.acquire("app/job").await;
-    let (_, wait) = app.enqueue("app/job", FOREVER).await;
+    let (_cluster, admin) = start_single_node(&["--watch-heartbeat-interval=10m"]).await;
+    let app = admin.create_tenant("app").await;
+    let holder = admin.acquire_lock("app/job").await;
+    let (_, wait) = app.spawn_lock_wait("app/job", LONG_LOCK_WAIT).await;
     let mut streams = [
         "GET /v1/watch?prefix=app/",
         "GET /v1/elections/app/job?watch=true",
@@ -142,34 +142,34 @@ async fn revocation_ends_idle_waits_and_streams() {
     for stream in &mut streams {
         raw::read_until(stream, ": watching").unwrap();
     }
-    admin.ok("DELETE /v1/tokens/app", "").await;
+    admin.send_ok("DELETE /v1/tokens/app", "").await;
 
     assert_error(&wait.await.unwrap(), 401, "unauthenticated");
     for stream in &mut streams {
         raw::read_to_end(stream).unwrap();
     }
     admin
-        .ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "")
+        .send_ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "")
         .await;
-    assert_eq!(admin.holder("app/job").await, None);
+    assert_eq!(admin.lock_holder("app/job").await, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_skips_queued_session_with_revoked_token() {
-    let (_cluster, admin) = one_node(&[]).await;
-    let app = admin.tenant("app").await;
-    let holder = admin.acquire("app/job").await;
+    let (_cluster, admin) = start_single_node(&[]).await;
+    let app = admin.create_tenant("app").await;
+    let holder = admin.acquire_lock("app/job").await;
     // No request stays open, so only the state machine can remove this queue entry.
     let line = format!(
         "PUT /v1/locks/app/job?session={}&wait=1ms&keep=true",
-        app.session().await
+        app.open_session().await
     );
     assert_error(&app.send(&line, &[], "").await, 409, "lock_taken");
-    let (next, wait) = admin.enqueue("app/job", FOREVER).await;
-    admin.ok("DELETE /v1/tokens/app", "").await;
+    let (next_waiter, wait) = admin.spawn_lock_wait("app/job", LONG_LOCK_WAIT).await;
+    admin.send_ok("DELETE /v1/tokens/app", "").await;
     admin
-        .ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "")
+        .send_ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "")
         .await;
-    assert_eq!(admin.holder("app/job").await, Some(next));
+    assert_eq!(admin.lock_holder("app/job").await, Some(next_waiter));
     assert_eq!(wait.await.unwrap().status, 200);
 }

@@ -6,8 +6,7 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::load::balanced::BalancedLoad;
 use hearth_testing::{Cluster, Options};
 
-/// Time for which a stopping node still accepts requests. It spans several of the clients'
-/// readiness probes.
+/// Time for which a node still accepts requests after shutdown begins. It spans several of the clients' readiness probes.
 const STOP_DELAY: Duration = Duration::from_secs(2);
 const CLIENTS: usize = 8;
 const ROUNDS: usize = 2;

@@ -12,11 +12,11 @@ use anyhow::ensure;
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::idempotency::IdempotencyKey;
-use hearth_client::kv::{Consistency, Put};
+use hearth_client::kv::{Consistency, PutOptions};
 use hearth_client::options::{Options, Token};
 use hearth_client::tls::Tls;
 use hearth_client::tokens::{NewToken, Role};
-use hearth_testing::address::own_loopback;
+use hearth_testing::address::process_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::process::Process;
@@ -26,7 +26,7 @@ use rustix::process::Signal;
 use tokio::task::JoinSet;
 
 /// Maximum time for a token's creation or revocation to take effect on every node.
-const MAX_TOKEN_PROPAGATION: Duration = Duration::from_secs(1);
+const TOKEN_PROPAGATION_MAX: Duration = Duration::from_secs(1);
 
 /// Three nodes, each on its own loopback address.
 struct SecureCluster {
@@ -39,23 +39,23 @@ impl SecureCluster {
     async fn start() -> Self {
         // Each node uses the default ports, so derive three addresses that are unique to this
         // process.
-        let IpAddr::V4(loopback) = own_loopback() else {
+        let IpAddr::V4(loopback) = process_loopback() else {
             panic!()
         };
         let [_, _, second, third] = loopback.octets();
         let addresses = (1..=3)
             .map(|node| IpAddr::from([127, node, second, third]))
             .collect();
-        let mut secured = Self {
+        let mut cluster = Self {
             directory: tempfile::tempdir().unwrap(),
             addresses,
             processes: Vec::new(),
         };
-        secured.init("first").await;
+        cluster.init("first").await;
         let mut bootstrap = cli::command(&[], &["cluster", "bootstrap", "--data-dir"]).unwrap();
         assert!(
             bootstrap
-                .arg(secured.node("first", 0).join("data"))
+                .arg(cluster.node_dir("first", 0).join("data"))
                 .output()
                 .unwrap()
                 .status
@@ -63,18 +63,18 @@ impl SecureCluster {
         );
         let program = binary::hearthd().unwrap();
         for i in 0..3 {
-            let config = secured
-                .node("first", i)
+            let config = cluster
+                .node_dir("first", i)
                 .join("hearthd.toml")
                 .display()
                 .to_string();
             let mut arguments = vec!["--config".to_owned(), config];
             arguments.extend(STABLE_LEADER_FLAGS.map(str::to_owned));
-            let log = secured.directory.path().join(format!("n{}.log", i + 1));
+            let log = cluster.directory.path().join(format!("n{}.log", i + 1));
             let process = Process::start_program(program, &arguments, &[], &log);
-            secured.processes.push(process.unwrap());
+            cluster.processes.push(process.unwrap());
         }
-        secured
+        cluster
     }
 
     /// Generates the credentials and configuration of all nodes in the directory `name`.
@@ -93,7 +93,7 @@ impl SecureCluster {
         self.directory.path().join(name)
     }
 
-    fn node(&self, name: &str, i: usize) -> PathBuf {
+    fn node_dir(&self, name: &str, i: usize) -> PathBuf {
         self.path(name).join(format!("n{}", i + 1))
     }
 
@@ -133,7 +133,7 @@ impl SecureCluster {
                     .count()
             };
             let before = reload_count();
-            step(&self.node("first", i), &self.node("second", i));
+            step(&self.node_dir("first", i), &self.node_dir("second", i));
             self.processes[i].signal(Signal::HUP).unwrap();
             wait::until(
                 READY_TIMEOUT,
@@ -149,11 +149,11 @@ impl SecureCluster {
     }
 }
 
-/// Atomically replaces the contents of the file `old` with `new`.
-fn replace(old: &Path, new: &str) {
-    let temporary = old.with_extension("new");
-    std::fs::write(&temporary, new).unwrap();
-    std::fs::rename(temporary, old).unwrap();
+/// Atomically replaces the contents of the file at `path`.
+fn replace_file(path: &Path, contents: &str) {
+    let temporary = path.with_extension("new");
+    std::fs::write(&temporary, contents).unwrap();
+    std::fs::rename(temporary, path).unwrap();
 }
 
 fn read_text(path: &Path) -> String {
@@ -207,24 +207,24 @@ impl BackgroundLoad {
             let (ca, token) = (ca.to_owned(), token.to_owned());
             let (is_stopping, written) = (Arc::clone(&is_stopping), Arc::clone(&written));
             writers.spawn(async move {
-                let mut failed = Vec::new();
+                let mut errors = Vec::new();
                 while !is_stopping.load(Ordering::Relaxed) {
                     let key = format!("k{i}/{}", written.fetch_add(1, Ordering::Relaxed));
                     // Use an idempotency key, so that the put can be retried across a leader
                     // change.
-                    let idempotent = Put {
+                    let idempotent = PutOptions {
                         idempotency_key: Some(IdempotencyKey::random()),
-                        ..Put::default()
+                        ..PutOptions::default()
                     };
                     let put = client.kv_put(&key, "v", &idempotent).await;
-                    failed.extend(put.err().map(|error| error.to_string()));
-                    failed.extend(
+                    errors.extend(put.err().map(|error| error.to_string()));
+                    errors.extend(
                         read_on_new_connection(&endpoint, &ca, &token, &key)
                             .await
                             .err(),
                     );
                 }
-                failed
+                errors
             });
         }
         Self {
@@ -246,7 +246,7 @@ impl BackgroundLoad {
         .await
         .unwrap();
         self.is_stopping.store(true, Ordering::Relaxed);
-        let failed: Vec<String> = self
+        let errors: Vec<String> = self
             .writers
             .join_all()
             .await
@@ -254,7 +254,7 @@ impl BackgroundLoad {
             .flatten()
             .collect();
         assert_eq!(
-            failed,
+            errors,
             [""; 0],
             "failures among {} writes",
             self.written.load(Ordering::Relaxed)
@@ -300,7 +300,7 @@ async fn rotates_all_credentials_without_client_errors() {
     wait::until(READY_TIMEOUT, "a leader", async || {
         let put = cluster
             .client(0, &ca, &admin)
-            .kv_put("k", "v", &Put::default())
+            .kv_put("k", "v", &PutOptions::default())
             .await;
         put.map(drop).map_err(|error| error.to_string())
     })
@@ -320,7 +320,7 @@ async fn rotates_all_credentials_without_client_errors() {
         .await
         .unwrap();
     let load = BackgroundLoad::start(&cluster, &ca, shop.token.reveal());
-    let propagation = wait::retry(wait::ROUNDS, async |round| {
+    let propagation = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
         let other = NewToken {
             name: format!("other{round}"),
             ..new.clone()
@@ -338,7 +338,7 @@ async fn rotates_all_credentials_without_client_errors() {
              {rejected_after:.1?}"
         );
         ensure!(
-            accepted_after.max(rejected_after) < MAX_TOKEN_PROPAGATION,
+            accepted_after.max(rejected_after) < TOKEN_PROPAGATION_MAX,
             "{accepted_after:?}, {rejected_after:?}"
         );
         Ok(())
@@ -349,17 +349,17 @@ async fn rotates_all_credentials_without_client_errors() {
     // Follow docs/how-to/rotate-credentials.md: trust both credentials, switch to the new one,
     // then remove the old one.
     cluster.init("second").await;
-    let both = cluster.path("both.crt");
+    let ca_bundle = cluster.path("both.crt");
     std::fs::write(
-        &both,
+        &ca_bundle,
         read_text(&ca) + &read_text(&cluster.path("second").join("ca.crt")),
     )
     .unwrap();
-    let load = BackgroundLoad::start(&cluster, &both, shop.token.reveal());
+    let load = BackgroundLoad::start(&cluster, &ca_bundle, shop.token.reveal());
     cluster
         .update_and_reload(|old, new| {
             for file in ["ca.crt", "peer.secret", "tokens.toml"] {
-                replace(
+                replace_file(
                     &old.join(file),
                     &(read_text(&old.join(file)) + &read_text(&new.join(file))),
                 );
@@ -367,19 +367,19 @@ async fn rotates_all_credentials_without_client_errors() {
         })
         .await;
     let admin = read_text(&cluster.path("second").join("admin.token"));
-    wait_for_read_access(&cluster.clients(&both, &admin), true).await;
+    wait_for_read_access(&cluster.clients(&ca_bundle, &admin), true).await;
     cluster
         .update_and_reload(|old, new| {
             // The two files are not replaced atomically. A node that reloads in between keeps its
             // previous pair.
             for file in ["server.crt", "server.key"] {
-                replace(&old.join(file), &read_text(&new.join(file)));
+                replace_file(&old.join(file), &read_text(&new.join(file)));
             }
             let (old_secret, new_secret) = (
                 read_text(&old.join("peer.secret")),
                 read_text(&new.join("peer.secret")),
             );
-            replace(&old.join("peer.secret"), &(new_secret + &old_secret));
+            replace_file(&old.join("peer.secret"), &(new_secret + &old_secret));
         })
         .await;
     let new_ca = cluster.path("second").join("ca.crt");
@@ -387,12 +387,12 @@ async fn rotates_all_credentials_without_client_errors() {
     cluster
         .update_and_reload(|old, new| {
             for file in ["ca.crt", "peer.secret", "tokens.toml"] {
-                replace(&old.join(file), &read_text(&new.join(file)));
+                replace_file(&old.join(file), &read_text(&new.join(file)));
             }
         })
         .await;
     load.stop().await;
-    let former = read_text(&cluster.path("first").join("admin.token"));
-    wait_for_read_access(&cluster.clients(&new_ca, &former), false).await;
+    let old_admin_token = read_text(&cluster.path("first").join("admin.token"));
+    wait_for_read_access(&cluster.clients(&new_ca, &old_admin_token), false).await;
     wait_for_read_access(&cluster.clients(&new_ca, &admin), true).await;
 }

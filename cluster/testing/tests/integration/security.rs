@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hearth_testing::address::own_loopback;
+use hearth_testing::address::process_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::membership::status_from_leader;
 use hearth_testing::peer::{
-    CHANNELS, Channel, Handshake, PeerConnection, cluster_id, golden_records, introduction,
+    CHANNELS, Channel, Handshake, PeerConnection, cluster_id, golden_records, encode_introduction,
 };
 use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, credentials, wait};
@@ -89,7 +89,7 @@ async fn start_with_certificates() -> (Cluster, TempDir) {
 /// Returns the current term of each running node.
 async fn terms(cluster: &Cluster) -> Result<Vec<u64>> {
     let mut terms = Vec::new();
-    for node in cluster.running() {
+    for node in cluster.running_nodes() {
         terms.push(node.client.metric("hearth_raft_term").await?);
     }
     Ok(terms)
@@ -128,8 +128,8 @@ async fn rejects_peers_without_secret() {
         .await
         .unwrap();
 
-    let unaffected = wait::retry(wait::ROUNDS, async |_| {
-        let (leader, before) = (cluster.leader().await?, terms(&cluster).await?);
+    let unaffected = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
+        let (leader, terms_before) = (cluster.leader().await?, terms(&cluster).await?);
 
         // One node tries to join with the wrong secret, and one with no secret.
         let wrong_secret = cluster
@@ -177,8 +177,8 @@ async fn rejects_peers_without_secret() {
         drop(connections);
 
         ensure!(
-            terms(&cluster).await? == before,
-            "the terms changed from {before:?}"
+            terms(&cluster).await? == terms_before,
+            "the terms changed from {terms_before:?}"
         );
         Ok(())
     });
@@ -186,8 +186,8 @@ async fn rejects_peers_without_secret() {
 
     assert_eq!(status_from_leader(&cluster).await.unwrap().members.len(), 3);
     let ledger = writes.stop().await.unwrap();
-    cluster.wait_equal().await.unwrap();
-    ledger.check(&cluster.node(0).client).await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    ledger.verify(&cluster.node(0).client).await.unwrap();
 }
 
 /// Runs a three-step credential rotation under load, and asserts that no write fails. Each step
@@ -240,8 +240,8 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
     // Some connections predate the rotation. Restart all nodes to re-establish them.
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();
-    cluster.wait_equal().await.unwrap();
-    ledger.check(&cluster.node(0).client).await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    ledger.verify(&cluster.node(0).client).await.unwrap();
 }
 
 /// Returns the number of times that node `i` has reloaded its files.
@@ -338,8 +338,8 @@ fn append_request(leader: u64, term: u64) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_does_not_allow_impersonating_node_or_leader() {
     let (mut cluster, directory) = start_with_certificates().await;
-    let [second, fourth] = ["old/n2", "old/n4"].map(|dir| directory.path().join(dir));
-    let (first, log) = (cluster.node(0).peer, cluster.node(0).log.clone());
+    let [n2_dir, n4_dir] = ["old/n2", "old/n4"].map(|dir| directory.path().join(dir));
+    let (n1_address, log) = (cluster.node(0).peer, cluster.node(0).log.clone());
     let cluster_id = cluster_id(&cluster.node(0).client).await.unwrap();
 
     // n2 cannot impersonate n3, either by name or by ID.
@@ -350,14 +350,14 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
             from,
             to: 1,
         }
-        .record()
+        .encode()
     };
     let mut other_id = handshake(2);
     // Skip the format byte, magic bytes, versions, channel and cluster ID.
     other_id[33..41].copy_from_slice(&3_u64.to_le_bytes());
     for handshake in [handshake(3), other_id] {
-        let stream = connect(first, 1, &second).await;
-        let rejection = PeerConnection::handshake(stream, &handshake, &introduction(1, 0, ""))
+        let stream = connect(n1_address, 1, &n2_dir).await;
+        let rejection = PeerConnection::handshake(stream, &handshake, &encode_introduction(1, 0, ""))
             .await
             .unwrap_err()
             .to_string();
@@ -369,7 +369,7 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
     }
 
     // Replaying a recorded connection fails.
-    let listener = TcpListener::bind((own_loopback(), 0)).await.unwrap();
+    let listener = TcpListener::bind((process_loopback(), 0)).await.unwrap();
     let relay = listener.local_addr().unwrap();
     let bootstrap_handshake = Handshake {
         channel: Channel::Bootstrap,
@@ -377,36 +377,36 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
         from: 2,
         to: 0,
     }
-    .record();
+    .encode();
     let exchange = async {
         drop(
-            PeerConnection::handshake(connect(relay, 1, &second).await, &bootstrap_handshake, &[])
+            PeerConnection::handshake(connect(relay, 1, &n2_dir).await, &bootstrap_handshake, &[])
                 .await
                 .unwrap(),
         );
     };
-    let (recorded, ()) = tokio::join!(record_connection(listener, first), exchange);
+    let (recorded, ()) = tokio::join!(record_connection(listener, n1_address), exchange);
     let rejection = "rejected a connection on the peer port";
     assert!(!std::fs::read_to_string(&log).unwrap().contains(rejection));
-    let mut intruder = TcpStream::connect(first).await.unwrap();
+    let mut intruder = TcpStream::connect(n1_address).await.unwrap();
     intruder.write_all(&recorded).await.unwrap();
     wait_for_log(&log, rejection).await;
 
     // n4 is not a member, but claims to have a newer membership and to be leader.
-    let unaffected = wait::retry(wait::ROUNDS, async |_| {
+    let unaffected = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
         cluster.leader().await?;
-        let before = terms(&cluster).await?;
-        for (i, term) in before.iter().enumerate() {
+        let terms_before = terms(&cluster).await?;
+        for (i, term) in terms_before.iter().enumerate() {
             let handshake = Handshake {
                 channel: Channel::Append,
                 cluster_id,
                 from: 4,
                 to: i as u64 + 1,
             }
-            .record();
-            let stream = connect(cluster.node(i).peer, i + 1, &fourth).await;
-            let newer = introduction(1, u64::MAX, "");
-            let mut intruder = PeerConnection::handshake(stream, &handshake, &newer).await?;
+            .encode();
+            let stream = connect(cluster.node(i).peer, i + 1, &n4_dir).await;
+            let forged_introduction = encode_introduction(1, u64::MAX, "");
+            let mut intruder = PeerConnection::handshake(stream, &handshake, &forged_introduction).await?;
             intruder.send(&append_request(4, term + 1)).await?;
             let response = intruder.receive(WAIT_TIMEOUT).await;
             ensure!(
@@ -416,8 +416,8 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
             );
         }
         ensure!(
-            terms(&cluster).await? == before,
-            "the terms changed from {before:?}"
+            terms(&cluster).await? == terms_before,
+            "the terms changed from {terms_before:?}"
         );
         Ok(())
     });
@@ -437,21 +437,21 @@ async fn sole_voter_does_not_follow_non_member() {
     let cluster_id = cluster_id(&node.client).await.unwrap();
     // Wait longer than the default leader stickiness period.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let before = terms(&cluster).await.unwrap();
+    let terms_before = terms(&cluster).await.unwrap();
     let handshake = Handshake {
         channel: Channel::Append,
         cluster_id,
         from: 4,
         to: 1,
     }
-    .record();
+    .encode();
     let stream = TcpStream::connect(node.peer).await.unwrap();
-    let newer = introduction(1, u64::MAX, "");
-    let mut intruder = PeerConnection::handshake(stream, &handshake, &newer)
+    let forged_introduction = encode_introduction(1, u64::MAX, "");
+    let mut intruder = PeerConnection::handshake(stream, &handshake, &forged_introduction)
         .await
         .unwrap();
     intruder
-        .send(&append_request(4, before[0] + 1))
+        .send(&append_request(4, terms_before[0] + 1))
         .await
         .unwrap();
     let response = intruder.receive(WAIT_TIMEOUT).await;
@@ -459,7 +459,7 @@ async fn sole_voter_does_not_follow_non_member() {
         response.is_err(),
         "the node accepted a non-member as leader: {response:?}"
     );
-    assert_eq!(terms(&cluster).await.unwrap(), before);
+    assert_eq!(terms(&cluster).await.unwrap(), terms_before);
     assert_eq!(node.client.put_key("k", "v").await, Outcome::Acknowledged);
 }
 
@@ -467,7 +467,7 @@ async fn sole_voter_does_not_follow_non_member() {
 /// plaintext peers, and the second disallows them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enables_peer_secret_by_rolling_restart() {
-    const PLAIN: &str = "--security-peer-allow-plaintext";
+    const ALLOW_PLAINTEXT_FLAG: &str = "--security-peer-allow-plaintext";
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let writes = start_writes(&cluster);
@@ -475,12 +475,12 @@ async fn enables_peer_secret_by_rolling_restart() {
         std::fs::write(secret_path(directory.path(), i), OLD_SECRET).unwrap();
         cluster.terminate(i).await.unwrap();
         cluster.add_flag(i, secret_flag(directory.path(), i));
-        cluster.add_flag(i, PLAIN);
+        cluster.add_flag(i, ALLOW_PLAINTEXT_FLAG);
         cluster.restart(i).await.unwrap();
     }
     for i in 0..3 {
         cluster.terminate(i).await.unwrap();
-        cluster.remove_flag(i, PLAIN);
+        cluster.remove_flag(i, ALLOW_PLAINTEXT_FLAG);
         cluster.restart(i).await.unwrap();
     }
     writes
@@ -488,8 +488,8 @@ async fn enables_peer_secret_by_rolling_restart() {
         .await
         .unwrap();
     let ledger = writes.stop().await.unwrap();
-    cluster.wait_equal().await.unwrap();
-    ledger.check(&cluster.node(0).client).await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    ledger.verify(&cluster.node(0).client).await.unwrap();
     let handshake = Handshake {
         channel: Channel::Bootstrap,
         cluster_id: 0,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_testing::cluster::options::Links;
+use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
 
@@ -13,7 +13,7 @@ const DELAY: Duration = Duration::from_millis(75);
 /// Reads and then writes on each running node. Reads come first because a new leader must serve
 /// them without a preceding write.
 async fn read_and_write_on_all_nodes(cluster: &Cluster, value: &str) {
-    for node in cluster.running() {
+    for node in cluster.running_nodes() {
         let read = wait::until(WAIT_TIMEOUT, "a read", async || {
             match node.client.get("v1/kv/k").await {
                 Ok(reply) if reply.status == 200 => Ok(()),
@@ -22,7 +22,7 @@ async fn read_and_write_on_all_nodes(cluster: &Cluster, value: &str) {
         });
         read.await.unwrap();
     }
-    for node in cluster.running() {
+    for node in cluster.running_nodes() {
         put_until_acknowledged(&node.client, "k", value, WAIT_TIMEOUT)
             .await
             .unwrap();
@@ -32,7 +32,7 @@ async fn read_and_write_on_all_nodes(cluster: &Cluster, value: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn works_when_round_trip_exceeds_heartbeat_interval() {
     let mut cluster = Cluster::start(Options {
-        links: Links::Simulated,
+        network: NetworkMode::Simulated,
         ..Options::default()
     })
     .await
@@ -45,7 +45,7 @@ async fn works_when_round_trip_exceeds_heartbeat_interval() {
         .iter()
         .map(|node| (node.name.clone(), DELAY))
         .collect();
-    cluster.network().unwrap().slow_down(delays);
+    cluster.network().unwrap().set_delays(delays);
     read_and_write_on_all_nodes(&cluster, "as before").await;
 
     let follower = (cluster.leader().await.unwrap() + 1) % 3;
@@ -58,5 +58,5 @@ async fn works_when_round_trip_exceeds_heartbeat_interval() {
     read_and_write_on_all_nodes(&cluster, "with another leader").await;
     cluster.restart_all().await.unwrap();
     read_and_write_on_all_nodes(&cluster, "with all").await;
-    cluster.wait_equal().await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
 }

@@ -40,7 +40,7 @@ async fn follower_catches_up_by_snapshot_under_load() {
         .unwrap();
     cluster.kill(lagging).unwrap();
     // An upper bound on the killed node's last log index.
-    let last = clients[leader]
+    let last_index = clients[leader]
         .metric("hearth_raft_last_log_index")
         .await
         .unwrap();
@@ -51,8 +51,8 @@ async fn follower_catches_up_by_snapshot_under_load() {
             for other in others {
                 let purged = clients[other].metric("hearth_raft_purged_index").await;
                 let purged = purged.map_err(|error| format!("{error:#}"))?;
-                if purged <= last {
-                    return Err(format!("purged up to {purged}, expected more than {last}"));
+                if purged <= last_index {
+                    return Err(format!("purged up to {purged}, expected more than {last_index}"));
                 }
             }
             Ok(())
@@ -75,7 +75,7 @@ async fn follower_catches_up_by_snapshot_under_load() {
     let ledger = writes.stop().await.unwrap();
     let applied = cluster.wait_converged().await.unwrap();
     println!(
-        "killed at log index {last} or earlier, caught up to {applied}, {installs} snapshots \
+        "killed at log index {last_index} or earlier, caught up to {applied}, {installs} snapshots \
          installed"
     );
     let values = local_values(&clients[lagging], &ledger).await.unwrap();
@@ -89,7 +89,7 @@ async fn follower_catches_up_by_snapshot_under_load() {
             "the replicas differ"
         );
     }
-    ledger.check(&clients[lagging]).await.unwrap();
+    ledger.verify(&clients[lagging]).await.unwrap();
 
     // The data from the snapshot is durable.
     cluster.kill(lagging).unwrap();
@@ -105,7 +105,7 @@ async fn follower_catches_up_by_snapshot_under_load() {
 async fn local_values(client: &Client, ledger: &Ledger) -> Result<Vec<Option<String>>> {
     let mut values = Vec::with_capacity(ledger.keys.len());
     for write in &ledger.keys {
-        values.push(client.key_local(&write.key).await?);
+        values.push(client.get_key_local(&write.key).await?);
     }
     Ok(values)
 }
@@ -138,7 +138,7 @@ async fn snapshot_install_is_atomic_under_kills() {
         .iter()
         .map(|node| node.client.clone())
         .collect();
-    let mut random = seed::random(7);
+    let mut random = seed::rng(7);
     let leader = cluster.leader().await.unwrap();
     let lagging = (leader + 1) % 3;
     // State hashes by log index, from all nodes.
@@ -149,10 +149,10 @@ async fn snapshot_install_is_atomic_under_kills() {
     put_all(&clients[leader], &mut hashes, |number| value(number, 0))
         .await
         .unwrap();
-    let (mut old_starts, mut new_starts, mut receiving, mut installed) = (0, 0, 0, 0);
+    let (mut old_starts, mut new_starts, mut kills_while_receiving, mut kills_after_install) = (0, 0, 0, 0);
     let (mut round, mut max_kill_delay_ms) = (0, KILL_DELAY_MS_MAX);
     cluster.wait_converged().await.unwrap();
-    let mut old = clients[lagging].state().await.unwrap();
+    let mut old_state = clients[lagging].applied_index_and_hash().await.unwrap();
     for kill in 0..KILLS {
         if kill % 3 == 0 {
             // Make the follower lag again. Its current state becomes the old state.
@@ -161,27 +161,27 @@ async fn snapshot_install_is_atomic_under_kills() {
             put_all(&clients[leader], &mut hashes, |number| value(number, round))
                 .await
                 .unwrap();
-            wait_purged(&clients[leader], old.0).await.unwrap();
+            wait_purged(&clients[leader], old_state.0).await.unwrap();
         }
         let state_dir = cluster.node(lagging).data_dir.join("state");
-        let before = bases(&state_dir);
+        let before = base_directories(&state_dir);
         cluster.spawn(lagging).unwrap();
         let started = Instant::now();
         let recovered = first_reported_state(&clients[lagging]).await.unwrap();
         let responded = Instant::now();
         // The follower may restart slightly before its previous applied index, because it learns
         // the commit index from the leader.
-        let newest = clients[leader].state().await.unwrap();
+        let leader_state = clients[leader].applied_index_and_hash().await.unwrap();
         assert!(
-            recovered.0 <= newest.0,
-            "{recovered:?} is ahead of {newest:?}"
+            recovered.0 <= leader_state.0,
+            "{recovered:?} is ahead of {leader_state:?}"
         );
-        for (index, hash) in [&recovered, &newest] {
+        for (index, hash) in [&recovered, &leader_state] {
             let before = hashes.entry(*index).or_insert_with(|| hash.clone());
             assert_eq!(before, hash, "two different states at log index {index}");
         }
-        let state_kind = if recovered.0 <= old.0 { "old" } else { "new" };
-        if recovered.0 <= old.0 {
+        let state_kind = if recovered.0 <= old_state.0 { "old" } else { "new" };
+        if recovered.0 <= old_state.0 {
             old_starts += 1
         } else {
             new_starts += 1
@@ -189,15 +189,15 @@ async fn snapshot_install_is_atomic_under_kills() {
         if kill % 3 == 2 {
             // Let this transfer finish.
             cluster.wait_ready().await.unwrap();
-            old = cluster.wait_equal().await.unwrap();
+            old_state = cluster.wait_replicas_equal().await.unwrap();
             println!("caught up in {} ms", started.elapsed().as_millis());
             continue;
         }
         // Kill at a random moment after the transfer starts. A node that has the new state needs no
         // transfer.
         let manifest = std::fs::read(state_dir.join("manifest")).unwrap();
-        let has_transfer_started = || !bases(&state_dir).is_subset(&before);
-        while recovered.0 <= old.0
+        let has_transfer_started = || !base_directories(&state_dir).is_subset(&before);
+        while recovered.0 <= old_state.0
             && !has_transfer_started()
             && responded.elapsed() < TRANSFER_START_TIMEOUT
         {
@@ -207,17 +207,17 @@ async fn snapshot_install_is_atomic_under_kills() {
             random.random_range(0..max_kill_delay_ms),
         ))
         .await;
-        let at = started.elapsed();
+        let killed_after = started.elapsed();
         cluster.kill(lagging).unwrap();
         let manifest_changed = std::fs::read(state_dir.join("manifest")).unwrap() != manifest;
         let phase = match (manifest_changed, has_transfer_started()) {
             (false, true) => {
-                receiving += 1;
+                kills_while_receiving += 1;
                 max_kill_delay_ms = (max_kill_delay_ms * 2).min(KILL_DELAY_MS_MAX);
                 "while receiving the snapshot"
             }
             (true, _) => {
-                installed += 1;
+                kills_after_install += 1;
                 // The kill came too late, so shorten the delay.
                 max_kill_delay_ms = (max_kill_delay_ms / 4).max(1);
                 "after installing the snapshot"
@@ -226,21 +226,21 @@ async fn snapshot_install_is_atomic_under_kills() {
         };
         println!(
             "kill {kill}: started with the {state_kind} state, killed after {} ms, {phase}",
-            at.as_millis()
+            killed_after.as_millis()
         );
     }
     println!(
-        "{old_starts} starts with the old state, {new_starts} with a newer state; {receiving} \
-         kills while receiving, {installed} after installing"
+        "{old_starts} starts with the old state, {new_starts} with a newer state; {kills_while_receiving} \
+         kills while receiving, {kills_after_install} after installing"
     );
     assert!(
-        old_starts > 0 && receiving > 0,
+        old_starts > 0 && kills_while_receiving > 0,
         "no kill interrupted a snapshot transfer"
     );
 
     for number in (0..KEYS).step_by(37) {
         let recovered = clients[lagging]
-            .key_local(&format!("k{number}"))
+            .get_key_local(&format!("k{number}"))
             .await
             .unwrap();
         assert!(recovered == Some(value(number, round)), "k{number}");
@@ -249,7 +249,7 @@ async fn snapshot_install_is_atomic_under_kills() {
 
 /// Returns the base directories of a state directory. A received snapshot always creates new
 /// directories with unused names.
-fn bases(dir: &Path) -> BTreeSet<OsString> {
+fn base_directories(dir: &Path) -> BTreeSet<OsString> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.path().is_dir())
@@ -273,7 +273,7 @@ async fn put_all(
         for put in puts.collect::<Vec<_>>() {
             put.await??;
         }
-        hashes.extend([client.state().await?]);
+        hashes.extend([client.applied_index_and_hash().await?]);
     }
     Ok(())
 }
@@ -296,7 +296,7 @@ async fn first_reported_state(client: &Client) -> Result<(u64, String)> {
     wait::until(
         WAIT_TIMEOUT,
         "the node responds after starting",
-        async || client.state().await.map_err(|error| format!("{error:#}")),
+        async || client.applied_index_and_hash().await.map_err(|error| format!("{error:#}")),
     )
     .await
 }

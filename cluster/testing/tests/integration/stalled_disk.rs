@@ -36,7 +36,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         .unwrap();
 
     // A follower's disk stalls. The follower reports it, and the other nodes are unaffected.
-    let unaffected = wait::retry(wait::ROUNDS, async |_| {
+    let unaffected = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % 3;
         let term = clients[leader].metric("hearth_raft_term").await?;
@@ -72,7 +72,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
 
     // The leader's disk stalls. Another node takes over, and remains leader after the disk
     // recovers.
-    let replaced = wait::retry(wait::ROUNDS, async |_| {
+    let replaced = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
         let leader = cluster.leader().await.unwrap();
         let others = [(leader + 1) % 3, (leader + 2) % 3];
         let mut frozen = cluster
@@ -83,7 +83,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
             .freeze(FREEZE_TIMEOUT)
             .unwrap();
         let started = Instant::now();
-        let next = cluster.leader_among(&others).await.unwrap();
+        let new_leader = cluster.leader_among(&others).await.unwrap();
         let failover_time = started.elapsed();
         writes
             .wait_acknowledged(&others, 1, WAIT_TIMEOUT)
@@ -122,8 +122,8 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         cluster.wait_ready().await.unwrap();
         let current_leader = cluster.leader().await?;
         ensure!(
-            current_leader == next,
-            "node {next} took over from {leader}, but the leader is now {current_leader}"
+            current_leader == new_leader,
+            "node {new_leader} took over from {leader}, but the leader is now {current_leader}"
         );
         Ok(leader)
     });
@@ -141,7 +141,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         ledger.count(Outcome::Unknown)
     );
     for client in &clients {
-        ledger.check(client).await.unwrap();
+        ledger.verify(client).await.unwrap();
     }
     let log = std::fs::read_to_string(&cluster.node(leader).log).unwrap();
     assert!(
@@ -217,7 +217,7 @@ async fn node_with_stalled_disk_still_shuts_down() {
 
     let ledger = writes.stop().await.unwrap();
     cluster.restart(0).await.unwrap();
-    ledger.check(&client).await.unwrap();
+    ledger.verify(&client).await.unwrap();
 }
 
 /// Waits until the node reports a stalled disk.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use hearth_testing::address::{free_address, own_loopback};
+use hearth_testing::address::{free_address, process_loopback};
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::node::node_arguments;
 use hearth_testing::http::Client;
@@ -18,8 +18,8 @@ use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Well below an election timeout, which shows that leadership was transferred rather than lost.
-const MAX_TRANSFER_TIME: Duration = Duration::from_millis(500);
+/// Maximum leadership transfer time. It is well below an election timeout, which shows that leadership was transferred rather than lost.
+const TRANSFER_TIME_MAX: Duration = Duration::from_millis(500);
 const TRANSFER_ATTEMPTS: usize = 5;
 
 /// The modification time of every file and directory under a path, and the contents of every file.
@@ -45,7 +45,7 @@ fn listing(path: &Path) -> Result<Listing> {
 }
 
 /// A start that must fail.
-struct BadStart<'a> {
+struct InvalidStart<'a> {
     description: &'a str,
     arguments: Vec<String>,
     code: i32,
@@ -55,7 +55,7 @@ struct BadStart<'a> {
     untouched: &'a Path,
 }
 
-impl BadStart<'_> {
+impl InvalidStart<'_> {
     async fn check(self) -> Result<()> {
         let Self {
             description,
@@ -118,7 +118,7 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
     .await
     .unwrap();
     let owner = cluster.node(0);
-    let (owned, good, own_peer) = (owner.data_dir.clone(), owner.arguments.clone(), owner.peer);
+    let (data_dir, valid_arguments, own_peer) = (owner.data_dir.clone(), owner.arguments.clone(), owner.peer);
     let empty = tempfile::tempdir().unwrap();
     let config = cluster.directory().join("unknown.toml");
     std::fs::write(&config, "name = \"n1\"\nno_such_key = 1\n").unwrap();
@@ -126,7 +126,7 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
     std::fs::write(&file, "not a directory").unwrap();
 
     // Arguments for a single node `name` in `dir`, with unused addresses.
-    let fresh = |name: &str, dir: &Path| {
+    let single_node_arguments = |name: &str, dir: &Path| {
         let (http, peer) = (free_address().unwrap(), free_address().unwrap());
         node_arguments(name, dir, http, peer, &format!("{name}={peer}"))
     };
@@ -134,20 +134,20 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
     // Start while the directory's owner is running. Pause the owner, so that it cannot modify the
     // directory itself.
     cluster.pause(0).unwrap();
-    let in_use = BadStart {
+    let in_use = InvalidStart {
         description: "data directory in use",
-        arguments: fresh("n1", &owned),
+        arguments: single_node_arguments("n1", &data_dir),
         code: 1,
-        expected_in_stderr: to_strings(&[&owned.display().to_string()]),
-        untouched: &owned,
+        expected_in_stderr: to_strings(&[&data_dir.display().to_string()]),
+        untouched: &data_dir,
     };
     in_use.check().await.unwrap();
     cluster.resume(0).unwrap();
     assert_eq!(cluster.terminate(0).await.unwrap().code(), Some(0));
 
-    let held = TcpListener::bind((own_loopback(), 0)).unwrap();
-    let taken = held.local_addr().unwrap().to_string();
-    let others = Cluster::start(Options {
+    let listener = TcpListener::bind((process_loopback(), 0)).unwrap();
+    let address_in_use = listener.local_addr().unwrap().to_string();
+    let other_cluster = Cluster::start(Options {
         nodes: 1,
         ..Options::default()
     })
@@ -155,26 +155,26 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
     .unwrap();
     let foreign = format!(
         "n1={own_peer},n2={},n3={}",
-        others.node(0).peer,
+        other_cluster.node(0).peer,
         free_address().unwrap()
     );
-    let owned_path = owned.display().to_string();
+    let data_dir_text = data_dir.display().to_string();
     let table = [
-        BadStart {
+        InvalidStart {
             description: "unknown flag",
-            arguments: with_extra(good.clone(), &["--no-such-flag"]),
+            arguments: with_extra(valid_arguments.clone(), &["--no-such-flag"]),
             code: 2,
             expected_in_stderr: to_strings(&["--no-such-flag"]),
-            untouched: &owned,
+            untouched: &data_dir,
         },
-        BadStart {
+        InvalidStart {
             description: "flag without its value",
-            arguments: with_extra(fresh("n1", empty.path()), &["--log-level"]),
+            arguments: with_extra(single_node_arguments("n1", empty.path()), &["--log-level"]),
             code: 2,
             expected_in_stderr: to_strings(&["--log-level"]),
             untouched: empty.path(),
         },
-        BadStart {
+        InvalidStart {
             description: "invalid address",
             arguments: to_strings(&[
                 "--data-dir",
@@ -186,71 +186,71 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
             expected_in_stderr: to_strings(&["nowhere"]),
             untouched: empty.path(),
         },
-        BadStart {
+        InvalidStart {
             description: "unknown key in the file",
-            arguments: with_extra(good.clone(), &["--config", &config.display().to_string()]),
+            arguments: with_extra(valid_arguments.clone(), &["--config", &config.display().to_string()]),
             code: 2,
             expected_in_stderr: to_strings(&["no_such_key", "unknown.toml"]),
-            untouched: &owned,
+            untouched: &data_dir,
         },
-        BadStart {
+        InvalidStart {
             description: "HTTP port in use, new directory",
-            arguments: with_overrides(&fresh("n1", empty.path()), &[("--http-listen", &taken)]),
+            arguments: with_overrides(&single_node_arguments("n1", empty.path()), &[("--http-listen", &address_in_use)]),
             code: 1,
-            expected_in_stderr: to_strings(&[&taken]),
+            expected_in_stderr: to_strings(&[&address_in_use]),
             untouched: empty.path(),
         },
-        BadStart {
+        InvalidStart {
             description: "HTTP port in use",
-            arguments: with_overrides(&good, &[("--http-listen", &taken)]),
+            arguments: with_overrides(&valid_arguments, &[("--http-listen", &address_in_use)]),
             code: 1,
-            expected_in_stderr: to_strings(&[&taken]),
-            untouched: &owned,
+            expected_in_stderr: to_strings(&[&address_in_use]),
+            untouched: &data_dir,
         },
-        BadStart {
+        InvalidStart {
             description: "peer port in use",
             arguments: with_overrides(
-                &good,
+                &valid_arguments,
                 &[
-                    ("--peer-listen", &taken),
+                    ("--peer-listen", &address_in_use),
                     ("--peer-advertise", &own_peer.to_string()),
                 ],
             ),
             code: 1,
-            expected_in_stderr: to_strings(&[&taken]),
-            untouched: &owned,
+            expected_in_stderr: to_strings(&[&address_in_use]),
+            untouched: &data_dir,
         },
-        BadStart {
+        InvalidStart {
             description: "directory of another node",
-            arguments: fresh("other", &owned),
+            arguments: single_node_arguments("other", &data_dir),
             code: 1,
-            expected_in_stderr: to_strings(&[&owned_path, "n1", "other"]),
-            untouched: &owned,
+            expected_in_stderr: to_strings(&[&data_dir_text, "n1", "other"]),
+            untouched: &data_dir,
         },
-        BadStart {
+        InvalidStart {
             description: "directory of another cluster",
-            arguments: with_overrides(&good, &[("--initial-cluster", &foreign)]),
+            arguments: with_overrides(&valid_arguments, &[("--initial-cluster", &foreign)]),
             code: 1,
-            expected_in_stderr: to_strings(&[&owned_path, "cluster"]),
-            untouched: &owned,
+            expected_in_stderr: to_strings(&[&data_dir_text, "cluster"]),
+            untouched: &data_dir,
         },
-        BadStart {
+        InvalidStart {
             description: "a file instead of the directory",
-            arguments: fresh("n1", &file),
+            arguments: single_node_arguments("n1", &file),
             code: 1,
             expected_in_stderr: to_strings(&[&file.display().to_string()]),
             untouched: cluster.directory(),
         },
-        BadStart {
+        InvalidStart {
             description: "a directory that cannot be created",
-            arguments: fresh("n1", Path::new("/proc/hearth")),
+            arguments: single_node_arguments("n1", Path::new("/proc/hearth")),
             code: 1,
             expected_in_stderr: to_strings(&["/proc/hearth"]),
             untouched: empty.path(),
         },
     ];
-    for bad in table {
-        bad.check().await.unwrap();
+    for case in table {
+        case.check().await.unwrap();
     }
 
     // The owner still starts after all these attempts.
@@ -262,7 +262,7 @@ fn with_overrides(arguments: &[String], overrides: &[(&str, &str)]) -> Vec<Strin
     let mut arguments = arguments.to_vec();
     for (flag, value) in overrides {
         match arguments.iter().position(|argument| argument == flag) {
-            Some(at) => arguments[at + 1] = (*value).to_owned(),
+            Some(index) => arguments[index + 1] = (*value).to_owned(),
             None => arguments.extend([(*flag).to_owned(), (*value).to_owned()]),
         }
     }
@@ -273,10 +273,10 @@ fn with_overrides(arguments: &[String], overrides: &[(&str, &str)]) -> Vec<Strin
 async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
     // The harness lists the members in a different order for each node.
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let formed = cluster_ids(&cluster).await.unwrap();
+    let initial_ids = cluster_ids(&cluster).await.unwrap();
     assert!(
-        formed.iter().all(|id| *id == formed[0]),
-        "more than one cluster: {formed:?}"
+        initial_ids.iter().all(|id| *id == initial_ids[0]),
+        "more than one cluster: {initial_ids:?}"
     );
     // The first members connect to nodes that are still joining, which must not be logged as a
     // rejection.
@@ -305,7 +305,7 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
         assert_eq!(cluster.wait_stopped(leader).await.unwrap().code(), Some(0));
         cluster.restart(leader).await.unwrap();
         ensure!(
-            transfer_time < MAX_TRANSFER_TIME,
+            transfer_time < TRANSFER_TIME_MAX,
             "a new leader took {transfer_time:?} after SIGTERM"
         );
         Ok(transfer_time)
@@ -317,7 +317,7 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
 
     // When all nodes stop at once, the leader has no transfer target and must not wait for one.
     // Retry, because the machine may stall before every node has received the signal.
-    let at_once = wait::retry(wait::ROUNDS, async |_| {
+    let simultaneous_shutdown = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
         let logs = cluster
             .nodes()
             .iter()
@@ -326,7 +326,7 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
         for node in cluster.nodes() {
             node.process().unwrap().signal(Signal::TERM).unwrap();
         }
-        let mut waited = Vec::new();
+        let mut transfer_timeouts = Vec::new();
         for (i, before) in before.into_iter().enumerate() {
             assert_eq!(
                 cluster.wait_stopped(i).await.unwrap().code(),
@@ -340,20 +340,20 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
                 .filter(|line| line.contains(" ERROR "))
                 .collect();
             assert!(errors.is_empty(), "n{}: {errors:#?}", i + 1);
-            let stop = log.lines().skip(before);
-            waited.extend(
-                stop.filter(|line| line.contains("transfer did not complete"))
+            let shutdown_lines = log.lines().skip(before);
+            transfer_timeouts.extend(
+                shutdown_lines.filter(|line| line.contains("transfer did not complete"))
                     .map(str::to_owned),
             );
         }
         cluster.restart_all().await.unwrap();
-        ensure!(waited.is_empty(), "{waited:#?}");
+        ensure!(transfer_timeouts.is_empty(), "{transfer_timeouts:#?}");
         Ok(())
     });
-    at_once.await.unwrap();
+    simultaneous_shutdown.await.unwrap();
     assert_eq!(
         cluster_ids(&cluster).await.unwrap(),
-        formed,
+        initial_ids,
         "the cluster ID changed after a restart"
     );
 }
@@ -444,7 +444,7 @@ async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
     cluster.kill_all().unwrap();
 
     // n2 and an empty n3 would form a majority that does not have the key.
-    cluster.wipe(2).unwrap();
+    cluster.wipe_data_dir(2).unwrap();
     for i in 0..3 {
         cluster.spawn(i).unwrap();
     }
@@ -454,12 +454,12 @@ async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
     }
     cluster.wait_ready().await.unwrap();
     assert_eq!(
-        cluster.node(1).client.key("kept").await.unwrap().as_deref(),
+        cluster.node(1).client.get_key("kept").await.unwrap().as_deref(),
         Some("value")
     );
 
     cluster.kill(0).unwrap();
-    cluster.wipe(0).unwrap();
+    cluster.wipe_data_dir(0).unwrap();
     cluster.spawn(0).unwrap();
     let error = fatal_error(&mut cluster, 0).await.unwrap();
     assert!(
@@ -475,7 +475,7 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster_with_empty_node() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     cluster.kill_all().unwrap();
     for i in [0, 2] {
-        cluster.wipe(i).unwrap();
+        cluster.wipe_data_dir(i).unwrap();
         cluster.spawn(i).unwrap();
     }
     // The two empty nodes are a majority, but must wait for n2, which knows the existing cluster.

@@ -1,4 +1,4 @@
-//! Streams and lock waits survive every accepted write, and end when their node is stale.
+//! Streams and lock waits stay open regardless of the writes applied, and end when their node becomes stale.
 
 use std::time::Duration;
 
@@ -12,19 +12,19 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::fixture::{
-    FOREVER, ThreeNodes, WAIT_TIMEOUT, assert_error, next_event, one_node, until,
+    LONG_LOCK_WAIT, ThreeNodes, WAIT_TIMEOUT, assert_error, next_event, start_single_node, wait_until,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_expires_while_watch_history_overflows() {
-    let (_cluster, admin) = one_node(&["--watch-history-events=1"]).await;
-    let dead = admin.ok("POST /v1/sessions?ttl=2s", "").await["session"].clone();
-    until("the session expires", async || {
+    let (_cluster, admin) = start_single_node(&["--watch-history-events=1"]).await;
+    let session = admin.send_ok("POST /v1/sessions?ttl=2s", "").await["session"].clone();
+    wait_until("the session expires", async || {
         // Concurrent writes are applied in one batch, which the history cannot hold.
-        join_all((0..12).map(|_| admin.session())).await;
+        join_all((0..12).map(|_| admin.open_session())).await;
         sleep(Duration::from_millis(200)).await;
         admin
-            .send(&format!("GET /v1/sessions/{dead}"), &[], "")
+            .send(&format!("GET /v1/sessions/{session}"), &[], "")
             .await
             .status
             == 404
@@ -41,10 +41,10 @@ async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
         follower,
         follower_index,
     } = ThreeNodes::start(&flags).await;
-    let holder = leader.acquire("job").await;
-    let (waiter, wait) = follower.enqueue("job", FOREVER).await;
+    let holder = leader.acquire_lock("job").await;
+    let (waiter, wait) = follower.spawn_lock_wait("job", LONG_LOCK_WAIT).await;
     let mut watch = follower.client.watch("config", "").await.unwrap();
-    let mut election = follower.observe("job").await;
+    let mut election = follower.observe_election("job").await;
     // The follower applies these writes together when it catches up.
     cluster.block_replication(&[follower_index]).unwrap();
     let (burst, release) = (
@@ -52,7 +52,7 @@ async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
         format!("DELETE /v1/locks/job?session={holder}"),
     );
     for line in [&burst[..], &[&release], &burst].concat() {
-        leader.ok(line, "").await;
+        leader.send_ok(line, "").await;
     }
     cluster.block_replication(&[]).unwrap();
     for _ in 0..16 {
@@ -67,7 +67,7 @@ async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
 async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
     const KEYS_MAX: usize = 100_000;
     const ATTEMPTS: u64 = 10;
-    let (_cluster, admin) = one_node(&[]).await;
+    let (_cluster, admin) = start_single_node(&[]).await;
     for batch in 0..KEYS_MAX / 1000 {
         let put = |i| json!({ "op": "put", "key": format!("bulk/{batch}/{i}"), "text": "" });
         let operations: Vec<_> = (0..1000).map(put).collect();
@@ -79,7 +79,7 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
             200
         );
     }
-    admin.ok("PUT /v1/kv/bulk/extra", "").await;
+    admin.send_ok("PUT /v1/kv/bulk/extra", "").await;
     let before = admin.revision().await;
     for _ in 0..ATTEMPTS {
         assert_error(
@@ -90,20 +90,20 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
     }
     let proposed = admin.revision().await - before;
 
-    admin.ok("DELETE /v1/kv/bulk/extra", "").await;
-    let mut inside = admin.client.watch("bulk/", "").await.unwrap();
-    let mut outside = admin.client.watch("other", "").await.unwrap();
+    admin.send_ok("DELETE /v1/kv/bulk/extra", "").await;
+    let mut prefix_watch = admin.client.watch("bulk/", "").await.unwrap();
+    let mut other_watch = admin.client.watch("other", "").await.unwrap();
     let delete = admin.spawn("DELETE /v1/kv?prefix=bulk/", "");
     let mut delivered = 0;
     while delivered < KEYS_MAX {
         if delivered % 5000 == 0 {
-            let written = admin.ok("PUT /v1/kv/other", "").await;
+            let written = admin.send_ok("PUT /v1/kv/other", "").await;
             assert_eq!(
-                next_event(&mut outside).await.data["revision"],
+                next_event(&mut other_watch).await.data["revision"],
                 written["revision"]
             );
         }
-        if next_event(&mut inside).await.kind != "delete" {
+        if next_event(&mut prefix_watch).await.kind != "delete" {
             break;
         }
         delivered += 1;
@@ -115,20 +115,20 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
         "{ATTEMPTS} rejected deletes added {proposed} entries; {delivered} of {KEYS_MAX} events \
          arrived"
     );
-    admin.ok("PUT /v1/kv/bulk/extra", "").await;
-    assert_eq!(next_event(&mut inside).await.kind, "put");
+    admin.send_ok("PUT /v1/kv/bulk/extra", "").await;
+    assert_eq!(next_event(&mut prefix_watch).await.kind, "put");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_node_closes_streams_and_waits() {
-    streams_end_after(async |cluster, node| cluster.partition(&[node]).unwrap()).await;
+    assert_streams_end_after(async |cluster, node| cluster.partition(&[node]).unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_closes_streams_and_waits() {
-    streams_end_after(async |cluster, node| {
+    assert_streams_end_after(async |cluster, node| {
         let others = [1, 2].map(|offset| cluster.node((node + offset) % 3));
-        membership::remove(&others, &cluster.node(node).name, Some("even-voters"))
+        membership::remove_member(&others, &cluster.node(node).name, Some("even-voters"))
             .await
             .unwrap();
         membership::wait_removed(cluster.node(node), WAIT_TIMEOUT)
@@ -138,7 +138,7 @@ async fn removed_node_closes_streams_and_waits() {
     .await;
 }
 
-async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
+async fn assert_streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
     let flags = [
         "--raft-election-timeout-min=2s",
         "--raft-election-timeout-max=3s",
@@ -150,11 +150,11 @@ async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
         follower,
         follower_index,
     } = ThreeNodes::start(&flags).await;
-    let holder = leader.acquire("job").await;
-    let (waiter, wait) = follower.enqueue("job", FOREVER).await;
+    let holder = leader.acquire_lock("job").await;
+    let (waiter, wait) = follower.spawn_lock_wait("job", LONG_LOCK_WAIT).await;
     let streams = [
         follower.client.watch("quiet", "").await.unwrap(),
-        follower.observe("job").await,
+        follower.observe_election("job").await,
     ];
     let mut endpoints = cluster.endpoints();
     endpoints.rotate_left(follower_index);
@@ -163,15 +163,15 @@ async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
         ..Options::default()
     };
     let client = Client::new(endpoints, options).unwrap();
-    let mut resuming = client.watch(WatchOptions::default());
+    let mut resumable_watch = client.watch(WatchOptions::default());
     assert!(matches!(
-        resuming.next().await.unwrap(),
+        resumable_watch.next().await.unwrap(),
         WatchUpdate::Opened { .. }
     ));
 
     let revision = follower.revision().await;
     fault(&cluster, follower_index).await;
-    leader.ok("PUT /v1/kv/missed", "").await;
+    leader.send_ok("PUT /v1/kv/missed", "").await;
     for mut stream in streams {
         let last = next_event(&mut stream).await;
         assert!(
@@ -180,7 +180,7 @@ async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
                 && last.data["retryable"] == true,
             "{last:?}"
         );
-        assert_eq!(stream.next().await.unwrap(), None);
+        assert_eq!(stream.next_event().await.unwrap(), None);
     }
     let reply = wait.await.unwrap();
     assert_error(&reply, 503, "wait_interrupted");
@@ -188,17 +188,17 @@ async fn streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
 
     let resumed = async {
         loop {
-            if let WatchUpdate::Event(event) = resuming.next().await.unwrap() {
+            if let WatchUpdate::Event(event) = resumable_watch.next().await.unwrap() {
                 return event;
             }
         }
     };
     assert_eq!(timeout(WAIT_TIMEOUT, resumed).await.unwrap().key, "missed");
     leader
-        .ok(&format!("DELETE /v1/locks/job?session={holder}"), "")
+        .send_ok(&format!("DELETE /v1/locks/job?session={holder}"), "")
         .await;
     leader
-        .ok(&format!("PUT /v1/locks/job?session={waiter}"), "")
+        .send_ok(&format!("PUT /v1/locks/job?session={waiter}"), "")
         .await;
     assert_error(
         &follower

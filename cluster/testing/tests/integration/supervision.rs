@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Starts a child and a daemon that ignore SIGTERM, and records all process IDs in `pids`.
-const TREE: &str = r#"
+const PROCESS_TREE_SCRIPT: &str = r#"
 trap '' TERM
 sleep 300 &
 daemon=$(setsid sh -c 'sleep 300 >/dev/null & echo $!')
@@ -30,7 +30,7 @@ echo $PPID >supervisor
 echo $$ $! $daemon >pids
 "#;
 /// Fails if a process in `pids` exists.
-const NO_OVERLAP: &str = "for pid in $(cat pids); do ! kill -0 $pid || exit 1; done";
+const NO_OVERLAP_SCRIPT: &str = "for pid in $(cat pids); do ! kill -0 $pid || exit 1; done";
 
 /// One node, and shell scripts that run in its directory.
 struct Fixture {
@@ -95,8 +95,8 @@ impl Fixture {
 
     async fn spawn_tree(&self, arguments: &str) -> Child {
         fs::write(self.path("pids"), "").unwrap();
-        let child = self.spawn(arguments, &format!("{TREE} wait"));
-        assert_eq!(self.pids("pids").await.len(), 3);
+        let child = self.spawn(arguments, &format!("{PROCESS_TREE_SCRIPT} wait"));
+        assert_eq!(self.wait_for_pids("pids").await.len(), 3);
         child
     }
 
@@ -138,7 +138,7 @@ impl Fixture {
     }
 
     /// Waits until a file contains `expected`, and returns its contents.
-    async fn read(&self, name: &str, expected: &str) -> String {
+    async fn wait_for_file(&self, name: &str, expected: &str) -> String {
         let read = async || {
             let text = fs::read_to_string(self.path(name)).map_err(|error| error.to_string())?;
             if text.contains(expected) {
@@ -152,35 +152,35 @@ impl Fixture {
             .unwrap()
     }
 
-    async fn pids(&self, name: &str) -> Vec<Pid> {
-        let text = self.read(name, "\n").await;
+    async fn wait_for_pids(&self, name: &str) -> Vec<Pid> {
+        let text = self.wait_for_file(name, "\n").await;
         text.split_whitespace()
             .map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap())
             .collect()
     }
 
     async fn assert_no_process_left(&self) {
-        for pid in self.pids("pids").await {
+        for pid in self.wait_for_pids("pids").await {
             assert!(test_kill_process(pid).is_err(), "{pid:?} is still running");
         }
     }
 
-    async fn assert_next_holder_is_alone(&self) {
+    async fn assert_no_overlap_with_next_holder(&self) {
         assert!(
-            wait_for_exit(self.spawn("lock job --ttl 5m", NO_OVERLAP))
+            wait_for_exit(self.spawn("lock job --ttl 5m", NO_OVERLAP_SCRIPT))
                 .await
                 .success()
         );
     }
 
-    /// Acquires a permit of the lock `job`, and returns the session.
+    /// Acquires a permit of the lock `job`, and returns the session ID.
     async fn acquire_permit(&self, permits: u32) -> u64 {
-        let new = NewSession {
+        let new_session = NewSession {
             ttl: WAIT_TIMEOUT * 10,
             name: String::new(),
         };
         let (session, lock_request) = (
-            self.client.open_session(&new).await.unwrap(),
+            self.client.open_session(&new_session).await.unwrap(),
             LockRequest {
                 permits,
                 value: None,
@@ -194,12 +194,12 @@ impl Fixture {
         session
     }
 
-    /// Returns the session of the first waiter for `job`, once there is one.
-    async fn waiter(&self) -> u64 {
+    /// Waits until `job` has a waiter, and returns the first waiter's session ID.
+    async fn wait_for_waiter(&self) -> u64 {
         let first = async || {
             let lock = self
                 .client
-                .lock("job")
+                .get_lock("job")
                 .await
                 .map_err(|error| error.to_string())?;
             lock.waiting
@@ -226,7 +226,7 @@ async fn no_descendant_survives_sigkill_of_hearth_or_its_group() {
     for kill in [kill_process, kill_process_group] {
         let holder = fixture.spawn_tree("lock job --ttl 8s --grace 0").await;
         kill(pid(&holder), Signal::KILL).unwrap();
-        fixture.assert_next_holder_is_alone().await;
+        fixture.assert_no_overlap_with_next_holder().await;
     }
 }
 
@@ -236,7 +236,7 @@ async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period()
     let fixture = Fixture::start().await;
     let arguments = "lock job --ttl 5m --grace 100ms";
     assert_eq!(
-        wait_for_exit(fixture.spawn(arguments, &format!("{TREE} exit 7")))
+        wait_for_exit(fixture.spawn(arguments, &format!("{PROCESS_TREE_SCRIPT} exit 7")))
             .await
             .code(),
         Some(7)
@@ -244,7 +244,7 @@ async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period()
     fixture.assert_no_process_left().await;
 
     let holder = fixture.spawn_tree(arguments).await;
-    kill_process(fixture.pids("supervisor").await[0], Signal::KILL).unwrap();
+    kill_process(fixture.wait_for_pids("supervisor").await[0], Signal::KILL).unwrap();
     assert_eq!(wait_for_exit(holder).await.code(), Some(1));
     fixture.assert_no_process_left().await;
 
@@ -264,7 +264,7 @@ async fn no_descendant_survives_suspended_hearth() {
         .spawn_tree("elect job here --ttl 12s --grace 0")
         .await;
     kill_process(pid(&holder), Signal::STOP).unwrap();
-    fixture.assert_next_holder_is_alone().await;
+    fixture.assert_no_overlap_with_next_holder().await;
     kill_process(pid(&holder), Signal::CONT).unwrap();
     assert_eq!(wait_for_exit(holder).await.code(), Some(75));
 }
@@ -283,7 +283,7 @@ async fn long_grace_period_does_not_outlast_session() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
 async fn no_descendant_survives_external_release() {
     let fixture = Fixture::start().await;
-    for (permits, end_session) in [(1, false), (1, true), (2, false)] {
+    for (permits, close_session) in [(1, false), (1, true), (2, false)] {
         if permits > 1 {
             fixture.acquire_permit(permits).await;
         }
@@ -292,14 +292,14 @@ async fn no_descendant_survives_external_release() {
             .await;
         let session = fixture
             .client
-            .lock("job")
+            .get_lock("job")
             .await
             .unwrap()
             .holders
             .last()
             .unwrap()
             .session;
-        let released = match end_session {
+        let released = match close_session {
             true => fixture.client.close_session(session).await,
             false => fixture.client.release_lock("job", session).await,
         };
@@ -322,7 +322,7 @@ async fn signals_terminate_script_and_its_child() {
         fs::write(fixture.path("pids"), "").unwrap();
         let job = "sh -c 'echo $$ $PPID >pids; exec sleep 300'; exit $?";
         let holder = fixture.spawn(&format!("lock job{} --ttl 5m", signal.as_raw()), job);
-        fixture.pids("pids").await;
+        fixture.wait_for_pids("pids").await;
         kill_process(pid(&holder), signal).unwrap();
         let status = wait_for_exit(holder).await;
         assert_eq!(
@@ -340,14 +340,14 @@ async fn command_that_handles_or_ignores_signal_keeps_lock() {
         echo ready >log; while :; do sleep 1; done";
     let script = r#"trap '' HUP; exec "$CLI" lock job -q --ttl 5m -- sh -c "$JOB" 2>stderr"#;
     let holder = fixture.shell(script).env("JOB", job).spawn().unwrap();
-    fixture.read("log", "ready").await;
+    fixture.wait_for_file("log", "ready").await;
     kill_process(pid(&holder), Signal::HUP).unwrap();
     kill_process(pid(&holder), Signal::USR1).unwrap();
-    fixture.read("log", "reload").await;
-    assert_eq!(fixture.client.lock("job").await.unwrap().holders.len(), 1);
+    fixture.wait_for_file("log", "reload").await;
+    assert_eq!(fixture.client.get_lock("job").await.unwrap().holders.len(), 1);
     kill_process(pid(&holder), Signal::TERM).unwrap();
     assert_eq!(wait_for_exit(holder).await.code(), Some(9));
-    assert_eq!(fixture.client.sessions().await.unwrap(), []);
+    assert_eq!(fixture.client.list_sessions().await.unwrap(), []);
 }
 
 #[tokio::test]
@@ -362,16 +362,16 @@ async fn command_reads_terminal_and_receives_ctrl_c_once() {
     let (holder, mut keyboard) =
         fixture.spawn_on_terminal(r#"exec "$CLI" lock job --ttl 5m -- sh -c "$JOB""#, job);
     keyboard.write_all(b"typed\n").unwrap();
-    fixture.read("log", "typed").await;
+    fixture.wait_for_file("log", "typed").await;
     // Suspend `hearth`, because a duplicate signal that arrived immediately could coalesce with the
     // original.
     kill_process(pid(&holder), Signal::STOP).unwrap();
     keyboard.write_all(b"\x03").unwrap();
-    fixture.read("log", "interrupt").await;
+    fixture.wait_for_file("log", "interrupt").await;
     kill_process(pid(&holder), Signal::CONT).unwrap();
     kill_process(pid(&holder), Signal::ALARM).unwrap();
     assert_eq!(wait_for_exit(holder).await.code(), Some(5));
-    assert_eq!(fixture.read("log", "").await, "typed\ninterrupt\n");
+    assert_eq!(fixture.wait_for_file("log", "").await, "typed\ninterrupt\n");
 }
 
 #[tokio::test]
@@ -391,11 +391,11 @@ async fn ctrl_z_suspends_the_command_until_its_session_expires() {
         );
         let (shell, mut keyboard) =
             fixture.spawn_on_terminal(&script, "echo $$ >pids; read code; exit $code");
-        fixture.pids("pids").await;
+        fixture.wait_for_pids("pids").await;
         keyboard.write_all(b"\x1a").unwrap();
-        fixture.read("suspended", ttl).await;
+        fixture.wait_for_file("suspended", ttl).await;
         if expires {
-            fixture.assert_next_holder_is_alone().await;
+            fixture.assert_no_overlap_with_next_holder().await;
         }
         fs::write(fixture.path(&format!("resume-{ttl}")), "").unwrap();
         keyboard.write_all(b"6\n").unwrap();
@@ -411,8 +411,8 @@ async fn slow_first_endpoint_does_not_stop_command() {
     let fixture = Fixture::start().await;
     // Each endpoint that never responds costs two seconds. Together they use up three quarters of
     // the TTL.
-    let silent = [(); 4].map(|()| address::listener().unwrap());
-    let endpoints = silent
+    let unresponsive_listeners = [(); 4].map(|()| address::listener().unwrap());
+    let endpoints = unresponsive_listeners
         .each_ref()
         .map(|listener| listener.local_addr().unwrap().to_string())
         .join(",");
@@ -428,21 +428,21 @@ async fn standby_survives_outage_and_session_loss() {
     let mut fixture = Fixture::start().await;
     let holder = fixture.acquire_permit(1).await;
     let standby = fixture.spawn("elect job standby --ttl 8s", "true");
-    fixture.waiter().await;
+    fixture.wait_for_waiter().await;
     fixture.cluster.kill(0).unwrap();
-    fixture.read("stderr", "still waiting").await;
+    fixture.wait_for_file("stderr", "still waiting").await;
     fixture.cluster.restart(0).await.unwrap();
     fixture
         .client
-        .close_session(fixture.waiter().await)
+        .close_session(fixture.wait_for_waiter().await)
         .await
         .unwrap();
     fixture
         .client
-        .release_lock("job", fixture.waiter().await)
+        .release_lock("job", fixture.wait_for_waiter().await)
         .await
         .unwrap();
-    fixture.waiter().await;
+    fixture.wait_for_waiter().await;
     fixture.client.close_session(holder).await.unwrap();
     assert!(wait_for_exit(standby).await.success());
 }
@@ -489,8 +489,8 @@ async fn waiter_reports_process_and_host_and_exits_on_sigint() {
         "é".repeat(200)
     );
     let waiter = fixture.shell(&script).spawn().unwrap();
-    fixture.waiter().await;
-    let name = fixture.client.sessions().await.unwrap().pop().unwrap().name;
+    fixture.wait_for_waiter().await;
+    let name = fixture.client.list_sessions().await.unwrap().pop().unwrap().name;
     let host = rustix::system::uname()
         .nodename()
         .to_string_lossy()
@@ -507,7 +507,7 @@ async fn waiter_reports_process_and_host_and_exits_on_sigint() {
 async fn every_write_honours_the_fence() {
     let fixture = Fixture::start().await;
     fixture.acquire_permit(1).await;
-    let token = fixture.client.lock("job").await.unwrap().holders[0].token;
+    let token = fixture.client.get_lock("job").await.unwrap().holders[0].token;
     fs::write(fixture.path("txn"), r#"{"then":[{"op":"add","key":"k1"}]}"#).unwrap();
     fs::write(fixture.path("lines"), r#"{"key":"k2","value":"v"}"#).unwrap();
     for write in [
@@ -559,7 +559,7 @@ async fn transactions_and_batches_attach_keys_to_sessions() {
         .batch(&[Operation::put("b", "").session(session)], None)
         .await
         .unwrap();
-    assert_eq!(fixture.client.sessions().await.unwrap()[0].keys, 2);
+    assert_eq!(fixture.client.list_sessions().await.unwrap()[0].keys, 2);
 }
 
 #[tokio::test]
@@ -571,5 +571,5 @@ async fn descendants_may_finish_after_a_normal_exit() {
         "(sleep 1; echo $$ >flushed) & exit 0",
     );
     assert!(wait_for_exit(holder).await.success());
-    assert_eq!(fixture.pids("flushed").await.len(), 1);
+    assert_eq!(fixture.wait_for_pids("flushed").await.len(), 1);
 }

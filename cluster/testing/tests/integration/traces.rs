@@ -10,7 +10,7 @@ use hyper::Method;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
+const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 const OPENMETRICS: (&str, &str) = (
     "accept",
     "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;q=0.2",
@@ -18,7 +18,7 @@ const OPENMETRICS: (&str, &str) = (
 
 async fn start(nodes: usize, collector: &Collector, percent: &str) -> Result<Cluster> {
     let mut flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
-    flags.extend([collector.flag(), format!("--trace-percent={percent}")]);
+    flags.extend([collector.trace_endpoint_flag(), format!("--trace-percent={percent}")]);
     Cluster::start(Options {
         nodes,
         flags,
@@ -28,7 +28,7 @@ async fn start(nodes: usize, collector: &Collector, percent: &str) -> Result<Clu
 }
 
 /// Waits for spans with exactly these names.
-async fn spans(collector: &Collector, trace: &str, names: &[&str]) -> Result<Vec<Span>> {
+async fn wait_for_spans(collector: &Collector, trace: &str, names: &[&str]) -> Result<Vec<Span>> {
     wait::until(WAIT_TIMEOUT, "all spans of a trace", async || {
         let spans = collector.spans(Some(trace));
         let mut found: Vec<&str> = spans.iter().map(|span| span.name.as_str()).collect();
@@ -56,7 +56,7 @@ async fn traces_write_from_follower_to_leader_disk() {
         .await
         .unwrap();
     assert_eq!(untraced.header("traceresponse"), "");
-    let traceparent = format!("00-{TRACE}-b7ad6b7169203331-01");
+    let traceparent = format!("00-{TRACE_ID}-b7ad6b7169203331-01");
     let headers = [
         ("traceparent", traceparent.as_str()),
         ("x-request-id", "r-1"),
@@ -69,7 +69,7 @@ async fn traces_write_from_follower_to_leader_disk() {
     assert!(
         written
             .header("traceresponse")
-            .starts_with(&format!("00-{TRACE}-")),
+            .starts_with(&format!("00-{TRACE_ID}-")),
         "{:?}",
         written.headers
     );
@@ -85,7 +85,7 @@ async fn traces_write_from_follower_to_leader_disk() {
         "respond",
         "wait for batch",
     ];
-    let spans = spans(&collector, TRACE, &names).await.unwrap();
+    let spans = wait_for_spans(&collector, TRACE_ID, &names).await.unwrap();
     let span = |name: &str| spans.iter().find(|span| span.name == name).unwrap();
     for (child, parent, node, kind) in [
         ("forward", route, follower, SpanKind::Client),
@@ -134,7 +134,7 @@ async fn traces_write_from_follower_to_leader_disk() {
             .starts_with("application/openmetrics-text")
     );
     let text = metrics.text();
-    let exemplar = text.lines().find(|line| line.contains(TRACE)).expect(&text);
+    let exemplar = text.lines().find(|line| line.contains(TRACE_ID)).expect(&text);
     assert!(
         exemplar.starts_with("hearth_http_request_duration_seconds_bucket{"),
         "{exemplar}"

@@ -20,9 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 struct ExpiringKey {
     key: String,
     /// Send time plus the TTL. The key must not expire earlier.
-    earliest: Instant,
+    earliest_expiry: Instant,
     /// Acknowledgement time plus the TTL. The key should expire by then.
-    due: Instant,
+    deadline: Instant,
 }
 
 /// Puts a new key with an idempotency key. Its TTL starts between the first attempt and the
@@ -50,15 +50,15 @@ async fn put(client: &Client, key: &str, ttl: Duration) -> ExpiringKey {
     .unwrap();
     ExpiringKey {
         key: key.to_owned(),
-        earliest: sent + ttl,
-        due: Instant::now() + ttl,
+        earliest_expiry: sent + ttl,
+        deadline: Instant::now() + ttl,
     }
 }
 
 /// Reads a key, retrying until there is a leader.
 async fn read_key(client: &Client, key: &str) -> Option<String> {
     let found = wait::until(READY_TIMEOUT, "a linearizable read", async || {
-        client.key(key).await.map_err(|error| format!("{error:#}"))
+        client.get_key(key).await.map_err(|error| format!("{error:#}"))
     });
     found.await.unwrap()
 }
@@ -68,21 +68,21 @@ impl ExpiringKey {
     /// still present long after its deadline, which is a bug regardless of machine speed. Returns
     /// how far past the deadline the key was last seen.
     async fn wait_for_expiry(&self, client: &Client) -> Duration {
-        let mut latest = Duration::ZERO;
+        let mut max_lateness = Duration::ZERO;
         loop {
             let read_started = Instant::now();
             if read_key(client, &self.key).await.is_none() {
-                let early = self.earliest.saturating_duration_since(Instant::now());
+                let early = self.earliest_expiry.saturating_duration_since(Instant::now());
                 assert!(early.is_zero(), "{}: expired {early:?} early", self.key);
-                return latest;
+                return max_lateness;
             }
-            let late = read_started.saturating_duration_since(self.due);
+            let late = read_started.saturating_duration_since(self.deadline);
             assert!(
                 late <= LATENESS_MAX,
                 "{}: still present {late:?} after its deadline",
                 self.key
             );
-            latest = latest.max(late);
+            max_lateness = max_lateness.max(late);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -92,8 +92,8 @@ impl ExpiringKey {
 async fn keys_expire_on_time_on_every_node() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     // Retry, because a machine stall can delay half of the keys.
-    let in_time = wait::retry(wait::ROUNDS, async |round| {
-        let mut late = Vec::new();
+    let in_time = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+        let mut delays = Vec::new();
         for ttl_ms in [1, 50, 150, 400, 1000] {
             for writer in 0..3 {
                 let (key, ttl) = (
@@ -101,22 +101,22 @@ async fn keys_expire_on_time_on_every_node() {
                     Duration::from_millis(ttl_ms),
                 );
                 let expiring = put(&cluster.node(writer).client, &key, ttl).await;
-                late.push(
+                delays.push(
                     expiring
                         .wait_for_expiry(&cluster.node((writer + 1) % 3).client)
                         .await,
                 );
             }
         }
-        late.sort_unstable();
-        println!("with a leader, late by {late:?}");
-        ensure!(late[late.len() / 2] < MEDIAN_LATENESS_MAX, "{late:?}");
+        delays.sort_unstable();
+        println!("with a leader, late by {delays:?}");
+        ensure!(delays[delays.len() / 2] < MEDIAN_LATENESS_MAX, "{delays:?}");
         Ok(())
     });
     in_time.await.unwrap();
 
     // A put with no TTL or a longer TTL replaces the original TTL.
-    let replaced = wait::retry(wait::ROUNDS, async |round| {
+    let replaced = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
         // Allow time for a second put, and more in each retry.
         let ttl = Duration::from_secs(5 * round as u64);
         let leader = cluster.leader().await?;
@@ -147,7 +147,7 @@ async fn keys_expire_on_time_on_every_node() {
         );
         short_lived.wait_for_expiry(&client).await;
         for expiring in kept {
-            assert!(expiring.due < Instant::now());
+            assert!(expiring.deadline < Instant::now());
             assert_eq!(read_key(&client, &expiring.key).await.as_deref(), Some("w"));
         }
         Ok(())
@@ -165,7 +165,7 @@ async fn ttls_survive_failover_and_restart() {
     const LONG_TTL_S: u64 = 12;
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     for scenario in ["failover", "restart"] {
-        let survived = wait::retry(wait::ROUNDS, async |round| {
+        let survived = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
             cluster.restart_all().await?;
             let leader = cluster.leader().await?;
             let reader = cluster.node((leader + 1) % 3).client.clone();
@@ -185,20 +185,20 @@ async fn ttls_survive_failover_and_restart() {
             }
             // From here on there is a leader.
             let elected_at = Instant::now();
-            let first = ExpiringKey {
-                due: elected_at.max(short_lived.due),
+            let short_ttl_lateness = ExpiringKey {
+                deadline: elected_at.max(short_lived.deadline),
                 ..short_lived
             }
             .wait_for_expiry(&reader)
             .await;
             ensure!(
-                elected_at < long_lived.earliest,
+                elected_at < long_lived.earliest_expiry,
                 "{scenario} took too long, so the round is inconclusive"
             );
-            let second = long_lived.wait_for_expiry(&reader).await;
+            let long_ttl_lateness = long_lived.wait_for_expiry(&reader).await;
             println!(
-                "{scenario}: the short TTL expired {first:?} after the election, and the long TTL \
-                 {second:?} late; the limit is {LATENESS_MAX:?}"
+                "{scenario}: the short TTL expired {short_ttl_lateness:?} after the election, and the long TTL \
+                 {long_ttl_lateness:?} late; the limit is {LATENESS_MAX:?}"
             );
             Ok(())
         });
@@ -207,7 +207,7 @@ async fn ttls_survive_failover_and_restart() {
 }
 
 /// Returns the milliseconds by which `hearth-expires-in` exceeds the minimum correct remaining TTL.
-async fn margin(client: &Client, expiring: &ExpiringKey) -> i64 {
+async fn ttl_margin_ms(client: &Client, expiring: &ExpiringKey) -> i64 {
     let path = format!("v1/kv/{}", expiring.key);
     let reply = wait::until(READY_TIMEOUT, "a key with a TTL is read", async || {
         let reply = client
@@ -222,7 +222,7 @@ async fn margin(client: &Client, expiring: &ExpiringKey) -> i64 {
     });
     let reply = reply.await.unwrap();
     // Computed after the response, so this is a lower bound on the remaining TTL.
-    let minimum = expiring.earliest.saturating_duration_since(Instant::now());
+    let minimum = expiring.earliest_expiry.saturating_duration_since(Instant::now());
     let remaining_ms: i64 = reply
         .header("hearth-expires-in")
         .strip_suffix("ms")
@@ -237,9 +237,9 @@ async fn margin(client: &Client, expiring: &ExpiringKey) -> i64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_env = "gnu"), ignore = "needs Linux: LD_PRELOAD with glibc")]
 async fn ttls_ignore_skewed_wall_clocks() {
-    const AHEAD_S: i64 = 2 * 3600;
+    const CLOCK_SKEW_S: i64 = 2 * 3600;
     // Maximum total delay from several leader changes and one full restart, even on a busy machine.
-    const LATE_MAX_MS: i64 = 30_000;
+    const LATENESS_MS_MAX: i64 = 30_000;
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     let first = cluster.leader().await.unwrap();
     let others = [(first + 1) % 3, (first + 2) % 3];
@@ -252,24 +252,24 @@ async fn ttls_ignore_skewed_wall_clocks() {
     // There are no further writes, so a restarting node cannot learn the current time from the log.
     for node in others {
         cluster.kill(node).unwrap();
-        cluster.set_wall_clock_ahead(node, AHEAD_S).unwrap();
+        cluster.set_wall_clock_ahead(node, CLOCK_SKEW_S).unwrap();
         cluster.restart(node).await.unwrap();
     }
     cluster.kill(first).unwrap();
     cluster.leader_among(&others).await.unwrap();
-    let rolling = margin(&cluster.node(others[0]).client, &expiring).await;
+    let rolling_restart_margin_ms = ttl_margin_ms(&cluster.node(others[0]).client, &expiring).await;
 
-    cluster.set_wall_clock_ahead(others[0], -AHEAD_S).unwrap();
+    cluster.set_wall_clock_ahead(others[0], -CLOCK_SKEW_S).unwrap();
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();
     cluster.leader().await.unwrap();
-    let stopped = margin(&cluster.node(first).client, &expiring).await;
+    let full_restart_margin_ms = ttl_margin_ms(&cluster.node(first).client, &expiring).await;
     println!(
-        "expiry delayed by {rolling} ms after a rolling restart, and by {stopped} ms after a full \
+        "expiry delayed by {rolling_restart_margin_ms} ms after a rolling restart, and by {full_restart_margin_ms} ms after a full \
          restart"
     );
-    for margin_ms in [rolling, stopped] {
-        assert!((0..=LATE_MAX_MS).contains(&margin_ms), "{margin_ms} ms");
+    for margin_ms in [rolling_restart_margin_ms, full_restart_margin_ms] {
+        assert!((0..=LATENESS_MS_MAX).contains(&margin_ms), "{margin_ms} ms");
     }
     // New keys still expire on time.
     let next = put(

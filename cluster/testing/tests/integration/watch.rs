@@ -62,7 +62,7 @@ async fn watchers_receive_exactly_written_changes_across_failovers() {
         watchers
             .spawn(async move { (prefix, watch(nodes, number, prefix, "0", events_max).await) });
     }
-    let mut random = seed::random(99);
+    let mut random = seed::rng(99);
     let ttl = send_with_retries(
         &clients,
         &mut random,
@@ -115,7 +115,7 @@ async fn watchers_receive_exactly_written_changes_across_failovers() {
     wait::until(
         WAIT_TIMEOUT,
         "the key with a TTL expires",
-        async || match clients[0].key("w/ttl").await {
+        async || match clients[0].get_key("w/ttl").await {
             Ok(None) => Ok(()),
             other => Err(format!("{other:?}")),
         },
@@ -148,12 +148,12 @@ async fn watchers_receive_exactly_written_changes_across_failovers() {
             .iter()
             .filter(|change| !change.key.ends_with("end"))
             .partition(|change| change.key != "w/ttl");
-        for (at, (received, expected)) in writer_changes.iter().zip(&expected).enumerate() {
-            let plain = |change: &Change| Change {
+        for (index, (received, expected)) in writer_changes.iter().zip(&expected).enumerate() {
+            let without_position = |change: &Change| Change {
                 position: 0,
                 ..change.clone()
             };
-            assert_eq!(plain(received), plain(expected), "event {at}");
+            assert_eq!(without_position(received), without_position(expected), "event {index}");
         }
         assert_eq!(writer_changes.len(), expected.len());
         if prefix == "w/" {
@@ -176,7 +176,7 @@ async fn watch(
     events_max: usize,
 ) -> Result<(Vec<Change>, usize)> {
     let end = if prefix == "w/" { END_KEY } else { "w/1/end" };
-    let mut random = seed::random(1000 + number);
+    let mut random = seed::rng(1000 + number);
     let (mut received, mut last_id, mut resumed) = (Vec::new(), start_id.to_owned(), 0);
     let started = Instant::now();
     for attempt in 0.. {
@@ -202,7 +202,7 @@ async fn watch(
         };
         for _ in 0..events_max {
             // A killed node breaks the connection, and a node that shuts down ends the stream.
-            let Ok(Some(event)) = events.next().await else {
+            let Ok(Some(event)) = events.next_event().await else {
                 break;
             };
             if event.kind == "error" {
@@ -239,7 +239,7 @@ fn parse_change(event: &Event) -> Result<Change> {
 /// Sends writes sequentially, retrying each with an idempotency key until its outcome is known.
 /// Returns all resulting changes.
 async fn write(clients: Vec<Client>, writer: usize, done: Arc<AtomicUsize>) -> Result<Vec<Change>> {
-    let mut random = seed::random(writer as u64);
+    let mut random = seed::rng(writer as u64);
     let mut keys: BTreeMap<String, String> = BTreeMap::new();
     let mut changes = Vec::new();
     for number in 0..WRITES_PER_WRITER {
@@ -349,7 +349,7 @@ async fn send_with_retries(
             ("content-type", "application/json"),
             ("idempotency-key", &*idempotency_key),
         ];
-        let failed = match client
+        let last_error = match client
             .request(method.clone(), path, &headers, body.to_owned())
             .await
         {
@@ -366,7 +366,7 @@ async fn send_with_retries(
         };
         ensure!(
             started.elapsed() < WAIT_TIMEOUT,
-            "{path}: no definite response within {WAIT_TIMEOUT:?}: {failed}"
+            "{path}: no definite response within {WAIT_TIMEOUT:?}: {last_error}"
         );
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -382,7 +382,7 @@ async fn restarted_node_reports_oldest_revision() {
         .iter()
         .map(|node| node.client.clone())
         .collect();
-    let mut random = seed::random(97);
+    let mut random = seed::rng(97);
     // Apply each put exactly once, even across leader changes, because a duplicate would produce
     // another event.
     let mut put = async |number: usize| {
@@ -416,16 +416,16 @@ async fn restarted_node_reports_oldest_revision() {
             .ends_with(&format!(" is {oldest}")),
         "{problem}"
     );
-    let mut elsewhere = clients[1].watch("k", "0").await.unwrap();
-    let mut here = clients[0].watch("k", &oldest.to_string()).await.unwrap();
+    let mut other_node_watch = clients[1].watch("k", "0").await.unwrap();
+    let mut restarted_node_watch = clients[0].watch("k", &oldest.to_string()).await.unwrap();
     for number in 0..3 {
-        let event = elsewhere.next().await.unwrap().unwrap();
+        let event = other_node_watch.next_event().await.unwrap().unwrap();
         assert_eq!(event.data["key"], json!(format!("k{number}")));
         assert!(event.data["revision"].as_u64().unwrap() <= oldest);
     }
     let put = put(3).await;
-    for events in [&mut here, &mut elsewhere] {
-        let event = events.next().await.unwrap().unwrap();
+    for events in [&mut restarted_node_watch, &mut other_node_watch] {
+        let event = events.next_event().await.unwrap().unwrap();
         assert_eq!(
             (event.id.as_str(), &event.data["key"]),
             (put.header("hearth-revision"), &json!("k3"))
@@ -463,7 +463,7 @@ async fn installing_snapshot_closes_watch_streams() {
     let mut quiet = clients[lagging].watch("quiet", "").await.unwrap();
     let (healthy, mut random) = (
         [leader, other].map(|node| clients[node].clone()),
-        seed::random(98),
+        seed::rng(98),
     );
     let mut put = async |number: usize| {
         let path = format!("v1/kv/k{number}");
@@ -473,10 +473,10 @@ async fn installing_snapshot_closes_watch_streams() {
         assert_eq!(reply.status, 201, "{}", reply.text());
     };
     put(0).await;
-    assert_eq!(busy.next().await.unwrap().unwrap().data["key"], "k0");
+    assert_eq!(busy.next_event().await.unwrap().unwrap().data["key"], "k0");
 
     cluster.pause(lagging).unwrap();
-    let last = clients[leader]
+    let last_index = clients[leader]
         .metric("hearth_raft_last_log_index")
         .await
         .unwrap();
@@ -490,9 +490,9 @@ async fn installing_snapshot_closes_watch_streams() {
             for node in [leader, other] {
                 let purged = clients[node].metric("hearth_raft_purged_index").await;
                 let purged = purged.map_err(|error| format!("{error:#}"))?;
-                if purged <= last + 20 {
+                if purged <= last_index + 20 {
                     return Err(format!(
-                        "purged up to {purged}, expected more than {last} plus in-flight entries"
+                        "purged up to {purged}, expected more than {last_index} plus in-flight entries"
                     ));
                 }
             }
@@ -505,7 +505,7 @@ async fn installing_snapshot_closes_watch_streams() {
 
     let mut received = 1;
     let overflow = loop {
-        let event = busy.next().await.unwrap().unwrap();
+        let event = busy.next_event().await.unwrap().unwrap();
         if event.kind == "overflow" {
             break event;
         }
@@ -517,13 +517,13 @@ async fn installing_snapshot_closes_watch_streams() {
         "the watcher received every event despite the snapshot"
     );
     assert_eq!(overflow.data["resume_after"], json!(busy.last_id()));
-    assert_eq!(busy.next().await.unwrap(), None);
-    assert_eq!(quiet.next().await.unwrap().unwrap().kind, "overflow");
+    assert_eq!(busy.next_event().await.unwrap(), None);
+    assert_eq!(quiet.next_event().await.unwrap().unwrap().kind, "overflow");
 
-    let mut elsewhere = clients[other].watch("k", busy.last_id()).await.unwrap();
+    let mut other_node_watch = clients[other].watch("k", busy.last_id()).await.unwrap();
     for number in received..WRITES_PER_WRITER {
         assert_eq!(
-            elsewhere.next().await.unwrap().unwrap().data["key"],
+            other_node_watch.next_event().await.unwrap().unwrap().data["key"],
             json!(format!("k{number}"))
         );
     }

@@ -8,7 +8,7 @@ use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::idempotency::IdempotencyKey;
-use hearth_client::kv::{Delete, Put};
+use hearth_client::kv::{DeleteOptions, PutOptions};
 use hearth_client::options::Options as ClientOptions;
 use hearth_client::txn::{Op, Txn};
 use hearth_client::watch::{Change, Event, WatchOptions, WatchUpdate};
@@ -20,7 +20,7 @@ const WRITERS: usize = 3;
 /// Number of writes per writer in each round.
 const WRITES: usize = 60;
 /// The sequence of faults applied to the node that serves the watch.
-const ROUNDS: [Outage; 6] = [
+const OUTAGES: [Outage; 6] = [
     Outage::Killed,
     Outage::Paused,
     Outage::Stopped,
@@ -59,19 +59,19 @@ async fn watch_delivers_each_change_once_across_node_failures() {
     })
     .await
     .unwrap();
-    let (endpoint_sender, watched) = channel(None);
+    let (endpoint_sender, serving_endpoint) = channel(None);
     let watcher = watch(client(&cluster).unwrap(), endpoint_sender);
-    let node = wait_watched(&cluster, &watched).await.unwrap();
+    let node = wait_for_serving_node(&cluster, &serving_endpoint).await.unwrap();
     println!("watching on {}", cluster.node(node).name);
 
     let (mut written, mut number) = (Vec::new(), 0);
-    for outage in ROUNDS {
+    for outage in OUTAGES {
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
             writers.spawn(write(client(&cluster).unwrap(), writer, number));
         }
         number += WRITES;
-        let node = wait_watched(&cluster, &watched).await.unwrap();
+        let node = wait_for_serving_node(&cluster, &serving_endpoint).await.unwrap();
         println!("{outage:?}: {}", cluster.node(node).name);
         match outage {
             Outage::Killed => cluster.kill(node).unwrap(),
@@ -84,7 +84,7 @@ async fn watch_delivers_each_change_once_across_node_failures() {
         match outage {
             Outage::Paused => {
                 let hung = Endpoint::from(cluster.node(node).http);
-                let has_moved = async || match watched.borrow().as_ref() {
+                let has_moved = async || match serving_endpoint.borrow().as_ref() {
                     Some(endpoint) if *endpoint == hung => {
                         Err("still on the paused node".to_owned())
                     }
@@ -100,7 +100,7 @@ async fn watch_delivers_each_change_once_across_node_failures() {
     }
     let last = client(&cluster)
         .unwrap()
-        .kv_put(END_KEY, "", &Put::default())
+        .kv_put(END_KEY, "", &PutOptions::default())
         .await
         .unwrap();
     written.push(ChangeRecord {
@@ -112,19 +112,19 @@ async fn watch_delivers_each_change_once_across_node_failures() {
     written.sort();
     let (received, disconnects) = watcher.await.unwrap().unwrap();
     println!("{} changes, {disconnects} disconnects", received.len());
-    if let Some(at) =
-        (0..written.len().max(received.len())).find(|at| written.get(*at) != received.get(*at))
+    if let Some(index) =
+        (0..written.len().max(received.len())).find(|index| written.get(*index) != received.get(*index))
     {
         panic!(
-            "change {at}: written {:?}, received {:?}",
-            written.get(at),
-            received.get(at)
+            "change {index}: written {:?}, received {:?}",
+            written.get(index),
+            received.get(index)
         );
     }
     assert!(
-        disconnects >= ROUNDS.len(),
+        disconnects >= OUTAGES.len(),
         "the watched node failed {} times, but the watch detected only {disconnects}",
-        ROUNDS.len()
+        OUTAGES.len()
     );
 }
 
@@ -141,7 +141,7 @@ fn client(cluster: &Cluster) -> Result<Client> {
 /// changes and the number of disconnects.
 fn watch(
     client: Client,
-    watched: Sender<Option<Endpoint>>,
+    serving_endpoint: Sender<Option<Endpoint>>,
 ) -> JoinHandle<Result<(Vec<ChangeRecord>, usize), Error>> {
     tokio::spawn(async move {
         let mut watch = client.watch(WatchOptions {
@@ -152,10 +152,10 @@ fn watch(
         let (mut received, mut disconnects) = (Vec::new(), 0);
         loop {
             match watch.next().await? {
-                WatchUpdate::Opened { endpoint, .. } => drop(watched.send_replace(Some(endpoint))),
+                WatchUpdate::Opened { endpoint, .. } => drop(serving_endpoint.send_replace(Some(endpoint))),
                 WatchUpdate::Disconnected { endpoint, reason } => {
                     println!("lost the connection to {endpoint}: {reason}");
-                    watched.send_replace(None);
+                    serving_endpoint.send_replace(None);
                     disconnects += 1;
                 }
                 WatchUpdate::Event(event) => {
@@ -189,9 +189,9 @@ fn record_from_event(event: Event, previous: Option<&ChangeRecord>) -> ChangeRec
 }
 
 /// Waits until a node serves the stream, and returns its index.
-async fn wait_watched(cluster: &Cluster, watched: &Receiver<Option<Endpoint>>) -> Result<usize> {
+async fn wait_for_serving_node(cluster: &Cluster, serving_endpoint: &Receiver<Option<Endpoint>>) -> Result<usize> {
     let endpoint = wait::until(WAIT_TIMEOUT, "a stream", async || {
-        watched.borrow().clone().ok_or_else(|| "none".to_owned())
+        serving_endpoint.borrow().clone().ok_or_else(|| "none".to_owned())
     });
     let endpoint = endpoint.await?;
     cluster
@@ -207,7 +207,7 @@ async fn wait_watched(cluster: &Cluster, watched: &Receiver<Option<Endpoint>>) -
 async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<ChangeRecord>> {
     let mut written = Vec::new();
     for number in first..first + WRITES {
-        let request_key: IdempotencyKey = format!("{writer}-{number}").parse()?;
+        let idempotency_key: IdempotencyKey = format!("{writer}-{number}").parse()?;
         let key = format!("w/{writer}/{}", number % 5);
         let value = number.to_string();
         if number % 10 == 9 {
@@ -216,7 +216,7 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
                 .then(Op::put(&key, value.clone()))
                 .then(Op::put(&second, value.clone()));
             let response = client
-                .txn(&txn.then(Op::put("other", "x")), Some(&request_key))
+                .txn(&txn.then(Op::put("other", "x")), Some(&idempotency_key))
                 .await?;
             for (position, key) in [key, second].into_iter().enumerate() {
                 written.push(ChangeRecord {
@@ -229,9 +229,9 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
         } else if number % 10 == 8 {
             // Put the key first, then delete it in a transaction, because a plain delete does not
             // return its revision.
-            let put = Put {
-                idempotency_key: Some(request_key),
-                ..Put::default()
+            let put = PutOptions {
+                idempotency_key: Some(idempotency_key),
+                ..PutOptions::default()
             };
             let response = client.kv_put(&key, value.clone(), &put).await?;
             written.push(ChangeRecord {
@@ -241,8 +241,8 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
                 value: Some(value),
             });
             let txn = Txn::new().then(Op::delete(&key));
-            let request_key = format!("{writer}-{number}-delete").parse()?;
-            let response = client.txn(&txn, Some(&request_key)).await?;
+            let idempotency_key = format!("{writer}-{number}-delete").parse()?;
+            let response = client.txn(&txn, Some(&idempotency_key)).await?;
             written.push(ChangeRecord {
                 revision: response.revision,
                 position: 0,
@@ -250,9 +250,9 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
                 value: None,
             });
         } else {
-            let put = Put {
-                idempotency_key: Some(request_key),
-                ..Put::default()
+            let put = PutOptions {
+                idempotency_key: Some(idempotency_key),
+                ..PutOptions::default()
             };
             let response = client.kv_put(&key, value.clone(), &put).await?;
             written.push(ChangeRecord {
@@ -272,30 +272,30 @@ async fn watch_from_compacted_revision_fails() {
     options.flags.push("--watch-history-events=10".to_owned());
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = client(&cluster).unwrap();
-    let mut first = 0;
+    let mut first_revision = 0;
     for number in 0..40 {
         let written = client
-            .kv_put("k", number.to_string(), &Put::default())
+            .kv_put("k", number.to_string(), &PutOptions::default())
             .await
             .unwrap();
-        first = if number == 0 { written.revision } else { first };
+        first_revision = if number == 0 { written.revision } else { first_revision };
     }
-    assert!(client.kv_delete("k", &Delete::default()).await.unwrap());
+    assert!(client.kv_delete("k", &DeleteOptions::default()).await.unwrap());
     // Each node has its own history, and a lagging node would still advance its oldest revision.
     cluster.wait_converged().await.unwrap();
     let options = WatchOptions {
-        after: Some(first.to_string()),
+        after: Some(first_revision.to_string()),
         ..WatchOptions::default()
     };
     let error = client.watch(options).next().await.unwrap_err();
     let Error::Compacted {
-        oldest: Some(oldest),
+        oldest_revision: Some(oldest),
         ..
     } = error
     else {
         panic!("{error:?}")
     };
-    assert!(oldest > first, "{oldest} is not after {first}");
+    assert!(oldest > first_revision, "{oldest} is not after {first_revision}");
     // Watching from the oldest revision succeeds.
     let options = WatchOptions {
         after: Some(oldest.to_string()),

@@ -21,12 +21,12 @@ use crate::steps::{self, LOCK_DEFAULT, LOCK_VARIABLE, STATUS_NO_RANDOMNESS, WAIT
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _start() -> ! {
     // Clear the frame pointer to mark the outermost frame, and align the stack for the call.
-    naked_asm!("xor ebp, ebp", "mov rdi, rsp", "and rsp, -16", "call {}", "ud2", sym begin)
+    naked_asm!("xor ebp, ebp", "mov rdi, rsp", "and rsp, -16", "call {}", "ud2", sym rust_start)
 }
 
 /// # Safety
 /// `stack` must point to the initial process stack set up by the kernel.
-unsafe extern "C" fn begin(stack: *const usize) -> ! {
+unsafe extern "C" fn rust_start(stack: *const usize) -> ! {
     // SAFETY: the kernel lays out the stack this way, and it remains valid until the process exits.
     let lock = unsafe {
         let count = *stack;
@@ -37,8 +37,8 @@ unsafe extern "C" fn begin(stack: *const usize) -> ! {
         }
     };
     let lock = lock.unwrap_or(LOCK_DEFAULT.as_ptr());
-    steps::wait(|| exists(lock), pause);
-    exit(steps::sample(random_word).unwrap_or(STATUS_NO_RANDOMNESS))
+    steps::wait_for_lock_file(|| exists(lock), pause);
+    exit(steps::sample_status(random_word).unwrap_or(STATUS_NO_RANDOMNESS))
 }
 
 /// Returns the value of [`LOCK_VARIABLE`].

@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::OnceLock;
 
 use crate::compute::cpu::lanes::{
-    Block, KernelFn, LANES, Lanes, SAMPLE_MAX, STEP_VALUES, STEPS_MAX, next,
+    Block, KernelFn, LANES, Lanes, SAMPLE_MAX, STEP_VALUES, STEPS_MAX, xoshiro_next,
 };
 #[cfg(target_arch = "x86_64")]
 use crate::compute::cpu::vector;
@@ -118,8 +118,8 @@ fn portable(lanes: &mut Lanes, steps: u32) -> Block {
             remaining -= batch_words;
             let (mut pairs, mut rejected) = (0, 0);
             for _ in 0..batch_words {
-                let (kept, above) = accept(next(&mut words));
-                pairs += (kept & EVEN_BYTES) + (kept >> 8 & EVEN_BYTES);
+                let (accepted, above) = accept(xoshiro_next(&mut words));
+                pairs += (accepted & EVEN_BYTES) + (accepted >> 8 & EVEN_BYTES);
                 rejected += above;
             }
             block.sum += add_quarters(pairs);

@@ -49,7 +49,7 @@ impl Lanes {
     pub(super) fn step(&mut self) -> [u64; LANES] {
         std::array::from_fn(|lane| {
             let mut words = self.0.map(|row| row[lane]);
-            let result = next(&mut words);
+            let result = xoshiro_next(&mut words);
             for (row, word) in self.0.iter_mut().zip(words) {
                 row[lane] = word;
             }
@@ -61,7 +61,7 @@ impl Lanes {
 /// Runs one step of xoshiro256++, following the authors' reference code
 /// (prng.di.unimi.it/xoshiro256plusplus.c).
 #[inline(always)]
-pub(super) fn next(s: &mut [u64; 4]) -> u64 {
+pub(super) fn xoshiro_next(s: &mut [u64; 4]) -> u64 {
     let result = s[0].wrapping_add(s[3]).rotate_left(23).wrapping_add(s[0]);
     let t = s[1] << 17;
     s[2] ^= s[0];

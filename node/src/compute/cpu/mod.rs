@@ -21,12 +21,12 @@ use std::{io, thread};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::compute::cpu::sampler::Sampler;
-use crate::compute::pool::{ComputeMetrics, ComputeResult, Pool, PoolConfig, Source};
+use crate::compute::pool::{ComputeMetrics, ComputeResult, Pool, PoolConfig, ResultSource};
 use crate::compute::workers::{JobError, Workers, lower_priority};
-use crate::compute::{NICENESS, PRODUCER_NICENESS, PRODUCER_TICK};
+use crate::compute::{NICENESS, PRODUCER_NICENESS, PRODUCER_POLL_INTERVAL};
 
 /// Number of sums the producer computes per batch, which takes half a millisecond.
-const BATCH: usize = 64;
+const PRODUCER_BATCH_SUMS: usize = 64;
 
 /// Maximum number of jobs a worker takes at once. They amount to at most one producer batch of
 /// work.
@@ -35,11 +35,7 @@ const WORKER_BATCH_JOBS: usize = 16;
 /// Maximum duration of a sum that may be computed on the async threads.
 const INLINE_DURATION_MAX: Duration = Duration::from_micros(20);
 
-/// Time a worker sleeps after each batch of background sums. Each sum creates work for the async
-/// threads (the response and the client's next request), and nothing preempts them: without a pause
-/// they process it back to back until the 4 ms scheduler tick. Linux also does not pull waiting
-/// threads from other CPUs while a low-priority thread is runnable, but does when that thread
-/// sleeps.
+/// Time a worker sleeps after each batch of background sums. Each sum creates work for the async threads (the response and the client's next request), and nothing preempts them: without a pause they process that work back to back until the 4 ms scheduler tick. Also, Linux migrates waiting threads from other CPUs only when this low-priority thread sleeps, not while it is runnable.
 const BACKGROUND_PAUSE: Duration = Duration::from_millis(2);
 
 /// Retry delay suggested to a rejected caller. The queue drains much faster, but `Retry-After` has
@@ -174,11 +170,11 @@ impl Cpu {
         let result = move |sampler: &mut Sampler| match pool.take() {
             Some(value) => ComputeResult {
                 value,
-                source: Source::Pool,
+                source: ResultSource::Pool,
             },
             None => ComputeResult {
                 value: sampler.sum(),
-                source: Source::Live,
+                source: ResultSource::Live,
             },
         };
         let result = self
@@ -186,8 +182,8 @@ impl Cpu {
             .run(1, priority.pause(), result)
             .await
             .map_err(to_cpu_error)?;
-        if result.source == Source::Live {
-            self.pool.count_live();
+        if result.source == ResultSource::Live {
+            self.pool.record_live_result();
         }
         Ok(result)
     }
@@ -197,7 +193,7 @@ impl Cpu {
         if let Some(value) = self.pool.take() {
             return Some(ComputeResult {
                 value,
-                source: Source::Pool,
+                source: ResultSource::Pool,
             });
         }
         for sampler in &self.inline_samplers {
@@ -207,10 +203,10 @@ impl Cpu {
                 // Any generator state left by a panic is a valid starting point.
                 Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
             };
-            self.pool.count_live();
+            self.pool.record_live_result();
             return Some(ComputeResult {
                 value: sampler.sum(),
-                source: Source::Live,
+                source: ResultSource::Live,
             });
         }
         None
@@ -232,10 +228,10 @@ impl Cpu {
             .run(count, priority.pause(), sums)
             .await
             .map_err(to_cpu_error)?;
-        self.pool.count_live();
+        self.pool.record_live_result();
         Ok(ComputeResult {
             value,
-            source: Source::Live,
+            source: ResultSource::Live,
         })
     }
 }
@@ -272,10 +268,10 @@ impl Drop for Cpu {
 
 fn to_cpu_error(error: JobError) -> CpuError {
     match error {
-        JobError::Full => CpuError::Overloaded {
+        JobError::QueueFull => CpuError::Overloaded {
             retry_after: RETRY_AFTER,
         },
-        JobError::Lost => CpuError::WorkerExited,
+        JobError::Aborted => CpuError::WorkerExited,
     }
 }
 
@@ -283,18 +279,18 @@ fn to_cpu_error(error: JobError) -> CpuError {
 fn produce(pool: &Pool<u32>, workers: &Workers<Sampler>, mut sampler: Sampler) {
     lower_priority(PRODUCER_NICENESS);
     loop {
-        let missing = pool.missing();
+        let missing = pool.refill_count();
         let pause = if missing > 0 && workers.is_idle() {
             let started = thread_time();
             pool.fill(
-                (0..missing.min(BATCH))
+                (0..missing.min(PRODUCER_BATCH_SUMS))
                     .map(|_| sampler.sum())
                     .collect::<Vec<_>>(),
             );
             pool.config()
                 .pause_after(thread_time().saturating_sub(started))
         } else {
-            PRODUCER_TICK
+            PRODUCER_POLL_INTERVAL
         };
         if !pool.sleep(pause) {
             return;
@@ -327,26 +323,26 @@ mod tests {
     }
 
     /// Returns whether `sum` is within ten standard deviations (9,220 each) of the mean.
-    fn plausible(sum: u32) -> bool {
+    fn is_plausible(sum: u32) -> bool {
         sum.abs_diff(5_000_000) < 92_200
     }
 
     #[tokio::test]
     async fn sums_differ_and_are_plausible() {
         let cpu = cpu(PoolConfig::OFF);
-        let (one, two) = tokio::join!(
+        let (first, second) = tokio::join!(
             cpu.sum(CpuPriority::Immediate),
             cpu.sum(CpuPriority::Background)
         );
-        let (one, two) = (one.unwrap(), two.unwrap());
+        let (first, second) = (first.unwrap(), second.unwrap());
         // Equal sums have a probability of 1 in 30,000.
         assert!(
-            plausible(one.value) && plausible(two.value),
-            "{one:?} {two:?}"
+            is_plausible(first.value) && is_plausible(second.value),
+            "{first:?} {second:?}"
         );
-        let three = cpu.sum(CpuPriority::Immediate).await.unwrap();
-        assert!(one != two || two != three);
-        assert_eq!(three.source, Source::Live);
+        let third = cpu.sum(CpuPriority::Immediate).await.unwrap();
+        assert!(first != second || second != third);
+        assert_eq!(third.source, ResultSource::Live);
     }
 
     #[tokio::test]
@@ -365,9 +361,9 @@ mod tests {
         assert!(ready(&cpu, CpuPriority::Immediate, &mut no_waker));
         assert!(!ready(&cpu, CpuPriority::Background, &mut no_waker));
         // A busy inline sampler is never waited for: the sum goes to a worker.
-        let held = cpu.inline_samplers[0].lock().unwrap();
+        let guard = cpu.inline_samplers[0].lock().unwrap();
         assert!(!ready(&cpu, CpuPriority::Immediate, &mut no_waker));
-        drop(held);
+        drop(guard);
     }
 
     #[tokio::test]
@@ -376,9 +372,9 @@ mod tests {
             .sums(1000, CpuPriority::Immediate)
             .await
             .unwrap();
-        assert_eq!((batch.value.len(), batch.source), (1000, Source::Live));
+        assert_eq!((batch.value.len(), batch.source), (1000, ResultSource::Live));
         assert!(
-            batch.value.iter().all(|sum| plausible(*sum)),
+            batch.value.iter().all(|sum| is_plausible(*sum)),
             "{:?}",
             batch.value
         );
@@ -398,12 +394,12 @@ mod tests {
             cpu_percent: 100,
         });
         for _ in 0..3 {
-            while cpu.pool.missing() > 0 {
+            while cpu.pool.refill_count() > 0 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             for priority in [CpuPriority::Immediate, CpuPriority::Background] {
                 // If the producer holds the lock at this moment, the result is computed live.
-                while cpu.sum(priority).await.unwrap().source == Source::Live {}
+                while cpu.sum(priority).await.unwrap().source == ResultSource::Live {}
             }
             while cpu.pool.take().is_some() {}
         }

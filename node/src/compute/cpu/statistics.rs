@@ -4,17 +4,17 @@
 use std::convert::Infallible;
 
 use super::*;
-use crate::compute::cpu::lanes::next;
+use crate::compute::cpu::lanes::xoshiro_next;
 
 /// Returns the endless sequence of raw values for a seed, computed from the definition.
-fn raw(seed: u64) -> impl Iterator<Item = u8> {
+fn raw_values(seed: u64) -> impl Iterator<Item = u8> {
     let mut sampler = Sampler::from_seed(seed, Kernel::PORTABLE);
     std::iter::repeat_with(move || sampler.lanes.step()).flat_map(values)
 }
 
 /// Returns the accepted samples for a seed.
 fn samples(seed: u64) -> impl Iterator<Item = u32> {
-    raw(seed)
+    raw_values(seed)
         .filter(|value| *value <= SAMPLE_MAX)
         .map(u32::from)
 }
@@ -45,7 +45,7 @@ fn generator_matches_xoshiro256_plus_plus() {
         3_591_011_842_654_386,
     ];
     for expected in expected {
-        assert_eq!(next(&mut words), expected);
+        assert_eq!(xoshiro_next(&mut words), expected);
     }
 }
 
@@ -141,7 +141,7 @@ fn samples_are_uniform() {
 #[test]
 fn rejection_rate_is_as_expected() {
     const COUNT: u32 = 2_000_000;
-    let rejected = raw(5)
+    let rejected = raw_values(5)
         .take(COUNT as usize)
         .filter(|value| *value > SAMPLE_MAX)
         .count() as f64;
@@ -230,11 +230,11 @@ fn sums_of_every_kernel_have_the_same_distribution() {
         let mut others = sums(kernel, seed, SUMS);
         others.sort_by(f64::total_cmp);
         let cdf =
-            |sorted: &[f64], at: f64| sorted.partition_point(|sum| *sum <= at) as f64 / SUMS as f64;
+            |sorted: &[f64], x: f64| sorted.partition_point(|sum| *sum <= x) as f64 / SUMS as f64;
         let distance = portable
             .iter()
             .chain(&others)
-            .map(|at| (cdf(&portable, *at) - cdf(&others, *at)).abs())
+            .map(|x| (cdf(&portable, *x) - cdf(&others, *x)).abs())
             .fold(0.0, f64::max);
         // The critical value at the 0.1% level is 1.95 * sqrt(2 / n).
         assert!(

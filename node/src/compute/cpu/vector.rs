@@ -31,7 +31,7 @@ pub(super) fn avx2() -> Option<KernelFn> {
 /// Mask for the seven bits of a value.
 const VALUE_BITS: i8 = 0x7f;
 #[allow(clippy::cast_possible_wrap, reason = "values have seven bits")]
-const MAX: i8 = SAMPLE_MAX as i8;
+const SAMPLE_MAX_I8: i8 = SAMPLE_MAX as i8;
 
 /// Processes all eight lanes in one vector.
 #[target_feature(enable = "avx512f,avx512bw")]
@@ -42,8 +42,8 @@ fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
     };
     let [mut s0, mut s1, mut s2, mut s3] = lanes.0.each_ref().map(load);
     let zero = _mm512_setzero_si512();
-    let (bits, max) = (_mm512_set1_epi8(VALUE_BITS), _mm512_set1_epi8(MAX));
-    let (mut sums, mut kept) = (zero, 0);
+    let (bits, max) = (_mm512_set1_epi8(VALUE_BITS), _mm512_set1_epi8(SAMPLE_MAX_I8));
+    let (mut sums, mut accepted_count) = (zero, 0);
     for _ in 0..steps {
         let result = _mm512_add_epi64(_mm512_rol_epi64::<23>(_mm512_add_epi64(s0, s3)), s0);
         let t = _mm512_slli_epi64::<17>(s1);
@@ -55,11 +55,11 @@ fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
         s3 = _mm512_rol_epi64::<45>(s3);
 
         let values = _mm512_and_si512(result, bits);
-        let keep = _mm512_cmple_epi8_mask(values, max);
-        kept += keep.count_ones();
+        let accept_mask = _mm512_cmple_epi8_mask(values, max);
+        accepted_count += accept_mask.count_ones();
         sums = _mm512_add_epi64(
             sums,
-            _mm512_sad_epu8(_mm512_maskz_mov_epi8(keep, values), zero),
+            _mm512_sad_epu8(_mm512_maskz_mov_epi8(accept_mask, values), zero),
         );
     }
     for (row, vector) in lanes.0.iter_mut().zip([s0, s1, s2, s3]) {
@@ -68,7 +68,7 @@ fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
     }
     Block {
         sum: sum_parts(&[_mm512_reduce_add_epi64(sums)]),
-        rejected: steps * 64 - kept,
+        rejected: steps * 64 - accepted_count,
     }
 }
 
@@ -83,13 +83,13 @@ fn avx2_block(lanes: &mut Lanes, steps: u32) -> Block {
         })
     });
     let zero = _mm256_setzero_si256();
-    let (bits, max) = (_mm256_set1_epi8(VALUE_BITS), _mm256_set1_epi8(MAX));
+    let (bits, max) = (_mm256_set1_epi8(VALUE_BITS), _mm256_set1_epi8(SAMPLE_MAX_I8));
     let mut sums = zero;
     // Each byte counts the rejected values at its position, at most STEPS_MAX.
     let mut rejected = [zero; 2];
     for _ in 0..steps {
-        let mut kept = [zero; 2];
-        for ((kept, rejected), state) in kept.iter_mut().zip(&mut rejected).zip(&mut state) {
+        let mut accepted = [zero; 2];
+        for ((accepted, rejected), state) in accepted.iter_mut().zip(&mut rejected).zip(&mut state) {
             let [s0, s1, s2, s3] = *state;
             let sum = _mm256_add_epi64(s0, s3);
             let rotated =
@@ -108,12 +108,12 @@ fn avx2_block(lanes: &mut Lanes, steps: u32) -> Block {
             // All ones, which is -1, where a value is rejected.
             let above = _mm256_cmpgt_epi8(values, max);
             *rejected = _mm256_sub_epi8(*rejected, above);
-            *kept = _mm256_andnot_si256(above, values);
+            *accepted = _mm256_andnot_si256(above, values);
         }
         // The sum of two accepted values fits in a byte.
         sums = _mm256_add_epi64(
             sums,
-            _mm256_sad_epu8(_mm256_add_epi8(kept[0], kept[1]), zero),
+            _mm256_sad_epu8(_mm256_add_epi8(accepted[0], accepted[1]), zero),
         );
     }
     for (half, state) in state.into_iter().enumerate() {

@@ -46,15 +46,14 @@ impl LocalProgramConfig {
     /// practical value.
     const PERMITS_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
-    /// Returns the maximum number of concurrent runs that fill the pool. Half of the run permits
-    /// are always reserved for requests, and half of the rest is enough.
-    pub fn precompute_max(&self) -> usize {
+    /// Returns the maximum number of concurrent runs that fill the pool: a quarter of `running_max`, limited by the pool size. Half of the run permits are always reserved for requests.
+    pub fn precompute_runs_max(&self) -> usize {
         (self.running_max / 4).min(self.pool.size)
     }
 
     /// Validates everything that does not depend on the file system, because the program may be
     /// installed later.
-    pub(crate) fn check(&self) -> Result<(), ConfigError> {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         check_absolute("compute.local_program.path", &self.program)?;
         check_absolute("compute.local_program.working_dir", &self.working_dir)?;
         for arg in &self.args {
@@ -95,7 +94,7 @@ impl LocalProgramConfig {
                 ),
             ));
         }
-        if self.pool.size > 0 && self.precompute_max() == 0 {
+        if self.pool.size > 0 && self.precompute_runs_max() == 0 {
             let reason = format!(
                 "requires running_max to be at least 4, but it is {}",
                 self.running_max

@@ -19,7 +19,7 @@ pub enum LocalProgramError {
     },
     /// The executable, or the interpreter in its shebang line, does not exist.
     #[error("{path} does not exist, or its interpreter does not: {source}", path = path.display())]
-    Missing {
+    ExecutableNotFound {
         /// The configured executable.
         path: PathBuf,
         /// The operating system error.
@@ -35,7 +35,7 @@ pub enum LocalProgramError {
     },
     /// The working directory does not exist or cannot be entered.
     #[error("cannot enter the working directory {path}: {source}", path = path.display())]
-    WorkingDir {
+    WorkingDirInaccessible {
         /// The configured directory.
         path: PathBuf,
         /// The operating system error.
@@ -66,7 +66,7 @@ pub enum LocalProgramError {
     /// The outcome is unknown, because this process is shutting down or something else reaped the
     /// program.
     #[error("the program's exit status was lost: {0}")]
-    Lost(#[source] io::Error),
+    ExitStatusLost(#[source] io::Error),
 }
 
 /// An error creating a [`super::LocalProgram`].
@@ -89,14 +89,14 @@ impl LocalProgramError {
         // Spawning reports a single error for all of its steps. A stat of `dir/.` needs the same
         // permissions as entering `dir`.
         if let Err(source) = std::fs::metadata(config.working_dir.join(".")) {
-            return Self::WorkingDir {
+            return Self::WorkingDirInaccessible {
                 path: config.working_dir.clone(),
                 source,
             };
         }
         let path = config.program.clone();
         match source.raw_os_error().map(Errno::from_raw_os_error) {
-            Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Self::Missing { path, source },
+            Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Self::ExecutableNotFound { path, source },
             Some(Errno::ACCESS | Errno::PERM | Errno::NOEXEC | Errno::ISDIR | Errno::INVAL) => {
                 Self::NotExecutable { path, source }
             }
@@ -105,7 +105,7 @@ impl LocalProgramError {
     }
 
     /// Creates an error for a run whose outcome is unknown.
-    pub(super) fn lost(reason: &'static str) -> Self {
-        Self::Lost(io::Error::other(reason))
+    pub(super) fn exit_status_lost(reason: &'static str) -> Self {
+        Self::ExitStatusLost(io::Error::other(reason))
     }
 }

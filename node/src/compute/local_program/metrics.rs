@@ -22,7 +22,7 @@ pub(super) enum Outcome {
     /// The caller cancelled the request while it was queued or running.
     Cancelled,
     /// The exit status was lost.
-    Lost,
+    ExitStatusLost,
 }
 
 impl Outcome {
@@ -34,7 +34,7 @@ impl Outcome {
         Self::SpawnError,
         Self::Overloaded,
         Self::Cancelled,
-        Self::Lost,
+        Self::ExitStatusLost,
     ];
 
     fn label(self) -> &'static str {
@@ -46,7 +46,7 @@ impl Outcome {
             Self::SpawnError => "spawn_error",
             Self::Overloaded => "overloaded",
             Self::Cancelled => "cancelled",
-            Self::Lost => "lost",
+            Self::ExitStatusLost => "lost",
         }
     }
 }
@@ -102,7 +102,7 @@ impl Metrics {
         })
     }
 
-    pub(super) fn count(&self, outcome: Outcome) {
+    pub(super) fn record_outcome(&self, outcome: Outcome) {
         self.exits.with_label_values(&[outcome.label()]).inc();
     }
 
@@ -111,18 +111,17 @@ impl Metrics {
     }
 
     /// Counts a running program until the guard is dropped.
-    pub(super) fn running(&self) -> RunningGuard {
+    pub(super) fn track_running(&self) -> RunningGuard {
         self.running.inc();
         RunningGuard(self.running.clone())
     }
 
-    /// Counts a queued request until the guard is dropped. The request counts as cancelled unless
-    /// it was served.
-    pub(super) fn waiting(&self) -> WaitingGuard<'_> {
+    /// Counts a queued request until the guard is dropped. The request counts as cancelled unless it was dequeued to run.
+    pub(super) fn track_queued(&self) -> QueuedGuard<'_> {
         self.waiting.inc();
-        WaitingGuard {
+        QueuedGuard {
             metrics: self,
-            served: false,
+            dequeued: false,
         }
     }
 }
@@ -137,23 +136,23 @@ impl Drop for RunningGuard {
 }
 
 /// A guard that counts a queued request.
-pub(super) struct WaitingGuard<'a> {
+pub(super) struct QueuedGuard<'a> {
     metrics: &'a Metrics,
-    served: bool,
+    dequeued: bool,
 }
 
-impl WaitingGuard<'_> {
+impl QueuedGuard<'_> {
     /// Records that the request has left the queue to run.
-    pub(super) fn mark_served(mut self) {
-        self.served = true;
+    pub(super) fn mark_dequeued(mut self) {
+        self.dequeued = true;
     }
 }
 
-impl Drop for WaitingGuard<'_> {
+impl Drop for QueuedGuard<'_> {
     fn drop(&mut self) {
         self.metrics.waiting.dec();
-        if !self.served {
-            self.metrics.count(Outcome::Cancelled);
+        if !self.dequeued {
+            self.metrics.record_outcome(Outcome::Cancelled);
         }
     }
 }

@@ -38,8 +38,8 @@ use tracing::warn;
 use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::local_program::error::{LocalProgramError, LocalProgramSetupError};
 use crate::compute::local_program::metrics::{Metrics, Outcome};
-use crate::compute::local_program::runs::{Exit, RunPurpose, RunnerState, Slot};
-use crate::compute::pool::{ComputeMetrics, ComputeResult, Pool, Source};
+use crate::compute::local_program::runs::{RunResult, RunPurpose, RunnerState, RunPermits};
+use crate::compute::pool::{ComputeMetrics, ComputeResult, Pool, ResultSource};
 use crate::compute::workers::Workers;
 use crate::compute::{NICENESS, PRODUCER_NICENESS};
 
@@ -68,7 +68,7 @@ impl LocalProgram {
         registry: &Registry,
         metrics: &ComputeMetrics,
     ) -> Result<Self, LocalProgramSetupError> {
-        config.check()?;
+        config.validate()?;
         // Descriptors inherited from a supervisor may lack close-on-exec.
         if let Err(error) = crate::sys::mark_close_on_exec() {
             warn!(
@@ -88,7 +88,7 @@ impl LocalProgram {
                 vec![()],
             )
         };
-        let precompute_limit = config.precompute_max();
+        let precompute_limit = config.precompute_runs_max();
         let shared = RunnerState {
             metrics: Metrics::new(registry)?,
             admission_permits: Arc::new(Semaphore::new(config.running_max + config.waiting_max)),
@@ -130,40 +130,40 @@ impl LocalProgram {
         if let Some(value) = shared.pool.take() {
             return Ok(ComputeResult {
                 value,
-                source: Source::Pool,
+                source: ResultSource::Pool,
             });
         }
         let value = self.run_now().await?.status;
-        shared.pool.count_live();
+        shared.pool.record_live_result();
         Ok(ComputeResult {
             value,
-            source: Source::Live,
+            source: ResultSource::Live,
         })
     }
 
-    async fn run_now(&self) -> Result<Exit, LocalProgramError> {
+    async fn run_now(&self) -> Result<RunResult, LocalProgramError> {
         let shared = &self.shared;
         let Ok(admission) = shared.admission_permits.clone().try_acquire_owned() else {
-            shared.metrics.count(Outcome::Overloaded);
+            shared.metrics.record_outcome(Outcome::Overloaded);
             return Err(LocalProgramError::Overloaded {
                 retry_after: shared.retry_after(),
             });
         };
-        let waiting = shared.metrics.waiting();
+        let waiting = shared.metrics.track_queued();
         let run_permit = shared.run_permits.clone().acquire_owned().await;
-        waiting.mark_served();
+        waiting.mark_dequeued();
         let Ok(run_permit) = run_permit else {
-            return Err(LocalProgramError::lost("the queue is closed"));
+            return Err(LocalProgramError::exit_status_lost("the queue is closed"));
         };
         let (reply, response) = oneshot::channel();
-        let slot = Slot {
+        let permits = RunPermits {
             _admission_permit: Some(admission),
             _run_permit: run_permit,
         };
-        tokio::spawn(shared.clone().supervise(slot, RunPurpose::Request, reply));
+        tokio::spawn(shared.clone().supervise(permits, RunPurpose::Request, reply));
         response
             .await
-            .unwrap_or_else(|_| Err(LocalProgramError::lost("the node is shutting down")))
+            .unwrap_or_else(|_| Err(LocalProgramError::exit_status_lost("the node is shutting down")))
     }
 }
 

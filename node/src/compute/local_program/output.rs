@@ -14,23 +14,23 @@ const READ_BYTES: usize = 16 * 1024;
 
 /// The interleaved stdout and stderr of a running program.
 ///
-/// Invariant: `kept` never exceeds `kept_max`.
+/// Invariant: the length of `retained` never exceeds `retained_bytes_max`.
 pub(super) struct Output {
     reader: pipe::Receiver,
     /// The beginning of the output.
-    kept: Vec<u8>,
+    retained: Vec<u8>,
     /// Maximum number of bytes to retain.
-    kept_max: usize,
+    retained_bytes_max: usize,
     /// Total number of bytes read.
     total_bytes: u64,
 }
 
 impl Output {
-    pub(super) fn new(reader: pipe::Receiver, kept_max: usize) -> Self {
+    pub(super) fn new(reader: pipe::Receiver, retained_bytes_max: usize) -> Self {
         Self {
             reader,
-            kept: Vec::new(),
-            kept_max,
+            retained: Vec::new(),
+            retained_bytes_max,
             total_bytes: 0,
         }
     }
@@ -52,23 +52,23 @@ impl Output {
     }
 
     /// Returns the beginning of the output as text. Call this after the program has exited.
-    pub(super) fn text(mut self) -> String {
+    pub(super) fn into_text(mut self) -> String {
         // The last output may still be in the pipe. The size limit ends the loop if a leftover
         // process keeps writing.
-        while self.kept.len() < self.kept_max && self.read().is_ok_and(|bytes| bytes > 0) {}
-        String::from_utf8_lossy(&self.kept).into_owned()
+        while self.retained.len() < self.retained_bytes_max && self.read().is_ok_and(|bytes| bytes > 0) {}
+        String::from_utf8_lossy(&self.retained).into_owned()
     }
 
     fn read(&mut self) -> io::Result<usize> {
         let mut buffer = [0; READ_BYTES];
         let bytes = self.reader.try_read(&mut buffer)?;
-        let remaining = self.kept_max - self.kept.len();
-        self.kept.extend_from_slice(&buffer[..bytes.min(remaining)]);
+        let remaining = self.retained_bytes_max - self.retained.len();
+        self.retained.extend_from_slice(&buffer[..bytes.min(remaining)]);
         self.total_bytes += bytes as u64;
         Ok(bytes)
     }
 
     fn limit_bytes(&self) -> u64 {
-        OUTPUT_LIMIT_FACTOR.saturating_mul(self.kept_max as u64)
+        OUTPUT_LIMIT_FACTOR.saturating_mul(self.retained_bytes_max as u64)
     }
 }

@@ -12,9 +12,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
-use crate::compute::PRODUCER_TICK;
+use crate::compute::PRODUCER_POLL_INTERVAL;
 use crate::compute::local_program::error::LocalProgramError;
-use crate::compute::local_program::runs::{Exit, RunPurpose, RunnerState, Slot};
+use crate::compute::local_program::runs::{RunResult, RunPurpose, RunnerState, RunPermits};
 
 /// Assumed CPU time of a run until the first run has been measured.
 const INITIAL_CPU_ESTIMATE: Duration = Duration::from_millis(2);
@@ -42,36 +42,36 @@ pub(super) async fn produce(shared: Arc<RunnerState>, owners: Weak<()>) {
                 Err(_) => {}
             }
         }
-        let due = shared.pool.missing() > in_flight.len()
-            && in_flight.len() < shared.config.precompute_max();
+        let due = shared.pool.refill_count() > in_flight.len()
+            && in_flight.len() < shared.config.precompute_runs_max();
         let now = Instant::now();
         if due && now >= next_start {
-            match shared.try_acquire_precompute_slot() {
-                Some(slot) => {
-                    in_flight.spawn(run(shared.clone(), slot));
+            match shared.try_acquire_precompute_permits() {
+                Some(permits) => {
+                    in_flight.spawn(run(shared.clone(), permits));
                     next_start = now + cpu_time + shared.pool.config().pause_after(cpu_time);
                 }
-                None => next_start = now + PRODUCER_TICK,
+                None => next_start = now + PRODUCER_POLL_INTERVAL,
             }
         }
         let next = if due {
             next_start
         } else {
-            Instant::now() + PRODUCER_TICK
+            Instant::now() + PRODUCER_POLL_INTERVAL
         };
         // Wake at least once per tick to handle finished runs and expired results.
-        sleep_until(next.min(Instant::now() + PRODUCER_TICK)).await;
+        sleep_until(next.min(Instant::now() + PRODUCER_POLL_INTERVAL)).await;
     }
 }
 
 /// Runs the program once and adds its exit status to the pool. Returns the CPU time it used.
-async fn run(shared: Arc<RunnerState>, slot: Slot) -> Result<Duration, LocalProgramError> {
+async fn run(shared: Arc<RunnerState>, permits: RunPermits) -> Result<Duration, LocalProgramError> {
     let (reply, response) = oneshot::channel();
     Arc::clone(&shared)
-        .supervise(slot, RunPurpose::Precompute, reply)
+        .supervise(permits, RunPurpose::Precompute, reply)
         .await;
-    let lost = |_| Err(LocalProgramError::lost("the node is shutting down"));
-    let Exit { status, cpu_time } = response.await.unwrap_or_else(lost)?;
+    let lost = |_| Err(LocalProgramError::exit_status_lost("the node is shutting down"));
+    let RunResult { status, cpu_time } = response.await.unwrap_or_else(lost)?;
     shared.pool.fill([status]);
     Ok(cpu_time)
 }

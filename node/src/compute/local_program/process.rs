@@ -67,14 +67,14 @@ impl SpawnedProcess {
     /// preempted while holding one.
     ///
     /// # Errors
-    /// Returns [`LocalProgramError::Lost`] if the program was started, and kills it. Any other
+    /// Returns [`LocalProgramError::ExitStatusLost`] if the program was started, and kills it. Any other
     /// error means that it never started.
     pub(super) fn start(config: &LocalProgramConfig) -> Result<Self, LocalProgramError> {
         let (group, output) = Self::spawn(config)
             .map_err(|error| LocalProgramError::from_spawn_error(config, error))?;
         Self { group, output }
             .prepare(config)
-            .map_err(LocalProgramError::Lost)
+            .map_err(LocalProgramError::ExitStatusLost)
     }
 
     fn spawn(config: &LocalProgramConfig) -> io::Result<(Group, OwnedFd)> {
@@ -109,17 +109,16 @@ impl SpawnedProcess {
         Ok(self)
     }
 
-    /// Registers the program and its output with the runtime. At most `kept_bytes_max` bytes of
-    /// output are retained.
+    /// Registers the program and its output with the runtime. At most `retained_bytes_max` bytes of output are retained.
     ///
     /// Must be called within a Tokio runtime.
-    pub(super) fn register(self, kept_bytes_max: usize) -> io::Result<(Process, Output)> {
+    pub(super) fn register(self, retained_bytes_max: usize) -> io::Result<(Process, Output)> {
         let Self { group, output } = self;
         let exit_fd = group
             .exit_fd
             .clone()
             .ok_or_else(|| io::Error::other("the process has no exit notifier"))?;
-        let output = Output::new(pipe::Receiver::from_owned_fd(output)?, kept_bytes_max);
+        let output = Output::new(pipe::Receiver::from_owned_fd(output)?, retained_bytes_max);
         Ok((
             Process {
                 exited: register_exit_fd(exit_fd)?,
@@ -145,7 +144,7 @@ impl Process {
 
     /// Waits until the program has exited. It remains a zombie until [`Process::reap`]. Cancel
     /// safe.
-    pub(super) async fn exited(&self) -> io::Result<()> {
+    pub(super) async fn wait_for_exit(&self) -> io::Result<()> {
         // Readiness is never cleared, because exiting is final.
         self.exited.readable().await.map(|_| ())
     }
@@ -157,9 +156,9 @@ impl Process {
 
     /// Waits until the program has exited, kills the rest of its group, and collects its status.
     pub(super) async fn reap(mut self) -> io::Result<ProcessExit> {
-        self.exited().await?;
+        self.wait_for_exit().await?;
         self.kill();
-        self.group.collect()
+        self.group.collect_status()
     }
 }
 
@@ -171,11 +170,11 @@ impl Group {
     }
 
     /// Collects the status of the program, which has exited.
-    fn collect(&mut self) -> io::Result<ProcessExit> {
+    fn collect_status(&mut self) -> io::Result<ProcessExit> {
         // An error means that something else reaped the program. The PID may be reused in either
         // case.
         self.reaped = true;
-        wait(self.id)?.ok_or_else(|| io::Error::other("the program exited but has no exit status"))
+        try_wait(self.id)?.ok_or_else(|| io::Error::other("the program exited but has no exit status"))
     }
 }
 
@@ -190,7 +189,7 @@ pub(super) struct ProcessExit {
 
 /// Reaps a child if it has exited. Neither the standard library nor rustix reports a child's
 /// resource usage.
-fn wait(id: Pid) -> io::Result<Option<ProcessExit>> {
+fn try_wait(id: Pid) -> io::Result<Option<ProcessExit>> {
     let mut status = 0;
     let mut usage = std::mem::MaybeUninit::<libc::rusage>::zeroed();
     #[allow(unsafe_code, reason = "there is no safe wrapper")]
@@ -250,7 +249,7 @@ impl Drop for Group {
             )
             .map(drop),
         };
-        let _ = self.collect();
+        let _ = self.collect_status();
     }
 }
 

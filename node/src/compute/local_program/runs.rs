@@ -45,7 +45,7 @@ pub(super) struct RunnerState {
 
 /// A run permit and, for a request, its admission permit. Both are released when the program is
 /// reaped.
-pub(super) struct Slot {
+pub(super) struct RunPermits {
     pub(super) _admission_permit: Option<OwnedSemaphorePermit>,
     pub(super) _run_permit: OwnedSemaphorePermit,
 }
@@ -60,13 +60,13 @@ pub(super) enum RunPurpose {
 }
 
 /// The exit status and CPU time of a run.
-pub(super) struct Exit {
+pub(super) struct RunResult {
     pub(super) status: u8,
     pub(super) cpu_time: Duration,
 }
 
 /// The channel that receives the result of a run.
-pub(super) type Reply = oneshot::Sender<Result<Exit, LocalProgramError>>;
+pub(super) type Reply = oneshot::Sender<Result<RunResult, LocalProgramError>>;
 
 /// The reason why supervision of a program stopped.
 enum StopReason {
@@ -84,17 +84,17 @@ impl RunnerState {
     /// Starts the program and supervises it until it is reaped.
     pub(super) async fn supervise(
         self: Arc<Self>,
-        slot: Slot,
+        permits: RunPermits,
         purpose: RunPurpose,
         mut reply: Reply,
     ) {
-        let running = self.metrics.running();
+        let running = self.metrics.track_running();
         let start = Instant::now();
         let (process, mut output) = match self.start(purpose).await {
             Ok(started) => started,
             Err(error) => {
-                self.metrics.count(Outcome::SpawnError);
-                drop((running, slot));
+                self.metrics.record_outcome(Outcome::SpawnError);
+                drop((running, permits));
                 let _ = reply.send(Err(error));
                 return;
             }
@@ -115,30 +115,30 @@ impl RunnerState {
                 let result = self.interpret_exit(process.reap().await, id, output);
                 // Release the permits before replying, so that an immediate follow-up request is
                 // not rejected.
-                drop((running, slot));
+                drop((running, permits));
                 let _ = reply.send(result);
                 return;
             }
             StopReason::TimedOut => {
-                self.metrics.count(Outcome::Timeout);
+                self.metrics.record_outcome(Outcome::Timeout);
                 LocalProgramError::Timeout {
                     after: self.config.timeout,
                 }
             }
             StopReason::OutputLimit(bytes) => {
-                self.metrics.count(Outcome::OutputLimit);
+                self.metrics.record_outcome(Outcome::OutputLimit);
                 LocalProgramError::OutputLimit { bytes }
             }
             StopReason::Cancelled => {
-                self.metrics.count(Outcome::Cancelled);
-                LocalProgramError::lost("the request was cancelled")
+                self.metrics.record_outcome(Outcome::Cancelled);
+                LocalProgramError::exit_status_lost("the request was cancelled")
             }
         };
         process.kill();
         debug!(
             %error,
             process = id.as_raw_pid(),
-            output = output.text(),
+            output = output.into_text(),
             "killed the local program"
         );
         // Reply before releasing the permits: the program may be slow to die, and counts against
@@ -147,16 +147,16 @@ impl RunnerState {
         if let Err(error) = process.reap().await {
             warn!(%error, process = id.as_raw_pid(), "cannot reap the local program");
         }
-        drop((running, slot));
+        drop((running, permits));
     }
 
     /// Acquires a run permit for precomputation, unless half of the permits are already in use.
-    pub(super) fn try_acquire_precompute_slot(&self) -> Option<Slot> {
+    pub(super) fn try_acquire_precompute_permits(&self) -> Option<RunPermits> {
         if self.run_permits.available_permits() <= self.config.running_max / 2 {
             return None;
         }
         let run_permit = Arc::clone(&self.run_permits).try_acquire_owned().ok()?;
-        Some(Slot {
+        Some(RunPermits {
             _admission_permit: None,
             _run_permit: run_permit,
         })
@@ -177,10 +177,10 @@ impl RunnerState {
         let started = workers
             .run(1, Duration::ZERO, start)
             .await
-            .map_err(|_| LocalProgramError::lost("the spawner thread exited"))?;
+            .map_err(|_| LocalProgramError::exit_status_lost("the spawner thread exited"))?;
         started?
             .register(self.config.output_bytes_max)
-            .map_err(LocalProgramError::Lost)
+            .map_err(LocalProgramError::ExitStatusLost)
     }
 
     /// Converts the wait status of a program into the caller's result.
@@ -189,22 +189,22 @@ impl RunnerState {
         exit: io::Result<ProcessExit>,
         id: Pid,
         output: Output,
-    ) -> Result<Exit, LocalProgramError> {
+    ) -> Result<RunResult, LocalProgramError> {
         let ProcessExit { status, cpu_time } = exit.map_err(|error| {
-            self.metrics.count(Outcome::Lost);
-            LocalProgramError::Lost(error)
+            self.metrics.record_outcome(Outcome::ExitStatusLost);
+            LocalProgramError::ExitStatusLost(error)
         })?;
         // An exit code has eight bits. A program without an exit code was terminated by a signal.
         if let Some(status) = status.code().and_then(|code| u8::try_from(code).ok()) {
-            self.metrics.count(Outcome::Ok);
-            return Ok(Exit { status, cpu_time });
+            self.metrics.record_outcome(Outcome::Ok);
+            return Ok(RunResult { status, cpu_time });
         }
-        self.metrics.count(Outcome::Signal);
+        self.metrics.record_outcome(Outcome::Signal);
         let signal = status.signal().unwrap_or_default();
         debug!(
             signal,
             process = id.as_raw_pid(),
-            output = output.text(),
+            output = output.into_text(),
             "the local program was terminated by a signal"
         );
         Err(LocalProgramError::Signal { signal })
@@ -222,9 +222,9 @@ impl RunnerState {
     /// Estimates the time until the currently queued requests have been served.
     pub(super) fn retry_after(&self) -> Duration {
         let rounds = self.config.waiting_max / self.config.running_max + 1;
-        let recent = Duration::from_millis(self.average_run_ms.load(Ordering::Relaxed));
-        let queue = recent.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX));
-        queue.min(self.config.timeout).max(RETRY_AFTER_MIN)
+        let average_run_time = Duration::from_millis(self.average_run_ms.load(Ordering::Relaxed));
+        let drain_time = average_run_time.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX));
+        drain_time.min(self.config.timeout).max(RETRY_AFTER_MIN)
     }
 }
 
@@ -240,7 +240,7 @@ async fn wait_for_stop(
         // Poll in this order, so that a program that exits just in time reports its exit status.
         biased;
         // An error means that the runtime is shutting down, which reaping will report.
-        _ = process.exited() => StopReason::Exited,
+        _ = process.wait_for_exit() => StopReason::Exited,
         () = reply.closed() => StopReason::Cancelled,
         bytes = output.read_until_limit() => StopReason::OutputLimit(bytes),
         () = sleep_until(deadline) => StopReason::TimedOut,

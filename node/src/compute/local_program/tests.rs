@@ -55,14 +55,14 @@ impl Fixture {
         }
     }
 
-    async fn result(&self) -> Result<ComputeResult<u8>, LocalProgramError> {
+    async fn run_with_source(&self) -> Result<ComputeResult<u8>, LocalProgramError> {
         tokio::time::timeout(TIMEOUT, self.program.run())
             .await
             .expect("the run timed out")
     }
 
     async fn run(&self) -> Result<u8, LocalProgramError> {
-        self.result().await.map(|result| result.value)
+        self.run_with_source().await.map(|result| result.value)
     }
 
     /// Returns the value of a metric, named as in the Prometheus text format.
@@ -76,7 +76,7 @@ impl Fixture {
             .unwrap()
     }
 
-    fn exits(&self, outcome: &str) -> u64 {
+    fn exit_count(&self, outcome: &str) -> u64 {
         self.metric(&format!(
             "hearth_local_program_exits_total{{outcome=\"{outcome}\"}}"
         ))
@@ -103,7 +103,7 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 }
 
 /// Waits until a script has completely written a PID to `file`, and returns it.
-async fn written_pid(file: &Path) -> Pid {
+async fn wait_for_pid(file: &Path) -> Pid {
     let pid = || {
         fs::read_to_string(file)
             .ok()?
@@ -151,7 +151,7 @@ async fn assert_statuses_are_returned(statuses: &[u8]) {
         fs::write(&file, format!("{status}\n")).unwrap();
         assert_eq!(fixture.run().await.unwrap(), status);
     }
-    assert_eq!(fixture.exits("ok"), statuses.len() as u64);
+    assert_eq!(fixture.exit_count("ok"), statuses.len() as u64);
     fixture.wait_idle().await;
 }
 
@@ -174,11 +174,11 @@ async fn classifies_spawn_errors() {
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         path
     };
-    use LocalProgramError::{Missing, NotExecutable, WorkingDir};
+    use LocalProgramError::{ExecutableNotFound, NotExecutable, WorkingDirInaccessible};
     let absent = dir.path().join("absent");
     let error = Fixture::new(config(&absent, &[])).run().await.unwrap_err();
     assert!(
-        matches!(&error, Missing { path, .. } if *path == absent),
+        matches!(&error, ExecutableNotFound { path, .. } if *path == absent),
         "{error}"
     );
     assert!(
@@ -192,7 +192,7 @@ async fn classifies_spawn_errors() {
         .run()
         .await
         .unwrap_err();
-    assert!(matches!(error, Missing { .. }), "{error}");
+    assert!(matches!(error, ExecutableNotFound { .. }), "{error}");
     let error = Fixture::new(config(script("b", "#!/bin/sh\n", 0o644), &[]))
         .run()
         .await
@@ -219,100 +219,100 @@ async fn classifies_spawn_errors() {
     });
     let error = bad_dir.run().await.unwrap_err();
     assert!(
-        matches!(&error, WorkingDir { path, .. } if *path == absent),
+        matches!(&error, WorkingDirInaccessible { path, .. } if *path == absent),
         "{error}"
     );
-    assert_eq!(bad_dir.exits("spawn_error"), 1);
+    assert_eq!(bad_dir.exit_count("spawn_error"), 1);
     bad_dir.wait_idle().await;
 }
 
 #[test]
 fn invalid_setting_error_names_the_key() {
-    let good = shell("exit 0");
-    let zero = "\0".to_owned();
+    let valid = shell("exit 0");
+    let nul = "\0".to_owned();
     let table = [
         (
             LocalProgramConfig {
                 program: "sh".into(),
-                ..good.clone()
+                ..valid.clone()
             },
             "path",
         ),
         (
             LocalProgramConfig {
                 program: "".into(),
-                ..good.clone()
+                ..valid.clone()
             },
             "path",
         ),
         (
             LocalProgramConfig {
                 working_dir: ".".into(),
-                ..good.clone()
+                ..valid.clone()
             },
             "working_dir",
         ),
         (
             LocalProgramConfig {
-                args: vec![zero.clone()],
-                ..good.clone()
+                args: vec![nul.clone()],
+                ..valid.clone()
             },
             "args",
         ),
         (
             LocalProgramConfig {
                 env: vec![("A=B".to_owned(), String::new())],
-                ..good.clone()
+                ..valid.clone()
             },
             "env",
         ),
         (
             LocalProgramConfig {
                 env: vec![(String::new(), String::new())],
-                ..good.clone()
+                ..valid.clone()
             },
             "env",
         ),
         (
             LocalProgramConfig {
-                env: vec![("A".to_owned(), zero)],
-                ..good.clone()
+                env: vec![("A".to_owned(), nul)],
+                ..valid.clone()
             },
             "env",
         ),
         (
             LocalProgramConfig {
                 timeout: Duration::ZERO,
-                ..good.clone()
+                ..valid.clone()
             },
             "timeout",
         ),
         (
             LocalProgramConfig {
                 running_max: 0,
-                ..good.clone()
+                ..valid.clone()
             },
             "running_max",
         ),
         (
             LocalProgramConfig {
                 waiting_max: usize::MAX,
-                ..good.clone()
+                ..valid.clone()
             },
             "waiting_max",
         ),
         (
             LocalProgramConfig {
-                pool: pool(1),
+                pool: pool_config(1),
                 running_max: 3,
-                ..good.clone()
+                ..valid.clone()
             },
             "pool",
         ),
         (
             LocalProgramConfig {
                 output_bytes_max: 0,
-                ..good
+                ..valid
             },
             "output_bytes_max",
         ),
@@ -405,7 +405,7 @@ async fn timeout_kills_program_and_children() {
     let fixture = Fixture::new(LocalProgramConfig { timeout, ..config });
     let run = tokio::time::timeout(timeout + TIMEOUT, fixture.program.run());
     let (result, (leader, child)) = tokio::join!(run, async {
-        let pids = (written_pid(&leader).await, written_pid(&child).await);
+        let pids = (wait_for_pid(&leader).await, wait_for_pid(&child).await);
         assert!(is_running(pids.0) && is_running(pids.1));
         // The timeout expires only after the script has forked, however long that took.
         tokio::time::pause();
@@ -423,7 +423,7 @@ async fn timeout_kills_program_and_children() {
     })
     .await;
     wait_until("the program is reaped", || !exists(leader)).await;
-    assert_eq!(fixture.exits("timeout"), 1);
+    assert_eq!(fixture.exit_count("timeout"), 1);
     fixture.wait_idle().await;
 }
 
@@ -433,7 +433,7 @@ async fn leftover_process_is_killed_without_delaying_response() {
     let (config, leader, child) = forking_script(&dir, "exit 42");
     let fixture = Fixture::new(config);
     assert_eq!(fixture.run().await.unwrap(), 42);
-    let (leader, child) = (written_pid(&leader).await, written_pid(&child).await);
+    let (leader, child) = (wait_for_pid(&leader).await, wait_for_pid(&child).await);
     assert!(!exists(leader));
     wait_until("the forked process is dead", || !is_running(child)).await;
 }
@@ -447,7 +447,7 @@ async fn dropping_future_kills_and_reaps() {
         let program = fixture.program.clone();
         async move { program.run().await }
     });
-    let (leader, child) = (written_pid(&leader).await, written_pid(&child).await);
+    let (leader, child) = (wait_for_pid(&leader).await, wait_for_pid(&child).await);
     assert_eq!(fixture.metric("hearth_local_program_running"), 1);
     caller.abort();
     wait_until("both are dead", || {
@@ -456,7 +456,7 @@ async fn dropping_future_kills_and_reaps() {
     .await;
     wait_until("the program is reaped", || !exists(leader)).await;
     fixture.wait_idle().await;
-    assert_eq!(fixture.exits("cancelled"), 1);
+    assert_eq!(fixture.exit_count("cancelled"), 1);
 }
 
 #[test]
@@ -467,7 +467,7 @@ fn runtime_shutdown_kills_and_reaps() {
     let (leader, child) = runtime.block_on(async {
         let program = Fixture::new(config).program;
         tokio::spawn(async move { program.run().await });
-        (written_pid(&leader).await, written_pid(&child).await)
+        (wait_for_pid(&leader).await, wait_for_pid(&child).await)
     });
     drop(runtime);
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -497,7 +497,7 @@ async fn kills_program_that_exceeds_output_limit() {
         "{error}"
     );
     fixture.wait_idle().await;
-    assert_eq!(fixture.exits("flood"), 1);
+    assert_eq!(fixture.exit_count("flood"), 1);
 }
 
 #[tokio::test]
@@ -515,7 +515,7 @@ async fn death_by_signal_is_not_an_exit_status() {
             matches!(error, LocalProgramError::Signal { signal: actual } if actual == signal),
             "{error}"
         );
-        assert_eq!(fixture.exits("signal"), 1);
+        assert_eq!(fixture.exit_count("signal"), 1);
     }
 }
 
@@ -553,7 +553,7 @@ async fn rejects_requests_beyond_limits() {
     // Cancelling a queued request frees capacity for another.
     callers[4].abort();
     wait_until("the request is cancelled", || {
-        fixture.exits("cancelled") == 1
+        fixture.exit_count("cancelled") == 1
     })
     .await;
     let another = call();
@@ -562,7 +562,7 @@ async fn rejects_requests_beyond_limits() {
         assert_eq!(caller.await.unwrap().unwrap().value, 8);
     }
     assert_eq!(
-        (fixture.exits("overloaded"), fixture.exits("ok"), started()),
+        (fixture.exit_count("overloaded"), fixture.exit_count("ok"), started()),
         (1, 5, 5)
     );
     assert_eq!(
@@ -573,7 +573,7 @@ async fn rejects_requests_beyond_limits() {
     fixture.wait_idle().await;
 }
 
-fn pool(size: usize) -> PoolConfig {
+fn pool_config(size: usize) -> PoolConfig {
     PoolConfig {
         size,
         age_max: Duration::from_secs(3600),
@@ -581,7 +581,7 @@ fn pool(size: usize) -> PoolConfig {
     }
 }
 
-const READY: &str = "hearth_compute_pool_ready{endpoint=\"local_program\"}";
+const POOL_READY_METRIC: &str = "hearth_compute_pool_ready{endpoint=\"local_program\"}";
 
 #[tokio::test]
 async fn returns_each_precomputed_status_once() {
@@ -594,27 +594,27 @@ async fn returns_each_precomputed_status_once() {
     );
     // Run one at a time, so that no two runs see the same count.
     let fixture = Fixture::new(LocalProgramConfig {
-        pool: pool(3),
+        pool: pool_config(3),
         running_max: 4,
         ..shell(&script)
     });
-    wait_until("three results are pooled", || fixture.metric(READY) == 3).await;
+    wait_until("three results are pooled", || fixture.metric(POOL_READY_METRIC) == 3).await;
     for expected in 1..=3 {
-        let result = fixture.result().await.unwrap();
+        let result = fixture.run_with_source().await.unwrap();
         assert_eq!(
             result,
             ComputeResult {
                 value: expected,
-                source: Source::Pool
+                source: ResultSource::Pool
             }
         );
     }
     // The drained pool refills.
     wait_until("three results are pooled again", || {
-        fixture.metric(READY) == 3
+        fixture.metric(POOL_READY_METRIC) == 3
     })
     .await;
-    assert_eq!(fixture.result().await.unwrap().source, Source::Pool);
+    assert_eq!(fixture.run_with_source().await.unwrap().source, ResultSource::Pool);
     let source = "hearth_compute_source_total{endpoint=\"local_program\",source=\"pool\"}";
     assert_eq!(fixture.metric(source), 4);
 }
@@ -631,7 +631,7 @@ async fn precompute_runs_are_limited_and_low_priority() {
         lock.display()
     );
     let fixture = Fixture::new(LocalProgramConfig {
-        pool: pool(100),
+        pool: pool_config(100),
         running_max: 8,
         ..shell(&script)
     });
@@ -652,16 +652,16 @@ async fn precompute_runs_are_limited_and_low_priority() {
     let niceness = fs::read_to_string(&niceness_file).unwrap();
     let niceness: Vec<i32> = niceness.lines().map(|line| line.parse().unwrap()).collect();
     // The tests themselves may run under `nice`.
-    let own = rustix::process::getpriority_process(None).unwrap();
-    assert_eq!(niceness[..2], [(own + PRODUCER_NICENESS).min(19); 2]);
-    assert_eq!(niceness[2..], [(own + NICENESS).min(19); 6]);
+    let own_niceness = rustix::process::getpriority_process(None).unwrap();
+    assert_eq!(niceness[..2], [(own_niceness + PRODUCER_NICENESS).min(19); 2]);
+    assert_eq!(niceness[2..], [(own_niceness + NICENESS).min(19); 6]);
     fs::write(&lock, "").unwrap();
     for caller in callers {
         assert_eq!(
             caller.await.unwrap().unwrap(),
             ComputeResult {
                 value: 8,
-                source: Source::Live
+                source: ResultSource::Live
             }
         );
     }
@@ -670,16 +670,16 @@ async fn precompute_runs_are_limited_and_low_priority() {
 #[tokio::test]
 async fn failed_precompute_run_is_not_pooled() {
     let fixture = Fixture::new(LocalProgramConfig {
-        pool: pool(3),
+        pool: pool_config(3),
         ..shell("kill -9 $$")
     });
-    wait_until("a run has failed", || fixture.exits("signal") >= 1).await;
+    wait_until("a run has failed", || fixture.exit_count("signal") >= 1).await;
     let error = fixture.run().await.unwrap_err();
     assert!(
         matches!(error, LocalProgramError::Signal { signal: 9 }),
         "{error}"
     );
-    assert_eq!(fixture.metric(READY), 0);
+    assert_eq!(fixture.metric(POOL_READY_METRIC), 0);
 }
 
 #[tokio::test]
@@ -687,10 +687,10 @@ async fn dropping_last_handle_kills_precompute_runs() {
     let dir = tempfile::tempdir().unwrap();
     let (config, leader, child) = forking_script(&dir, "wait");
     let fixture = Fixture::new(LocalProgramConfig {
-        pool: pool(1),
+        pool: pool_config(1),
         ..config
     });
-    let (leader, child) = (written_pid(&leader).await, written_pid(&child).await);
+    let (leader, child) = (wait_for_pid(&leader).await, wait_for_pid(&child).await);
     assert!(is_running(leader) && is_running(child));
     drop(fixture);
     wait_until("both are dead", || {

@@ -26,11 +26,11 @@ use crate::compute::very_important_value::steps::{
 /// once per second until the file appears or three seconds have passed.
 pub fn run(mut args: impl Iterator<Item = OsString>) -> u8 {
     let lock = lock_file(args.next(), || env::var_os(LOCK_VARIABLE));
-    steps::wait(
+    steps::wait_for_lock_file(
         || lock.exists(),
         || thread::sleep(Duration::from_secs(WAIT_SECONDS)),
     );
-    steps::sample(|| SysRng.try_next_u32().ok()).unwrap_or(STATUS_NO_RANDOMNESS)
+    steps::sample_status(|| SysRng.try_next_u32().ok()).unwrap_or(STATUS_NO_RANDOMNESS)
 }
 
 /// Returns the executable and arguments that start the program, with `args` last. Uses

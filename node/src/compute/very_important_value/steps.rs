@@ -18,11 +18,11 @@ pub const WAIT_SECONDS: u64 = 1;
 /// Maximum number of waits before the program continues without the lock file.
 const WAITS_MAX: u32 = 3;
 
-/// Number of possible results. The status is uniform on `0..VALUES`.
-const VALUES: u32 = 100;
+/// Number of possible results. The status is uniform on `0..STATUS_COUNT`.
+const STATUS_COUNT: u32 = 100;
 
 /// Calls `pause` until the lock file exists, at most three times.
-pub fn wait(mut exists: impl FnMut() -> bool, mut pause: impl FnMut()) {
+pub fn wait_for_lock_file(mut exists: impl FnMut() -> bool, mut pause: impl FnMut()) {
     let mut waits = 0;
     while waits < WAITS_MAX && !exists() {
         pause();
@@ -30,12 +30,12 @@ pub fn wait(mut exists: impl FnMut() -> bool, mut pause: impl FnMut()) {
     }
 }
 
-/// Returns a uniform sample from `0..VALUES` using uniform 32-bit words, or `None` if `word` fails.
+/// Returns a uniform sample from `0..STATUS_COUNT` using uniform 32-bit words, or `None` if `word` fails.
 ///
-/// Words above the largest multiple of `VALUES` are rejected to avoid modulo bias.
-pub fn sample(mut word: impl FnMut() -> Option<u32>) -> Option<u8> {
-    const ACCEPTED: u32 = u32::MAX - u32::MAX % VALUES;
-    const { assert!(ACCEPTED.is_multiple_of(VALUES) && VALUES <= STATUS_NO_RANDOMNESS as u32) };
+/// Words above the largest multiple of `STATUS_COUNT` are rejected to avoid modulo bias.
+pub fn sample_status(mut word: impl FnMut() -> Option<u32>) -> Option<u8> {
+    const ACCEPTED: u32 = u32::MAX - u32::MAX % STATUS_COUNT;
+    const { assert!(ACCEPTED.is_multiple_of(STATUS_COUNT) && STATUS_COUNT <= STATUS_NO_RANDOMNESS as u32) };
     loop {
         let word = word()?;
         if word < ACCEPTED {
@@ -43,7 +43,7 @@ pub fn sample(mut word: impl FnMut() -> Option<u32>) -> Option<u8> {
                 clippy::cast_possible_truncation,
                 reason = "a remainder below 100 fits"
             )]
-            return Some((word % VALUES) as u8);
+            return Some((word % STATUS_COUNT) as u8);
         }
     }
 }
@@ -55,10 +55,10 @@ mod tests {
 
     use super::*;
 
-    /// Returns the number of waits if the lock file appears during wait number `appears`.
-    fn waits(appears: u32) -> u32 {
+    /// Returns the number of waits if the lock file appears after the given number of waits.
+    fn waits(appears_after_waits: u32) -> u32 {
         let waits = std::cell::Cell::new(0);
-        wait(|| waits.get() >= appears, || waits.set(waits.get() + 1));
+        wait_for_lock_file(|| waits.get() >= appears_after_waits, || waits.set(waits.get() + 1));
         waits.get()
     }
 
@@ -73,9 +73,9 @@ mod tests {
     #[test]
     fn rejects_words_above_last_multiple() {
         let mut words = [u32::MAX, 4_294_967_200, 4_294_967_199].into_iter();
-        assert_eq!(sample(|| words.next()), Some(99));
-        assert_eq!(sample(|| Some(0)), Some(0));
-        assert_eq!(sample(|| words.next()), None);
+        assert_eq!(sample_status(|| words.next()), Some(99));
+        assert_eq!(sample_status(|| Some(0)), Some(0));
+        assert_eq!(sample_status(|| words.next()), None);
     }
 
     #[test]
@@ -84,9 +84,9 @@ mod tests {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(7);
         let mut counts = [0u32; 100];
         for _ in 0..SAMPLES {
-            counts[usize::from(sample(|| Some(rng.next_u32())).unwrap())] += 1;
+            counts[usize::from(sample_status(|| Some(rng.next_u32())).unwrap())] += 1;
         }
-        let expected = f64::from(SAMPLES / VALUES);
+        let expected = f64::from(SAMPLES / STATUS_COUNT);
         let chi_square: f64 = counts
             .iter()
             .map(|&n| (f64::from(n) - expected).powi(2) / expected)

@@ -24,7 +24,7 @@ use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{JSON_BYTES_MAX, JsonInteger, ReceivedBody, receive, strip_bom};
 use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{Consistency, ReadQuery, view};
+use crate::http::request::consistency::{Consistency, ReadQuery, read_view};
 use crate::http::request::parameters::reject_query;
 use crate::http::request::preconditions::{
     PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
@@ -118,14 +118,14 @@ impl AgeRows {
 )]
 pub(crate) async fn append(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let ReceivedBody { bytes, reservation } =
         receive(&caller, "body", &headers, body, JSON_BYTES_MAX).await?;
-    let (name, age) = parse(&bytes)?;
-    caller.check([("name", name.as_str())])?;
+    let (name, age) = parse_append_body(&bytes)?;
+    caller.authorize_keys([("name", name.as_str())])?;
     let op = Op::AgeAppend {
         name: name.clone(),
         age,
@@ -183,13 +183,13 @@ pub(crate) async fn list(
     let consistency = Consistency::from_query(&uri)?;
     let conditions = ReadPreconditions::new(&headers)?;
     let store = caller.store().await?;
-    let (view, mut headers) = view(&caller, consistency).await?;
+    let (view, mut headers) = read_view(&caller, consistency).await?;
     let list = view.ages.get(name.as_str());
     if let Some(list) = list {
         headers.insert(ETAG, etag(list.revision()));
     }
     match conditions.evaluate(list.map(AgeList::revision)) {
-        PreconditionResult::Send => {}
+        PreconditionResult::Passed => {}
         PreconditionResult::NotModified => {
             return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
         }
@@ -214,7 +214,7 @@ pub(crate) async fn list(
     let bytes = rows.list.len() * rows.row_bytes();
     let reservation = store
         .buffers
-        .reserve_read(caller.name(), bytes.min(CHUNK_BYTES) + rows.list.len())
+        .reserve_read(caller.principal_name(), bytes.min(CHUNK_BYTES) + rows.list.len())
         .await?;
     if bytes <= CHUNK_BYTES {
         return Ok((
@@ -248,7 +248,7 @@ pub(crate) async fn list(
 )]
 pub(crate) async fn delete(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
 ) -> Result<Response, Problem> {
     let name = path::name(&uri)?;
     reject_query(&uri)?;
@@ -282,15 +282,15 @@ fn precondition_failed(name: &str, current: Option<u64>, mut headers: HeaderMap)
 }
 
 /// The fields of a JSON object. Duplicate field names are rejected because they are ambiguous.
-struct Fields(BTreeMap<String, Value>);
+struct UniqueFields(BTreeMap<String, Value>);
 
-impl<'de> Deserialize<'de> for Fields {
+impl<'de> Deserialize<'de> for UniqueFields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self(BTreeMap::new()))
     }
 }
 
-impl<'de> Visitor<'de> for Fields {
+impl<'de> Visitor<'de> for UniqueFields {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -310,9 +310,9 @@ impl<'de> Visitor<'de> for Fields {
 
 /// Parses the name and age from a request body. For backward compatibility, the age may be a string
 /// of digits.
-fn parse(body: &[u8]) -> Result<(String, u8), Problem> {
+fn parse_append_body(body: &[u8]) -> Result<(String, u8), Problem> {
     let invalid_body = |detail: String| Problem::new(Code::InvalidBody, detail);
-    let Fields(mut fields) = serde_json::from_slice(strip_bom(body)?).map_err(|error| {
+    let UniqueFields(mut fields) = serde_json::from_slice(strip_bom(body)?).map_err(|error| {
         invalid_body(if error.is_data() {
             format!("body: {error}")
         } else {
@@ -402,7 +402,7 @@ mod tests {
             ("", Err("body: invalid JSON")),
         ];
         for (body, expected) in cases {
-            match (parse(body.as_bytes()), expected) {
+            match (parse_append_body(body.as_bytes()), expected) {
                 (Ok((name, age)), Ok(expected)) => assert_eq!((name.as_str(), age), expected),
                 (Err(problem), Err(expected)) => {
                     assert!(format!("{problem:?}").contains(expected), "{problem:?}")
@@ -416,7 +416,7 @@ mod tests {
         /// Arbitrary bytes never cause a panic, and any accepted value is within the limits.
         #[test]
         fn handles_arbitrary_bytes(body in vec(any::<u8>(), 0..200)) {
-            if let Ok((name, age)) = parse(&body) {
+            if let Ok((name, age)) = parse_append_body(&body) {
                 prop_assert!((1..=256).contains(&name.len()) && age <= AGE_YEARS_MAX);
             }
         }
@@ -427,7 +427,7 @@ mod tests {
             body in "[\\[{]?(\"(name|age|x)\"[:,]|[-0-9.e]{1,25}|\
                 \"[^\"]{0,9}\"|null|[\\[\\]{},:]){0,12}"
         ) {
-            if let Ok((name, age)) = parse(body.as_bytes()) {
+            if let Ok((name, age)) = parse_append_body(body.as_bytes()) {
                 prop_assert!((1..=256).contains(&name.len()) && age <= AGE_YEARS_MAX);
             }
         }
@@ -437,7 +437,7 @@ mod tests {
         fn valid_input_round_trips(name in "\\PC{1,64}", age in 0..=AGE_YEARS_MAX, as_text: bool) {
             let given = if as_text { json!(age.to_string()) } else { json!(age) };
             let body = json!({"name": name, "age": given}).to_string();
-            prop_assert_eq!(parse(body.as_bytes()).unwrap(), (name, age));
+            prop_assert_eq!(parse_append_body(body.as_bytes()).unwrap(), (name, age));
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::backups::s3::ChunkWriter;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{Consistency, ReadQuery, view};
+use crate::http::request::consistency::{Consistency, ReadQuery, read_view};
 
 errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 
@@ -38,8 +38,8 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 pub(crate) async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let consistency = Consistency::from_query(&uri)?;
     let store = caller.store().await?;
-    let permit = store.enter_backup()?;
-    let (view, mut headers) = view(&caller, consistency).await?;
+    let permit = store.admit_backup()?;
+    let (view, mut headers) = read_view(&caller, consistency).await?;
     let (writer, chunks) = ChunkWriter::new();
     let write_task = Some(Box::pin(store.backup(view).write(writer)) as BoxFuture<'static, _>);
     headers.insert(

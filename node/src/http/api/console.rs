@@ -6,7 +6,7 @@
 use axum::http::Uri;
 use axum::response::Response;
 
-use crate::http::api::docs::html;
+use crate::http::api::docs::html_response;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::parameters::reject_query;
@@ -17,7 +17,7 @@ errors!(PageErrors: InvalidParameter);
 
 /// Open the web console
 ///
-/// A page that shows members, keys, ages, locks and sessions. It loads no external resources.
+/// A page that shows members, keys, age lists, locks and sessions. It loads no external resources.
 #[utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
     responses(
@@ -32,7 +32,7 @@ errors!(PageErrors: InvalidParameter);
 )]
 pub(crate) async fn page(uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
-    Ok(html(PAGE))
+    Ok(html_response(PAGE))
 }
 
 #[cfg(test)]

@@ -50,11 +50,11 @@ pub(crate) async fn document(State(app): State<Arc<App>>, uri: Uri) -> Result<Re
 )]
 pub(crate) async fn page(uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
-    Ok(html(PAGE))
+    Ok(html_response(PAGE))
 }
 
 /// Returns a built-in HTML page with its security headers.
-pub(crate) fn html(page: &'static str) -> Response {
+pub(crate) fn html_response(page: &'static str) -> Response {
     let headers = [
         (
             CONTENT_TYPE,

@@ -12,7 +12,7 @@ use utoipa::IntoParams;
 use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
-use crate::http::request::parameters::{Parameters, invalid, reject_query};
+use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
 
 errors!(HealthErrors: InvalidParameter);
 
@@ -41,9 +41,9 @@ struct ExcludeQuery {
     exclude: Option<String>,
 }
 
-/// The names of the `/readyz` checks, in the order of [`checks`].
+/// The names of the `/readyz` checks, in the order of [`local_checks`].
 /// `node/tests/integration/openapi.rs` verifies that the list is complete.
-const CHECKS: [&str; 8] = [
+const CHECK_NAMES: [&str; 8] = [
     "running",
     "store",
     "member",
@@ -58,7 +58,7 @@ const CHECKS: [&str; 8] = [
 const APPLY_LAG_MAX: u64 = 10_000;
 
 /// Maximum time since the last response from a leader for this node to count as ready.
-const LEADER_SILENCE_MAX: Duration = Duration::from_secs(1);
+const LEADER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 /// Timeout for contacting the leader if it has not responded recently. Shorter than a load
 /// balancer's health check timeout.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -79,7 +79,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 )]
 pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
     let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
-    Ok(report(is_verbose, &[("process", Ok(()))]))
+    Ok(health_response(is_verbose, &[("process", Ok(()))]))
 }
 
 /// Check readiness
@@ -106,18 +106,18 @@ pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
     ),
 )]
 pub(crate) async fn ready(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
-    let params = Parameters::with_repeated(&uri, &["verbose", "exclude"], &["exclude"])?;
+    let params = Parameters::parse_with_repeated(&uri, &["verbose", "exclude"], &["exclude"])?;
     let is_verbose = is_verbose(&params)?;
-    let excluded: Vec<&str> = params.all("exclude").collect();
-    if let Some(unknown) = excluded.iter().find(|name| !CHECKS.contains(name)) {
-        return Err(invalid(format!(
+    let excluded: Vec<&str> = params.get_all("exclude").collect();
+    if let Some(unknown) = excluded.iter().find(|name| !CHECK_NAMES.contains(name)) {
+        return Err(invalid_parameter(format!(
             "exclude: {unknown:?} is not one of {}",
-            CHECKS.join(", ")
+            CHECK_NAMES.join(", ")
         )));
     }
     let mut checks = ready_checks(&app).await;
     checks.retain(|(name, _)| !excluded.contains(name));
-    Ok(report(is_verbose, &checks))
+    Ok(health_response(is_verbose, &checks))
 }
 
 fn is_verbose(params: &Parameters) -> Result<bool, Problem> {
@@ -129,7 +129,7 @@ fn is_verbose(params: &Parameters) -> Result<bool, Problem> {
 
 /// Runs all `/readyz` checks.
 async fn ready_checks(app: &App) -> Vec<Check> {
-    let mut checks = checks(app);
+    let mut checks = local_checks(app);
     let is_member = checks
         .iter()
         .all(|(name, result)| *name != "member" || result.is_ok());
@@ -145,7 +145,7 @@ async fn ready_checks(app: &App) -> Vec<Check> {
 }
 
 /// Returns the result of every readiness check, as in `/readyz?verbose`.
-pub(crate) async fn readiness(app: &App) -> String {
+pub(crate) async fn readiness_report(app: &App) -> String {
     ready_checks(app).await.iter().map(format_check).collect()
 }
 
@@ -180,17 +180,15 @@ pub(crate) async fn leader(State(app): State<Arc<App>>, uri: Uri) -> Result<Resp
         true => StatusCode::OK,
         false => StatusCode::SERVICE_UNAVAILABLE,
     };
-    let known = node.and_then(|node| node.leader).filter(|_| !is_isolated);
-    let name = known.map_or("none".to_owned(), |(_, name)| name);
+    let known_leader = node.and_then(|node| node.leader).filter(|_| !is_isolated);
+    let name = known_leader.map_or("none".to_owned(), |(_, name)| name);
     Ok((status, format!("{name}\n")).into_response())
 }
 
-/// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader
-/// dates from the last election, and no new election happens without a quorum, so only a request
-/// can detect the loss.
+/// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader changes only with an election, which needs a quorum, so only a request can detect that the quorum is lost.
 async fn leader_contact_error(app: &App) -> Option<String> {
     let store: &Store = app.store.get()?;
-    match tokio::time::timeout(LEADER_TIMEOUT, store.view_within(LEADER_SILENCE_MAX)).await {
+    match tokio::time::timeout(LEADER_TIMEOUT, store.bounded_staleness_view(LEADER_CONTACT_AGE_MAX)).await {
         // The `state` check reports quarantine.
         Ok(Ok(_) | Err(ReadError::Quarantined(_))) => None,
         Ok(Err(error)) => Some(error.to_string()),
@@ -202,11 +200,11 @@ async fn leader_contact_error(app: &App) -> Option<String> {
 
 type Check = (&'static str, Result<(), String>);
 
-fn checks(app: &App) -> Vec<Check> {
-    let verdict = |ok: bool, reason: &str| if ok { Ok(()) } else { Err(reason.to_owned()) };
+fn local_checks(app: &App) -> Vec<Check> {
+    let check_result = |ok: bool, reason: &str| if ok { Ok(()) } else { Err(reason.to_owned()) };
     let mut checks = vec![(
         "running",
-        verdict(!app.is_stopping(), "the node is stopping"),
+        check_result(!app.is_stopping(), "the node is stopping"),
     )];
     let Some(store) = app.store.get() else {
         checks.push((
@@ -220,8 +218,8 @@ fn checks(app: &App) -> Vec<Check> {
         return checks;
     };
     let status = store.status();
-    checks.push(("store", verdict(status.is_running, "Raft has stopped")));
-    if let Some(reason) = status.removed {
+    checks.push(("store", check_result(status.is_running, "Raft has stopped")));
+    if let Some(reason) = status.removal_reason {
         // The last known leader is no longer relevant to a removed node.
         checks.push(("member", Err(reason)));
         checks.push(("leader", Err("this node is no longer a member".to_owned())));
@@ -230,7 +228,7 @@ fn checks(app: &App) -> Vec<Check> {
     checks.push(("member", Ok(())));
     checks.push((
         "leader",
-        verdict(status.leader.is_some(), "no leader is known"),
+        check_result(status.leader.is_some(), "no leader is known"),
     ));
     let caught_up = match (status.is_caught_up, status.apply_lag) {
         (false, _) => Err("entries committed before startup are not applied yet".to_owned()),
@@ -253,7 +251,7 @@ fn checks(app: &App) -> Vec<Check> {
     checks.push(("state", state));
     checks.push((
         "disk",
-        verdict(
+        check_result(
             !status.is_disk_low,
             "free space is below storage.disk_free_min",
         ),
@@ -268,7 +266,7 @@ fn format_check((name, result): &Check) -> String {
     }
 }
 
-fn report(is_verbose: bool, checks: &[Check]) -> Response {
+fn health_response(is_verbose: bool, checks: &[Check]) -> Response {
     let failing = checks.iter().any(|(_, result)| result.is_err());
     let reported = checks
         .iter()

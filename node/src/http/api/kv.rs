@@ -18,8 +18,8 @@ use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{ReceivedBody, receive};
 use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{Consistency, ReadQuery, view};
-use crate::http::request::parameters::{Parameters, invalid, reject_query};
+use crate::http::request::consistency::{Consistency, ReadQuery, read_view};
+use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
 use crate::http::request::preconditions::{
     PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
 };
@@ -62,8 +62,7 @@ pub(crate) struct PutQuery {
     /// the key does not expire, and any previous TTL is cleared.
     #[param(inline, value_type = Option<TimeToLive>)]
     ttl: Option<String>,
-    /// The session to attach the key to. The key is deleted when the session ends. Cannot be
-    /// combined with `ttl`.
+    /// The session to attach the key to. The key is deleted when the session closes or expires. Cannot be combined with `ttl`.
     #[param(minimum = 1)]
     session: Option<u64>,
 }
@@ -125,7 +124,7 @@ pub(crate) async fn get(
     let consistency = Consistency::from_query(&uri)?;
     let conditions = ReadPreconditions::new(&headers)?;
     let store = caller.store().await?;
-    let (view, mut headers) = view(&caller, consistency).await?;
+    let (view, mut headers) = read_view(&caller, consistency).await?;
     let Some(record) = view.keys.get(key.as_str()) else {
         return Err(not_found(&key, headers));
     };
@@ -141,7 +140,7 @@ pub(crate) async fn get(
         );
     }
     match conditions.evaluate(Some(record.revision)) {
-        PreconditionResult::Send => {}
+        PreconditionResult::Passed => {}
         PreconditionResult::NotModified => {
             return Ok(build_response(
                 StatusCode::NOT_MODIFIED,
@@ -173,7 +172,7 @@ pub(crate) async fn get(
     if value.len() > UNCHARGED_BYTES_MAX {
         value = store
             .buffers
-            .reserve_read(caller.name(), value.len())
+            .reserve_read(caller.principal_name(), value.len())
             .await?
             .into_body(value);
     }
@@ -212,29 +211,29 @@ pub(crate) async fn get(
 )]
 pub(crate) async fn put(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
     let params = Parameters::parse(&uri, &["ttl", "session"])?;
-    let ttl_ms = params.duration("ttl")?.map(checked_ttl).transpose()?;
-    let in_session = params
+    let ttl_ms = params.duration("ttl")?.map(validate_ttl).transpose()?;
+    let session_id = params
         .get("session")
         .map(|id| session::parse_id("session", id))
         .transpose()?;
-    if in_session.is_some() && ttl_ms.is_some() {
-        return Err(invalid(
+    if session_id.is_some() && ttl_ms.is_some() {
+        return Err(invalid_parameter(
             "session: cannot be combined with ttl, because the key expires with its session"
                 .to_owned(),
         ));
     }
     let only_if = preconditions::write_preconditions(&headers)?;
-    let content_type = content_type(&headers)?;
+    let content_type = parse_content_type(&headers)?;
     let ReceivedBody {
         bytes: value,
         reservation,
     } = receive(&caller, "value", &headers, body, VALUE_BYTES_MAX).await?;
-    let op = match (in_session, ttl_ms, only_if.as_slice()) {
+    let op = match (session_id, ttl_ms, only_if.as_slice()) {
         (Some(session), ..) => Op::PutInSession {
             key: key.as_str().into(),
             value,
@@ -247,7 +246,7 @@ pub(crate) async fn put(
             value,
             content_type,
         },
-        _ => Op::PutWith {
+        _ => Op::PutWithOptions {
             key: key.as_str().into(),
             value,
             content_type,
@@ -266,7 +265,7 @@ pub(crate) async fn put(
         }
         Reply::SessionFailed(rejection) => {
             return Err(
-                session::rejection_problem(in_session.unwrap_or_default(), rejection)
+                session::rejection_problem(session_id.unwrap_or_default(), rejection)
                     .with_headers(headers),
             );
         }
@@ -303,7 +302,7 @@ pub(crate) async fn put(
 )]
 pub(crate) async fn delete(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
     reject_query(&uri)?;
@@ -341,12 +340,12 @@ fn build_response(status: StatusCode, headers: HeaderMap, body: Bytes) -> Respon
 }
 
 /// Validates the range of a TTL and converts it to milliseconds.
-pub(crate) fn checked_ttl(ttl: Duration) -> Result<NonZeroU64, Problem> {
+pub(crate) fn validate_ttl(ttl: Duration) -> Result<NonZeroU64, Problem> {
     let ms = u64::try_from(ttl.as_millis())
         .ok()
         .filter(|_| ttl <= TTL_MAX);
     ms.and_then(NonZeroU64::new)
-        .ok_or_else(|| invalid("ttl: must be between 1ms and 100 years".to_owned()))
+        .ok_or_else(|| invalid_parameter("ttl: must be between 1ms and 100 years".to_owned()))
 }
 
 fn not_found(key: &str, headers: HeaderMap) -> Problem {
@@ -364,19 +363,19 @@ fn precondition_failed(key: &str, current: Option<u64>, mut headers: HeaderMap) 
     Problem::new(Code::PreconditionFailed, detail).with_headers(headers)
 }
 
-fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
+fn parse_content_type(headers: &HeaderMap) -> Result<String, Problem> {
     let Some(header) = headers.get(CONTENT_TYPE) else {
         return Ok(String::new());
     };
     let text = header
         .to_str()
         .map_err(|_| "not visible ASCII")
-        .and_then(checked_content_type);
+        .and_then(validate_content_type);
     text.map_err(|reason| Problem::new(Code::InvalidHeader, format!("Content-Type: {reason}")))
 }
 
 /// Validates that a media type is a legal header value of at most [`CONTENT_TYPE_BYTES_MAX`] bytes.
-pub(crate) fn checked_content_type(text: &str) -> Result<String, &'static str> {
+pub(crate) fn validate_content_type(text: &str) -> Result<String, &'static str> {
     const { assert!(CONTENT_TYPE_BYTES_MAX == 256) };
     if text.len() > CONTENT_TYPE_BYTES_MAX {
         return Err("longer than 256 bytes");

@@ -14,8 +14,8 @@ use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{Consistency, ReadQuery, view};
-use crate::http::request::parameters::{Parameters, invalid};
+use crate::http::request::consistency::{Consistency, ReadQuery, read_view};
+use crate::http::request::parameters::{Parameters, invalid_parameter};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
 use crate::http::response::{data_headers, json_string_bytes, take_page};
@@ -26,7 +26,7 @@ const LIMIT_DEFAULT: u64 = 100;
 const PAGE_JSON_BYTES: usize = 64;
 const ITEM_JSON_BYTES: usize = 200;
 /// Maximum number of keys that a prefix delete counts before it is paced.
-const COUNTED_BEFORE_PACING: usize = 2048;
+const UNPACED_COUNT_KEYS_MAX: usize = 2048;
 
 errors!(ListErrors: InvalidParameter, KeyTooLong, Overloaded, NoLeader, RevisionNotReached);
 errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge, KeyTooLong,
@@ -77,7 +77,7 @@ fn page_json_bytes(page: &KeyPage<'_>) -> usize {
     let item = |item: &KeyItem<'_>| {
         let texts = json_string_bytes(&*item.key)
             + item.content_type.as_deref().map_or(0, json_string_bytes);
-        ITEM_JSON_BYTES + texts + item.value.as_ref().map_or(0, Base64::json_bytes)
+        ITEM_JSON_BYTES + texts + item.value.as_ref().map_or(0, Base64::json_len)
     };
     PAGE_JSON_BYTES
         + page.next.as_deref().map_or(0, json_string_bytes)
@@ -113,18 +113,18 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         values: params.flag("values")?,
         reverse: params.flag("reverse")?,
     };
-    let at = params.number("at", 0, u64::MAX)?.unwrap_or(0);
+    let min_revision = params.number("at", 0, u64::MAX)?.unwrap_or(0);
     let store = caller.store().await?;
-    let (mut view, mut headers) = view(&caller, Consistency::from_parameters(&params)?).await?;
-    if view.revision() < at {
+    let (mut view, mut headers) = read_view(&caller, Consistency::from_parameters(&params)?).await?;
+    if view.revision() < min_revision {
         drop(view);
-        view = caller.view_from(at).await?;
+        view = caller.view_at_least(min_revision).await?;
     }
     let (view, reservation) = caller
-        .reserve_response(view, |view| page_json_bytes(&page(view, 0, &request)))
+        .reserve_response(view, |view| page_json_bytes(&build_page(view, 0, &request)))
         .await?;
     headers.insert(HEARTH_REVISION, view.revision().into());
-    let page = page(&view, store.clock_ms(&view), &request);
+    let page = build_page(&view, store.clock_ms(&view), &request);
     Ok((headers, reservation.into_response(&page, Format::Json)?).into_response())
 }
 
@@ -137,7 +137,7 @@ struct PageRequest<'a> {
     reverse: bool,
 }
 
-fn page<'a>(
+fn build_page<'a>(
     view: &'a hearth_raft::State,
     clock_ms: u64,
     request: &'a PageRequest<'_>,
@@ -147,10 +147,10 @@ fn page<'a>(
     let prefix = &request.prefix;
     let keys: Box<dyn Iterator<Item = _>> = if request.reverse {
         let keys: Box<dyn Iterator<Item = _>> = match request.after {
-            Some(before) => Box::new(view.with_prefix_before(prefix, before)),
-            None => Box::new(view.with_prefix_reversed(prefix)),
+            Some(before) => Box::new(view.scan_prefix_before(prefix, before)),
+            None => Box::new(view.scan_prefix_reversed(prefix)),
         };
-        let rest = view.with_prefix_before(
+        let rest = view.scan_prefix_before(
             prefix,
             request
                 .after
@@ -163,14 +163,14 @@ fn page<'a>(
         )
     } else {
         let after = request.after.unwrap_or_default();
-        let rest = view.with_prefix_after(prefix, after.max(INTERNAL_KEYS_END));
+        let rest = view.scan_prefix_after(prefix, after.max(INTERNAL_KEYS_END));
         Box::new(
-            view.with_prefix_after(prefix, after)
+            view.scan_prefix_after(prefix, after)
                 .take_while(|(key, _)| key.as_str() < INTERNAL_KEY_PREFIX)
                 .chain(rest),
         )
     };
-    let mut keys = keys.map(|(key, record)| item(key, record, clock_ms, request.values));
+    let mut keys = keys.map(|(key, record)| to_key_item(key, record, clock_ms, request.values));
     let (items, _) = take_page(&mut keys, request.limit, |item| {
         item.key.len()
             + item.content_type.as_deref().map_or(0, str::len)
@@ -187,7 +187,7 @@ fn page<'a>(
     }
 }
 
-fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> KeyItem<'a> {
+fn to_key_item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> KeyItem<'a> {
     KeyItem {
         key: key.into(),
         revision: record.revision,
@@ -204,8 +204,7 @@ fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> Ke
 
 /// Delete keys by prefix
 ///
-/// Atomically deletes all keys with the prefix. If there are more keys than one command may delete,
-/// nothing is deleted.
+/// Atomically deletes all keys with the prefix. If the prefix matches more keys than one request may delete, nothing is deleted.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys", operation_id = "kv_delete_prefix",
     params(DeleteQuery, WriteHeaders),
@@ -216,12 +215,12 @@ fn item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> Ke
 )]
 pub(crate) async fn delete(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
 ) -> Result<Response, Problem> {
     let params = Parameters::parse(&uri, &["prefix"])?;
     let prefix = match params.get("prefix") {
         None | Some("") => {
-            return Err(invalid(
+            return Err(invalid_parameter(
                 "prefix: missing or empty. Specify the prefix of the keys to delete".to_owned(),
             ));
         }
@@ -238,16 +237,16 @@ pub(crate) async fn delete(
     let keys = caller
         .linearizable_view()
         .await?
-        .count_prefix(&prefix, COUNTED_BEFORE_PACING);
+        .count_prefix(&prefix, UNPACED_COUNT_KEYS_MAX);
     caller.pace(Cost(keys)).await?;
-    if keys == COUNTED_BEFORE_PACING {
+    if keys == UNPACED_COUNT_KEYS_MAX {
         // Rejecting the request here costs one scan on one node, and does not delay the log.
         let store = caller.store().await?;
-        let view = caller.view_from(0).await?;
+        let view = caller.view_at_least(0).await?;
         let is_retry = options
-            .key
+            .idempotency_key
             .as_ref()
-            .is_some_and(|key| view.has_cached_reply(caller.name(), key));
+            .is_some_and(|key| view.has_cached_reply(caller.principal_name(), key));
         if !is_retry && view.count_prefix(&prefix, PREFIX_KEYS_MAX + 1) > PREFIX_KEYS_MAX {
             return Err(too_large(PREFIX_KEYS_MAX as u64)
                 .with_headers(data_headers(store, view.revision())));

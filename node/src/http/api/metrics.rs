@@ -12,7 +12,7 @@ use crate::http::request::caller::Caller;
 use crate::http::request::parameters::reject_query;
 
 /// Upper bound on the size of a scrape response.
-const RESPONSE_BYTES: usize = 256 * 1024;
+const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 
 errors!(ScrapeErrors: Overloaded, InvalidParameter);
 
@@ -41,11 +41,11 @@ pub(crate) async fn scrape(
     let app = &caller.app;
     let reservation = app
         .diagnostic_buffers
-        .reserve(caller.name(), RESPONSE_BYTES)
+        .reserve(caller.principal_name(), RESPONSE_BYTES_MAX)
         .await?;
     let failed = |error: &dyn std::error::Error| Problem::new(Code::Internal, error.to_string());
     if app.tracer.is_some() && accepts_openmetrics(&headers) {
-        refresh(app);
+        refresh_gauges(app);
         let text = exemplars::encode(&app.registry.gather(), &app.http_metrics.exemplars);
         let text = text.map_err(|error| failed(&error))?;
         return Ok((
@@ -76,17 +76,17 @@ fn accepts_openmetrics(headers: &HeaderMap) -> bool {
 
 /// Encodes all metric families in the text format.
 pub(crate) fn encode_all(app: &App) -> Result<String, prometheus::Error> {
-    refresh(app);
+    refresh_gauges(app);
     registry::encode(&app.registry)
 }
 
 /// Updates the gauges that are computed on demand.
-fn refresh(app: &App) {
+fn refresh_gauges(app: &App) {
     if let Some(store) = app.store.get() {
         store.refresh_metrics();
-        app.http_metrics.observe(store);
+        app.http_metrics.update_gauges(store);
         if let Some(access) = &app.access {
-            access.observe(store);
+            access.update_expiry_metric(store);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `/v1/sessions`: client sessions. Keys and locks attached to a session are removed when it ends.
+//! `/v1/sessions`: client sessions. Keys and locks attached to a session are removed when it closes or expires.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use hearth_api::schema::TimeToLive;
 use hearth_api::sessions::{OpenedSession, SessionInfo, SessionPage};
-use hearth_raft::{Op, Rejection, Reply, SESSION_TTL_MS, State, Store, lock_of_key};
+use hearth_raft::{Op, Rejection, Reply, SESSION_TTL_MS, State, Store, lock_name_of_key};
 use utoipa::IntoParams;
 
 use crate::http::app::pacer::Cost;
@@ -17,7 +17,7 @@ use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::RequestHead;
 use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid, reject_query};
+use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
 use crate::http::request::session::{not_found, parse_id};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::response::{data_headers, json_string_bytes, take_page};
@@ -73,7 +73,7 @@ pub(crate) struct ListQuery {
 fn session_info<'a>(view: &'a State, session: &hearth_raft::Session<'a>) -> SessionInfo<'a> {
     let (mut keys, mut locks) = (0, Vec::new());
     for key in view.attached_keys(session.id) {
-        match lock_of_key(key) {
+        match lock_name_of_key(key) {
             Some(lock) => locks.push(lock.into()),
             None => keys += 1,
         }
@@ -102,7 +102,7 @@ fn session_size_bytes(session: &SessionInfo<'_>) -> usize {
 }
 
 /// Returns a page of the sessions that `caller` may use, and its size in bytes.
-fn page<'a>(
+fn build_page<'a>(
     view: &'a State,
     caller: &Caller,
     after: u64,
@@ -129,7 +129,7 @@ fn page<'a>(
 
 /// Returns the session `id`. Fails with 404 if it does not exist, and with 403 if `caller` may not
 /// use it.
-fn find<'a>(
+fn find_session<'a>(
     view: &'a State,
     caller: &Caller,
     id: u64,
@@ -143,9 +143,7 @@ fn find<'a>(
 
 /// Open a session
 ///
-/// A session stays alive as long as it is renewed within its TTL. When it ends, keys written with
-/// `?session=` are deleted, and its locks and queue entries are released. A leader change or a
-/// stalled leader disk never shortens the TTL.
+/// A session stays alive as long as it is renewed within its TTL. When it closes or expires, keys written with `?session=` are deleted, and its locks and queue entries are released. A leader change or a stalled leader disk never shortens the TTL.
 #[utoipa::path(
     post, path = "/v1/sessions", tag = "sessions", operation_id = "session_open",
     params(OpenQuery, WriteHeaders),
@@ -157,17 +155,17 @@ fn find<'a>(
 )]
 pub(crate) async fn open(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
 ) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["ttl", "name"])?;
     let ttl = query.duration("ttl")?.unwrap_or(TTL_DEFAULT);
     let ttl_ms = u64::try_from(ttl.as_millis())
         .ok()
         .filter(|ms| SESSION_TTL_MS.contains(ms));
-    let ttl_ms = ttl_ms.ok_or_else(|| invalid("ttl: must be between 1s and 1d".to_owned()))?;
+    let ttl_ms = ttl_ms.ok_or_else(|| invalid_parameter("ttl: must be between 1s and 1d".to_owned()))?;
     let name = query.get("name").unwrap_or_default().to_owned();
     if name.len() > NAME_BYTES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_parameter(format!(
             "name: {} bytes; the limit is {NAME_BYTES_MAX}",
             name.len()
         )));
@@ -229,10 +227,10 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     }
     let view = caller.linearizable_view().await?;
     let (view, reservation) = caller
-        .reserve_response(view, |view| page(view, &caller, after, limit).1)
+        .reserve_response(view, |view| build_page(view, &caller, after, limit).1)
         .await?;
     let response =
-        reservation.into_response(&page(&view, &caller, after, limit).0, Format::Json)?;
+        reservation.into_response(&build_page(&view, &caller, after, limit).0, Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
@@ -248,13 +246,13 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let size_bytes = |view: &State| {
-        find(view, &caller, id).map_or(0, |session| {
+        find_session(view, &caller, id).map_or(0, |session| {
             session_size_bytes(&session_info(view, &session))
         })
     };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
     let response = reservation.into_response(
-        &session_info(&view, &find(&view, &caller, id)?),
+        &session_info(&view, &find_session(&view, &caller, id)?),
         Format::Json,
     )?;
     Ok((data_headers(store, view.revision()), response).into_response())
@@ -282,7 +280,7 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
     {
         let view = Store::linearizable_view(store).await?;
         caller.revalidate()?;
-        find(&view, &caller, id)?;
+        find_session(&view, &caller, id)?;
     }
     match store.renew_session(id).await? {
         true => Ok((
@@ -304,7 +302,7 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
 )]
 pub(crate) async fn end(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let id = path_session_id(&uri)?;

@@ -12,13 +12,13 @@ use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, Op, Rejection, Reply};
 
 use crate::addresses;
 use crate::audit::AuditObject;
-use crate::http::api::kv::checked_ttl;
+use crate::http::api::kv::validate_ttl;
 use crate::http::app::App;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
-use crate::http::request::body::read;
+use crate::http::request::body::receive_json;
 use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{parse_duration, reject_query};
 use crate::http::request::path::percent_decode;
@@ -61,7 +61,7 @@ pub(crate) async fn create(
             security.tokens first, for example with hearth security init";
         return Err(Problem::new(Code::Impossible, detail));
     }
-    let (grant, ttl_ms) = validate(read(&caller, &head, body).await?)?;
+    let (grant, ttl_ms) = validate_token_request(receive_json(&caller, &head, body).await?)?;
     if configured_tokens(&caller.app).any(|known| known.name == grant.name) {
         return Err(Rejection::TokenNameTaken.into());
     }
@@ -74,7 +74,7 @@ pub(crate) async fn create(
         ttl_ms,
         data: stored.into(),
     };
-    WriteOptions::new(&caller, &head.headers, head.sent)?
+    WriteOptions::new(&caller, &head.headers, head.sent_at)?
         .write(&caller, &op)
         .await?;
     let object = Extension(AuditObject(format!(
@@ -155,7 +155,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
 )]
 pub(crate) async fn revoke(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
 ) -> Result<StatusCode, Problem> {
     reject_query(&uri)?;
     let raw = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
@@ -235,7 +235,7 @@ fn token_info(
     }
 }
 
-fn validate(request: NewToken) -> Result<(Grant, Option<NonZeroU64>), Problem> {
+fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64>), Problem> {
     let invalid = |detail: String| Problem::new(Code::InvalidBody, detail);
     let name =
         addresses::parse_name(&request.name).map_err(|error| invalid(format!("name: {error}")))?;
@@ -271,17 +271,17 @@ fn validate(request: NewToken) -> Result<(Grant, Option<NonZeroU64>), Problem> {
         role: request.role,
         prefixes: request.prefixes,
     };
-    Ok((grant, ttl.map(checked_ttl).transpose()?))
+    Ok((grant, ttl.map(validate_ttl).transpose()?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::request::body::parse;
+    use crate::http::request::body::parse_json;
 
     #[test]
     fn validates_new_token() {
-        let validated = |body: &str| validate(parse(body.as_bytes())?);
+        let validated = |body: &str| validate_token_request(parse_json(body.as_bytes())?);
         let (grant, ttl_ms) =
             validated(r#"{"name":"ci","role":"write","prefixes":["app/"],"ttl":"30d"}"#).unwrap();
         assert_eq!(

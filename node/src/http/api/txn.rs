@@ -14,7 +14,7 @@ use hearth_raft::{
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::http::api::kv::{checked_content_type, checked_ttl};
+use crate::http::api::kv::{validate_content_type, validate_ttl};
 use crate::http::app::pacer::Cost;
 use crate::http::format::{Format, read_json};
 use crate::http::openapi::errors;
@@ -136,18 +136,18 @@ impl TryFrom<OperationFields> for TxnOperation {
     fn try_from(mut fields: OperationFields) -> Result<Self, String> {
         let operation = match fields.op.as_str() {
             "put" => Self::Put {
-                key: fields.key()?,
+                key: fields.take_key()?,
                 value: fields.value.take(),
                 text: fields.text.take(),
                 content_type: fields.content_type.take(),
                 ttl: fields.ttl.take(),
                 session: fields.session.take(),
             },
-            "delete" => Self::Delete { key: fields.key()? },
-            "get" => Self::Get { key: fields.key()? },
+            "delete" => Self::Delete { key: fields.take_key()? },
+            "get" => Self::Get { key: fields.take_key()? },
             "add" => Self::Add {
-                key: fields.key()?,
-                by: fields.by(),
+                key: fields.take_key()?,
+                by: fields.take_increment(),
             },
             _ => return Err(fields.unknown_op_error("`put`, `delete`, `get`, `add`")),
         };
@@ -177,7 +177,7 @@ pub(crate) fn read_memory_bytes(value_bytes: u64) -> usize {
 )]
 pub(crate) async fn apply(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
@@ -192,11 +192,11 @@ pub(crate) async fn apply(
         .conditions
         .iter()
         .map(|condition| ("if", condition.key.as_str()));
-    let touched = [("then", &keys.then), ("else", &keys.or_else)];
-    let touched = touched
+    let operation_keys = [("then", &keys.then), ("else", &keys.or_else)];
+    let operation_keys = operation_keys
         .into_iter()
         .flat_map(|(branch, keys)| keys.iter().map(move |key| (branch, key.as_str())));
-    caller.check(conditions.chain(touched))?;
+    caller.authorize_keys(conditions.chain(operation_keys))?;
 
     let operations = || txn.then.iter().chain(&txn.or_else);
     let gets: Vec<&str> = operations()
@@ -208,7 +208,7 @@ pub(crate) async fn apply(
             }
         })
         .collect();
-    let attached = operations()
+    let session_puts = operations()
         .filter(|op| {
             matches!(
                 op,
@@ -220,13 +220,13 @@ pub(crate) async fn apply(
         })
         .count();
     let expected_bytes = expected_read_bytes(store, &gets);
-    let cost = Cost::of_bytes(expected_bytes).max(Cost(attached * SESSION_PUT_COST));
+    let cost = Cost::of_bytes(expected_bytes).max(Cost(session_puts * SESSION_PUT_COST));
 
     // An applied write can no longer be rejected, so memory for its response is reserved first. The
     // state machine enforces the reserved size. If the local estimate was too low, the transaction
     // is retried with the maximum.
     let mut options = WriteOptions::new(&caller, &headers, sent)?;
-    let read_bytes_max = if options.key.is_some() {
+    let read_bytes_max = if options.idempotency_key.is_some() {
         CACHED_READ_BYTES_MAX
     } else {
         TXN_READ_BYTES_MAX
@@ -239,17 +239,17 @@ pub(crate) async fn apply(
     }
     store
         .buffers
-        .grow(caller.name(), &mut reservation, response_bytes)
+        .grow(caller.principal_name(), &mut reservation, response_bytes)
         .await?;
     let (has_gets, op) = (!gets.is_empty(), Op::Txn(txn));
     let (written, headers) = loop {
         let read_bytes = options.context.read_bytes_max;
-        let mut values = None;
+        let mut read_reservation = None;
         if has_gets && read_bytes > CACHED_READ_BYTES_MAX {
-            values = Some(
+            read_reservation = Some(
                 store
                     .buffers
-                    .reserve_read(caller.name(), read_memory_bytes(read_bytes))
+                    .reserve_read(caller.principal_name(), read_memory_bytes(read_bytes))
                     .await?,
             );
         }
@@ -264,9 +264,9 @@ pub(crate) async fn apply(
                 }
             )
         {
-            values
+            read_reservation
                 .into_iter()
-                .for_each(|values| reservation.merge(values));
+                .for_each(|read_reservation| reservation.merge(read_reservation));
             break (written, headers);
         }
         options.context.read_bytes_max = read_bytes_max;
@@ -301,7 +301,7 @@ pub(crate) async fn apply(
     }
 }
 
-/// Returns the local size of the values of `keys`, capped at the maximum that one request may read.
+/// Estimates the total size of the values of `keys` from the local state, capped at the maximum that one request may read.
 pub(crate) fn expected_read_bytes(store: &Store, keys: &[&str]) -> usize {
     if keys.is_empty() {
         // Taking a view makes the next writes copy parts of the state.
@@ -388,7 +388,7 @@ fn op_result(key: String, result: TxnResult) -> TxnOpResult {
 /// Parses a request body into a transaction and the keys of its operations.
 fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
     let request: TxnRequest = read_json(strip_bom(body)?)
-        .map_err(|error| invalid(format!("body: invalid transaction: {error}")))?;
+        .map_err(|error| invalid_body(format!("body: invalid transaction: {error}")))?;
     let operations = request.then.count + request.or_else.count;
     for (field, count) in [
         ("if", request.conditions.count),
@@ -402,8 +402,8 @@ fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
         }
     }
     let keys = BranchKeys {
-        then: keys(&request.then.items),
-        or_else: keys(&request.or_else.items),
+        then: operation_keys_of(&request.then.items),
+        or_else: operation_keys_of(&request.or_else.items),
     };
     let conditions = request.conditions.items.into_iter().enumerate();
     let conditions =
@@ -421,7 +421,7 @@ fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
     Ok((txn, keys))
 }
 
-fn keys(ops: &[TxnOperation]) -> Vec<String> {
+fn operation_keys_of(ops: &[TxnOperation]) -> Vec<String> {
     let key = |op: &TxnOperation| match op {
         TxnOperation::Put { key, .. }
         | TxnOperation::Delete { key }
@@ -435,27 +435,27 @@ impl TxnCondition {
     fn validate(self, location: &str) -> Result<Condition, Problem> {
         let value = decode_value(location, self.value, self.text)?;
         let test = match (self.exists, self.revision, value, self.token) {
-            (Some(true), None, None, None) => Predicate::Expect(Precondition::Exists),
+            (Some(true), None, None, None) => Predicate::Precondition(Precondition::Exists),
             (Some(false), None, None, None) | (None, Some(JsonInteger(0)), None, None) => {
-                Predicate::Expect(Precondition::Absent)
+                Predicate::Precondition(Precondition::Absent)
             }
             (None, Some(JsonInteger(revision)), None, None) => {
-                Predicate::Expect(Precondition::Revisions(vec![revision]))
+                Predicate::Precondition(Precondition::Revisions(vec![revision]))
             }
             (None, None, Some(value), None) => Predicate::Value(value),
             (None, None, None, Some(JsonInteger(token))) => {
                 let lock = path::validate_lock_name(&format!("{location}: key"), self.key.clone())?;
-                Predicate::Expect(Precondition::Held { lock, token })
+                Predicate::Precondition(Precondition::LockHeld { lock, token })
             }
             _ => {
-                return Err(invalid(format!(
+                return Err(invalid_body(format!(
                     "{location}: expected exactly one of exists, revision, value, text and token"
                 )));
             }
         };
         Ok(Condition {
             key: validate_key(location, self.key)?,
-            test,
+            predicate: test,
         })
     }
 }
@@ -468,7 +468,7 @@ impl TxnOperation {
                 session: Some(_),
                 ..
             } => {
-                return Err(invalid(format!(
+                return Err(invalid_body(format!(
                     "{location}: ttl and session cannot be combined. Remove one"
                 )));
             }
@@ -482,10 +482,10 @@ impl TxnOperation {
             } => TxnOp::Put {
                 key: validate_key(location, key)?,
                 value: decode_value(location, binary, text)?.ok_or_else(|| {
-                    invalid(format!("{location}: either value or text is required"))
+                    invalid_body(format!("{location}: either value or text is required"))
                 })?,
-                content_type: checked_content_type(&content_type.unwrap_or_default())
-                    .map_err(|reason| invalid(format!("{location}: content_type: {reason}")))?,
+                content_type: validate_content_type(&content_type.unwrap_or_default())
+                    .map_err(|reason| invalid_body(format!("{location}: content_type: {reason}")))?,
                 ttl_ms: ttl.map(|text| parse_ttl_ms(location, &text)).transpose()?,
                 session: session.map(|JsonInteger(id)| id),
             },
@@ -508,7 +508,7 @@ impl TxnOperation {
 
 pub(crate) fn validate_key(location: &str, key: String) -> Result<String, Problem> {
     if key.is_empty() {
-        return Err(invalid(format!("{location}: key: must not be empty")));
+        return Err(invalid_body(format!("{location}: key: must not be empty")));
     }
     path::validate_key(&format!("{location}: key"), key)
 }
@@ -523,12 +523,12 @@ fn decode_value(
         (None, Some(text)) => Bytes::from(text),
         (Some(Binary(Ok(bytes))), None) => bytes,
         (Some(Binary(Err(error))), None) => {
-            return Err(invalid(format!(
+            return Err(invalid_body(format!(
                 "{location}: value: invalid base64: {error}"
             )));
         }
         (Some(_), Some(_)) => {
-            return Err(invalid(format!(
+            return Err(invalid_body(format!(
                 "{location}: value and text cannot be combined. Remove one"
             )));
         }
@@ -546,15 +546,15 @@ fn decode_value(
 fn parse_ttl_ms(location: &str, text: &str) -> Result<std::num::NonZeroU64, Problem> {
     let ttl = parameters::parse_duration(text)
         .ok()
-        .and_then(|ttl| checked_ttl(ttl).ok());
+        .and_then(|ttl| validate_ttl(ttl).ok());
     ttl.ok_or_else(|| {
-        invalid(format!(
+        invalid_body(format!(
             "{location}: ttl: expected a duration such as 30s, up to 100 years, got {text:?}"
         ))
     })
 }
 
-fn invalid(detail: String) -> Problem {
+fn invalid_body(detail: String) -> Problem {
     Problem::new(Code::InvalidBody, detail)
 }
 
@@ -579,14 +579,14 @@ mod tests {
         let tests: Vec<Predicate> = txn
             .conditions
             .into_iter()
-            .map(|condition| condition.test)
+            .map(|condition| condition.predicate)
             .collect();
         let expected = [
-            Predicate::Expect(Precondition::Exists),
-            Predicate::Expect(Precondition::Revisions(vec![7])),
-            Predicate::Expect(Precondition::Absent),
+            Predicate::Precondition(Precondition::Exists),
+            Predicate::Precondition(Precondition::Revisions(vec![7])),
+            Predicate::Precondition(Precondition::Absent),
             Predicate::Value(Bytes::from_static(b"x")),
-            Predicate::Expect(Precondition::Held {
+            Predicate::Precondition(Precondition::LockHeld {
                 lock: "jobs".into(),
                 token: 17,
             }),

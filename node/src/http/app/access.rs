@@ -82,7 +82,7 @@ impl ClientIdentity {
 /// Authenticates and authorizes requests. Absent if authentication is disabled.
 pub(crate) struct AccessControl {
     /// The tokens from the configuration.
-    configured: Option<Arc<ArcSwap<TokenList>>>,
+    configured_tokens: Option<Arc<ArcSwap<TokenList>>>,
     failures: FailureLimiter,
     denials: [IntCounter; 4],
     token_expiry: IntGaugeVec,
@@ -99,7 +99,7 @@ enum AuthFailure {
 
 impl AccessControl {
     pub(crate) fn new(
-        configured: Option<Arc<ArcSwap<TokenList>>>,
+        configured_tokens: Option<Arc<ArcSwap<TokenList>>>,
         registry: &Registry,
     ) -> Result<Self, prometheus::Error> {
         let denials = IntCounterVec::new(
@@ -123,7 +123,7 @@ impl AccessControl {
         )?;
         registry.register(Box::new(token_expiry.clone()))?;
         Ok(Self {
-            configured,
+            configured_tokens,
             failures: FailureLimiter::default(),
             denials,
             token_expiry,
@@ -181,7 +181,7 @@ impl AccessControl {
         let token = header.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         let token = token.and_then(|(_, token)| Token::parse(token.trim()));
         let mut lookup = match &token {
-            Some(token) => self.look_up(token, store.get()),
+            Some(token) => self.look_up_token(token, store.get()),
             None => TokenLookup::UnknownId,
         };
         match lookup {
@@ -197,7 +197,7 @@ impl AccessControl {
             let detail = format!(
                 "{} sent more than {FAILURES_MAX} invalid tokens within a minute. Retry later \
                  with a valid token",
-                network(client)
+                rate_limit_key(client)
             );
             return Err(Problem::new(Code::TooManyAttempts, detail).with_retry_after(wait));
         }
@@ -228,14 +228,14 @@ impl AccessControl {
         identity: &ClientIdentity,
         store: Option<&AdmissionGate>,
     ) -> Result<(), CredentialError> {
-        let checked = match &identity.credential {
+        let result = match &identity.credential {
             Credential::Certificate(_) if self.is_revoked(&identity.grant) => {
                 Err(CredentialError::CertificateRevoked)
             }
             Credential::Certificate(expires_at) if *expires_at > SystemTime::now() => Ok(()),
             Credential::Certificate(_) => Err(CredentialError::CertificateExpired),
             Credential::Configured { id, hash } => {
-                let configured = self.configured.as_ref().map(|list| list.load());
+                let configured = self.configured_tokens.as_ref().map(|list| list.load());
                 match configured.as_ref().and_then(|list| list.tokens.get(id)) {
                     Some(listed) if listed.has_expired() => Err(Rejection::TokenExpired.into()),
                     Some(listed)
@@ -255,7 +255,7 @@ impl AccessControl {
                 None => Err(Rejection::TokenRevoked.into()),
             },
         };
-        checked.inspect_err(|_| self.denials[AuthFailure::Invalid as usize].inc())
+        result.inspect_err(|_| self.denials[AuthFailure::Invalid as usize].inc())
     }
 
     /// Checks that `identity` has at least `role`.
@@ -306,34 +306,34 @@ impl AccessControl {
 
     /// Returns the ID, grant and remaining lifetime of each configured token.
     pub(crate) fn configured_tokens(&self) -> Vec<(String, Grant, Option<Duration>)> {
-        let Some(list) = self.configured.as_ref().map(|list| list.load_full()) else {
+        let Some(list) = self.configured_tokens.as_ref().map(|list| list.load_full()) else {
             return Vec::new();
         };
-        let remaining = |at: SystemTime| at.duration_since(SystemTime::now()).unwrap_or_default();
-        let all = list.tokens.iter().map(|(id, listed)| {
+        let remaining = |expires_at: SystemTime| expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+        let tokens = list.tokens.iter().map(|(id, listed)| {
             (
                 id.clone(),
                 listed.record.grant.clone(),
                 listed.expires_at.map(remaining),
             )
         });
-        all.collect()
+        tokens.collect()
     }
 
     /// Returns the client certificates that the token file lists and does not revoke.
     pub(crate) fn certificates(&self) -> Vec<CertificateEntry> {
-        let Some(list) = self.configured.as_ref().map(|list| list.load()) else {
+        let Some(list) = self.configured_tokens.as_ref().map(|list| list.load()) else {
             return Vec::new();
         };
         list.certificates
             .iter()
-            .filter(|entry| !list.revokes(&entry.name))
+            .filter(|entry| !list.is_certificate_revoked(&entry.name))
             .cloned()
             .collect()
     }
 
     /// Updates the expiry metric with the valid tokens that expire next.
-    pub(crate) fn observe(&self, store: &AdmissionGate) {
+    pub(crate) fn update_expiry_metric(&self, store: &AdmissionGate) {
         let view = store.unchecked_view();
         let (clock_ms, now) = (store.clock_ms(&view), SystemTime::now());
         let replicated = view.tokens().filter_map(|token| {
@@ -363,13 +363,13 @@ impl AccessControl {
     }
 
     fn is_revoked(&self, certificate: &Grant) -> bool {
-        self.configured
+        self.configured_tokens
             .as_ref()
-            .is_some_and(|list| list.load().revokes(&certificate.name))
+            .is_some_and(|list| list.load().is_certificate_revoked(&certificate.name))
     }
 
-    fn look_up(&self, token: &Token, store: Option<&AdmissionGate>) -> TokenLookup {
-        let configured = self.configured.as_ref().map(|list| list.load());
+    fn look_up_token(&self, token: &Token, store: Option<&AdmissionGate>) -> TokenLookup {
+        let configured = self.configured_tokens.as_ref().map(|list| list.load());
         if let Some(listed) = configured
             .as_ref()
             .and_then(|list| list.tokens.get(&token.id))
@@ -452,7 +452,7 @@ fn look_up_replicated(token: &Token, view: &hearth_raft::State, clock_ms: u64) -
 /// Returns the address that identifies a client for rate limiting: an IPv4 address, or the /64
 /// network of an IPv6 address, because hosts choose the last 64 bits themselves (RFC 4291, section
 /// 2.5.1).
-fn network(client: IpAddr) -> IpAddr {
+fn rate_limit_key(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(address) => {
             Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into()
@@ -461,7 +461,7 @@ fn network(client: IpAddr) -> IpAddr {
     }
 }
 
-/// Counts of invalid tokens per [`network`].
+/// Counts of invalid tokens per [`rate_limit_key`].
 #[derive(Default)]
 struct FailureLimiter {
     by_network: Mutex<HashMap<IpAddr, FailureWindow>>,
@@ -470,15 +470,15 @@ struct FailureLimiter {
 }
 
 struct FailureWindow {
-    since: Instant,
+    started: Instant,
     count: u32,
 }
 
 impl FailureLimiter {
     /// Returns how long `client` must wait, if it is rate limited.
     fn retry_after(&self, client: IpAddr, now: Instant) -> Option<Duration> {
-        self.with(|windows| {
-            let FailureWindow { since, count } = windows.get(&network(client))?;
+        self.with_windows(|windows| {
+            let FailureWindow { started: since, count } = windows.get(&rate_limit_key(client))?;
             let remaining = FAILURES_PERIOD
                 .checked_sub(now - *since)
                 .filter(|remaining| !remaining.is_zero())?;
@@ -487,22 +487,22 @@ impl FailureLimiter {
     }
 
     fn record(&self, client: IpAddr, now: Instant) {
-        let client = network(client);
-        self.with(|windows| {
+        let client = rate_limit_key(client);
+        self.with_windows(|windows| {
             if windows.len() >= ADDRESSES_MAX {
-                windows.retain(|_, window| now - window.since < FAILURES_PERIOD);
+                windows.retain(|_, window| now - window.started < FAILURES_PERIOD);
             }
             if windows.len() >= ADDRESSES_MAX && !windows.contains_key(&client) {
                 // The table is full. Even this many addresses cannot realistically guess a token.
                 return;
             }
             let entry = windows.entry(client).or_insert(FailureWindow {
-                since: now,
+                started: now,
                 count: 0,
             });
-            if now - entry.since >= FAILURES_PERIOD {
+            if now - entry.started >= FAILURES_PERIOD {
                 *entry = FailureWindow {
-                    since: now,
+                    started: now,
                     count: 0,
                 };
             }
@@ -523,7 +523,7 @@ impl FailureLimiter {
         is_due
     }
 
-    fn with<T>(&self, f: impl FnOnce(&mut HashMap<IpAddr, FailureWindow>) -> T) -> T {
+    fn with_windows<T>(&self, f: impl FnOnce(&mut HashMap<IpAddr, FailureWindow>) -> T) -> T {
         // Map operations do not panic half-way.
         f(&mut self
             .by_network
@@ -575,7 +575,7 @@ mod tests {
         );
         assert_eq!(failures.retry_after(address("2001:db8:0:2::1"), now), None);
         // Dual-stack sockets report IPv4 addresses in this mapped form.
-        assert_eq!(network(address("::ffff:10.0.0.1")), address("10.0.0.1"));
+        assert_eq!(rate_limit_key(address("::ffff:10.0.0.1")), address("10.0.0.1"));
     }
 
     #[test]
@@ -584,6 +584,6 @@ mod tests {
         for number in (0..u32::MAX).take(2 * ADDRESSES_MAX) {
             failures.record(std::net::Ipv4Addr::from(number).into(), Instant::now());
         }
-        assert_eq!(failures.with(|failed| failed.len()), ADDRESSES_MAX);
+        assert_eq!(failures.with_windows(|failed| failed.len()), ADDRESSES_MAX);
     }
 }

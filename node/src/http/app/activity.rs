@@ -18,7 +18,7 @@ pub(crate) struct WriteActivity {
     revision: AtomicU64,
     /// The time at which that revision was first observed, in µs since `started`. Startup counts as
     /// activity.
-    seen_us: AtomicU64,
+    changed_at_us: AtomicU64,
 }
 
 impl WriteActivity {
@@ -26,7 +26,7 @@ impl WriteActivity {
         Self {
             started: Instant::now(),
             revision: AtomicU64::new(0),
-            seen_us: AtomicU64::new(0),
+            changed_at_us: AtomicU64::new(0),
         }
     }
 
@@ -40,11 +40,11 @@ impl WriteActivity {
         // Avoid writing when nothing has changed, because all runtime threads read these values.
         if self.revision.load(Ordering::Relaxed) != revision {
             self.revision.store(revision, Ordering::Relaxed);
-            self.seen_us.store(now_us, Ordering::Relaxed);
+            self.changed_at_us.store(now_us, Ordering::Relaxed);
             return true;
         }
-        let seen = Duration::from_micros(self.seen_us.load(Ordering::Relaxed));
-        now.saturating_sub(seen) < ACTIVE_WINDOW
+        let changed_at = Duration::from_micros(self.changed_at_us.load(Ordering::Relaxed));
+        now.saturating_sub(changed_at) < ACTIVE_WINDOW
     }
 }
 
@@ -55,7 +55,7 @@ mod tests {
     #[test]
     fn stays_active_for_window_after_last_write() {
         let activity = WriteActivity::new();
-        let at = |revision, ms| activity.is_writing_at(revision, Duration::from_millis(ms));
+        let is_writing_at = |revision, ms| activity.is_writing_at(revision, Duration::from_millis(ms));
         // (revision, at ms, writing)
         let cases = [
             (0, 30, false),
@@ -69,7 +69,7 @@ mod tests {
             (9, 5040, false),
         ];
         for (revision, ms, writing) in cases {
-            assert_eq!(at(revision, ms), writing, "revision {revision} at {ms} ms");
+            assert_eq!(is_writing_at(revision, ms), writing, "revision {revision} at {ms} ms");
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::limits::AdmissionLimits;
 const BACKUPS_MAX: usize = 2;
 /// Maximum number of batch operations in flight. They are proposed together, so each costs less
 /// than a single write.
-const BATCHED_MAX: usize = 4096;
+const BATCH_OPERATIONS_MAX: usize = 4096;
 
 /// The store, wrapped with admission limits. All other store methods are reachable through `Deref`,
 /// without limits.
@@ -41,8 +41,8 @@ pub(crate) struct AdmissionGate {
     limits: AdmissionLimits,
     writes: Budget,
     reads: Budget,
-    waiting: Budget,
-    batched: Budget,
+    queue: Budget,
+    batch_operations: Budget,
     pacer: Pacer,
     /// The memory budget for request bodies and large responses.
     pub(crate) buffers: Buffers,
@@ -60,18 +60,18 @@ impl Deref for AdmissionGate {
 
 impl AdmissionGate {
     pub(crate) fn new(store: Arc<Store>, limits: AdmissionLimits) -> Self {
-        let counted = Arc::clone(&store);
+        let pacer_store = Arc::clone(&store);
         Self {
             pacer: Pacer::new(
                 limits.bulk_share_percent,
-                Arc::new(move || counted.ordinary_writes()),
+                Arc::new(move || pacer_store.non_bulk_write_count()),
             ),
             store,
             limits,
             writes: Budget::new(limits.writes_max),
             reads: Budget::new(limits.reads_max),
-            waiting: Budget::new(limits.waiting_max),
-            batched: Budget::new(BATCHED_MAX),
+            queue: Budget::new(limits.waiting_max),
+            batch_operations: Budget::new(BATCH_OPERATIONS_MAX),
             buffers: Buffers::new(limits.buffer_bytes_max, limits.waiting_timeout),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
         }
@@ -80,27 +80,27 @@ impl AdmissionGate {
     /// Rejects a write early if it could not even be queued, so that no memory is spent on reading
     /// its body.
     pub(crate) fn precheck_write(&self) -> Result<(), Problem> {
-        match self.writes.is_exhausted() && self.waiting.is_exhausted() {
+        match self.writes.is_exhausted() && self.queue.is_exhausted() {
             true => Err(self.queue_full_error(None, &self.writes, Limit::Writes)),
             false => Ok(()),
         }
     }
 
     /// Admits one write.
-    pub(crate) async fn enter_write(&self, principal: Option<&str>) -> Result<Permit, Problem> {
-        self.enter(principal, &self.writes, Limit::Writes).await
+    pub(crate) async fn admit_write(&self, principal: Option<&str>) -> Result<Permit, Problem> {
+        self.admit(principal, &self.writes, Limit::Writes).await
     }
 
     /// Admits all operations of a batch.
-    pub(crate) async fn enter_batch(
+    pub(crate) async fn admit_batch(
         &self,
         principal: Option<&str>,
         operations: usize,
     ) -> Result<Permit, Problem> {
         let timeout = self.limits.waiting_timeout;
-        let acquire = self.batched.acquire(principal, operations);
+        let acquire = self.batch_operations.acquire(principal, operations);
         tokio::time::timeout(timeout, acquire).await.map_err(|_| {
-            let limit = self.batched.limit(principal);
+            let limit = self.batch_operations.limit(principal);
             let detail = format!(
                 "no capacity for {operations} batch operations (limit {limit}) within {timeout:?} \
                  (http.waiting_timeout). Retry later"
@@ -110,7 +110,7 @@ impl AdmissionGate {
     }
 
     /// Waits until a bulk request may run.
-    pub(crate) async fn enter_bulk(
+    pub(crate) async fn admit_bulk(
         &self,
         principal: Option<&str>,
         cost: Cost,
@@ -132,12 +132,12 @@ impl AdmissionGate {
 
     /// Calls [`Store::linearizable_view`] within the read limit. Does not authorize `principal`.
     pub(crate) async fn linearizable_view(&self, principal: Option<&str>) -> Result<View, Problem> {
-        let _permit = self.enter(principal, &self.reads, Limit::Reads).await?;
+        let _permit = self.admit(principal, &self.reads, Limit::Reads).await?;
         Ok(self.store.linearizable_view().await?)
     }
 
     /// Returns a permit for one backup download, to be held until it completes.
-    pub(crate) fn enter_backup(&self) -> Result<OwnedSemaphorePermit, Problem> {
+    pub(crate) fn admit_backup(&self) -> Result<OwnedSemaphorePermit, Problem> {
         Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
             Problem::new(
                 Code::Overloaded,
@@ -149,7 +149,7 @@ impl AdmissionGate {
         })
     }
 
-    async fn enter(
+    async fn admit(
         &self,
         principal: Option<&str>,
         budget: &Budget,
@@ -159,7 +159,7 @@ impl AdmissionGate {
             return Ok(permit);
         }
         let _queued = self
-            .waiting
+            .queue
             .try_acquire(principal, 1)
             .ok_or_else(|| self.queue_full_error(principal, budget, limit))?;
         let timeout = self.limits.waiting_timeout;
@@ -177,7 +177,7 @@ impl AdmissionGate {
         let (in_flight, key, waiting) = (
             budget.limit(principal),
             limit.key(),
-            self.waiting.limit(principal),
+            self.queue.limit(principal),
         );
         let detail = format!(
             "{in_flight} requests are in flight ({key}) and {waiting} are waiting \
@@ -187,7 +187,7 @@ impl AdmissionGate {
     }
 
     /// Returns the number of queued requests.
-    pub(crate) fn waiting(&self) -> usize {
-        self.waiting.used()
+    pub(crate) fn queue_len(&self) -> usize {
+        self.queue.used()
     }
 }

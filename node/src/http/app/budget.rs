@@ -52,7 +52,7 @@ impl Budget {
     pub(crate) fn try_acquire(&self, principal: Option<&str>, units: usize) -> Option<Permit> {
         let units = self.clamp(principal, units);
         let share = principal
-            .map(|name| self.share(name).try_acquire_many_owned(units))
+            .map(|name| self.principal_semaphore(name).try_acquire_many_owned(units))
             .transpose()
             .ok()?;
         Some(Permit {
@@ -70,7 +70,7 @@ impl Budget {
         let units = self.clamp(principal, units);
         let share = match principal {
             Some(name) => Some(
-                self.share(name)
+                self.principal_semaphore(name)
                     .acquire_many_owned(units)
                     .await
                     .expect("never closed"),
@@ -90,7 +90,7 @@ impl Budget {
         u32::try_from(units.min(self.limit(principal)).max(1)).unwrap_or(u32::MAX)
     }
 
-    fn share(&self, name: &str) -> Arc<Semaphore> {
+    fn principal_semaphore(&self, name: &str) -> Arc<Semaphore> {
         let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(share) = shares.get(name) {
             return Arc::clone(share);
@@ -119,7 +119,7 @@ impl Permit {
         }
     }
 
-    /// Returns all but `units` to the budget.
+    /// Keeps `units` and releases the rest to the budget.
     pub(crate) fn truncate(&mut self, units: usize) {
         let excess = self.units().saturating_sub(units);
         drop(self.total.split(excess));

@@ -41,9 +41,9 @@ pub(crate) struct Reservation {
     bytes: usize,
     total: Permit,
     /// The same memory in the budgets for reads.
-    reads: Vec<Permit>,
+    read_permits: Vec<Permit>,
     /// The same memory in the budget for large writes.
-    large_write: Option<Permit>,
+    large_write_permit: Option<Permit>,
 }
 
 impl Buffers {
@@ -66,9 +66,9 @@ impl Buffers {
     ) -> Result<Reservation, Problem> {
         Ok(Reservation {
             bytes,
-            total: self.take(&self.total, principal, units(bytes)).await?,
-            reads: Vec::new(),
-            large_write: None,
+            total: self.acquire_from(&self.total, principal, units(bytes)).await?,
+            read_permits: Vec::new(),
+            large_write_permit: None,
         })
     }
 
@@ -81,21 +81,21 @@ impl Buffers {
     ) -> Result<(), Problem> {
         reservation.bytes = reservation.bytes.saturating_add(bytes);
         let needed = units(reservation.bytes).min(self.large_writes.limit(principal));
-        let held = reservation.large_write.as_ref().map_or(0, Permit::units);
+        let held = reservation.large_write_permit.as_ref().map_or(0, Permit::units);
         if reservation.bytes > SMALL_BYTES_MAX && needed > held {
             let more = self
-                .take(&self.large_writes, principal, needed - held)
+                .acquire_from(&self.large_writes, principal, needed - held)
                 .await?;
-            match &mut reservation.large_write {
+            match &mut reservation.large_write_permit {
                 Some(permit) => permit.merge(more),
-                None => reservation.large_write = Some(more),
+                None => reservation.large_write_permit = Some(more),
             }
         }
         let missing = needed.saturating_sub(reservation.total.units());
         if missing > 0 {
             reservation
                 .total
-                .merge(self.take(&self.total, principal, missing).await?);
+                .merge(self.acquire_from(&self.total, principal, missing).await?);
         }
         Ok(())
     }
@@ -107,13 +107,13 @@ impl Buffers {
         bytes: usize,
     ) -> Result<Reservation, Problem> {
         let read = self
-            .take(self.reads(bytes), principal, units(bytes))
+            .acquire_from(self.read_budget(bytes), principal, units(bytes))
             .await?;
         Ok(Reservation {
             bytes,
-            total: self.take(&self.total, principal, read.units()).await?,
-            reads: vec![read],
-            large_write: None,
+            total: self.acquire_from(&self.total, principal, read.units()).await?,
+            read_permits: vec![read],
+            large_write_permit: None,
         })
     }
 
@@ -123,21 +123,21 @@ impl Buffers {
         principal: Option<&str>,
         bytes: usize,
     ) -> Option<Reservation> {
-        let read = self.reads(bytes).try_acquire(principal, units(bytes))?;
+        let read = self.read_budget(bytes).try_acquire(principal, units(bytes))?;
         Some(Reservation {
             bytes,
             total: self.total.try_acquire(principal, read.units())?,
-            reads: vec![read],
-            large_write: None,
+            read_permits: vec![read],
+            large_write_permit: None,
         })
     }
 
     /// Returns the amount of reserved memory.
-    pub(crate) fn held_bytes(&self) -> usize {
+    pub(crate) fn reserved_bytes(&self) -> usize {
         self.total.used() * UNIT_BYTES
     }
 
-    fn reads(&self, bytes: usize) -> &Budget {
+    fn read_budget(&self, bytes: usize) -> &Budget {
         if bytes <= SMALL_BYTES_MAX {
             &self.small_reads
         } else {
@@ -145,7 +145,7 @@ impl Buffers {
         }
     }
 
-    async fn take(
+    async fn acquire_from(
         &self,
         budget: &Budget,
         principal: Option<&str>,
@@ -181,16 +181,16 @@ impl Reservation {
     pub(crate) fn merge(&mut self, other: Self) {
         self.bytes += other.bytes;
         self.total.merge(other.total);
-        self.reads.extend(other.reads);
+        self.read_permits.extend(other.read_permits);
     }
 
     /// Returns a body that keeps the memory for `data` reserved until it is sent. The rest is
     /// released.
     pub(crate) fn into_body(mut self, data: Bytes) -> Bytes {
         for permit in self
-            .reads
+            .read_permits
             .iter_mut()
-            .chain(&mut self.large_write)
+            .chain(&mut self.large_write_permit)
             .chain([&mut self.total])
         {
             permit.truncate(units(data.len()));
@@ -210,7 +210,7 @@ impl Reservation {
         // Size the buffer from the read reservation only. The rest of a write's reservation was for
         // its request body.
         let mut data =
-            Vec::with_capacity(self.reads.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES);
+            Vec::with_capacity(self.read_permits.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES);
         let media_type = match format {
             Format::Json => {
                 serde_json::to_writer(&mut data, value)
@@ -272,9 +272,9 @@ mod tests {
         drop(first);
         let all = buffers.reserve(None, usize::MAX).await.unwrap();
         assert!(buffers.reserve(None, 1).await.is_err());
-        assert_eq!(buffers.held_bytes(), 10 * UNIT_BYTES);
+        assert_eq!(buffers.reserved_bytes(), 10 * UNIT_BYTES);
         drop(all);
-        assert_eq!(buffers.held_bytes(), 0);
+        assert_eq!(buffers.reserved_bytes(), 0);
     }
 
     #[tokio::test]
@@ -302,8 +302,8 @@ mod tests {
             .unwrap()
             .to_bytes()
             .slice(3000..);
-        assert_eq!(buffers.held_bytes(), 3 * UNIT_BYTES);
+        assert_eq!(buffers.reserved_bytes(), 3 * UNIT_BYTES);
         drop(rest);
-        assert_eq!(buffers.held_bytes(), 0);
+        assert_eq!(buffers.reserved_bytes(), 0);
     }
 }

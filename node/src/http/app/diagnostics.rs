@@ -41,7 +41,7 @@ impl Diagnostics {
     }
 
     /// Returns a permit for one request, which is released when dropped.
-    pub(crate) fn enter(&self) -> Result<OwnedSemaphorePermit, Problem> {
+    pub(crate) fn try_acquire(&self) -> Result<OwnedSemaphorePermit, Problem> {
         Arc::clone(&self.readers).try_acquire_owned().map_err(|_| {
             let detail = format!(
                 "the maximum of {} concurrent log and diagnostics requests is reached \

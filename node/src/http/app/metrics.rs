@@ -40,7 +40,7 @@ pub(crate) struct HttpMetrics {
     pub(crate) in_flight: IntGauge,
     pub(crate) connections: IntGauge,
     pub(crate) rejections: RejectionCounters,
-    waiting: IntGauge,
+    queued_requests: IntGauge,
     buffer_bytes: IntGauge,
 }
 
@@ -105,21 +105,21 @@ impl HttpMetrics {
             in_flight,
             connections,
             rejections,
-            waiting,
+            queued_requests: waiting,
             buffer_bytes,
         })
     }
 
     /// Updates the gauges that are sampled instead of being maintained per request.
-    pub(crate) fn observe(&self, store: &AdmissionGate) {
-        self.waiting
-            .set(i64::try_from(store.waiting()).unwrap_or(i64::MAX));
+    pub(crate) fn update_gauges(&self, store: &AdmissionGate) {
+        self.queued_requests
+            .set(i64::try_from(store.queue_len()).unwrap_or(i64::MAX));
         self.buffer_bytes
-            .set(i64::try_from(store.buffers.held_bytes()).unwrap_or(i64::MAX));
+            .set(i64::try_from(store.buffers.reserved_bytes()).unwrap_or(i64::MAX));
     }
 
     /// Returns the metric handles for one route.
-    pub(crate) fn route(&self, template: &str) -> RouteMetrics {
+    pub(crate) fn for_route(&self, template: &str) -> RouteMetrics {
         RouteMetrics {
             template: template.into(),
             requests: self.requests.clone(),
@@ -140,10 +140,10 @@ pub(crate) struct RouteMetrics {
     duration_seconds: HistogramVec,
     exemplars: Arc<Exemplars>,
     /// Handles, indexed by method.
-    handles: [OnceLock<Handles>; METHODS.len()],
+    handles: [OnceLock<MethodHandles>; METHODS.len()],
 }
 
-struct Handles {
+struct MethodHandles {
     duration_seconds: Histogram,
     /// Counters, indexed by status.
     requests: [OnceLock<IntCounter>; STATUSES.len()],
@@ -155,8 +155,8 @@ impl RouteMetrics {
         self.handles(method_index(Some(method)));
     }
 
-    fn handles(&self, method: usize) -> &Handles {
-        self.handles[method].get_or_init(|| Handles {
+    fn handles(&self, method: usize) -> &MethodHandles {
+        self.handles[method].get_or_init(|| MethodHandles {
             duration_seconds: self
                 .duration_seconds
                 .with_label_values(&[METHODS[method], self.template.as_ref()]),
@@ -237,7 +237,7 @@ mod tests {
         let registry = Registry::new();
         let route = HttpMetrics::register(&registry)
             .unwrap()
-            .route("/v1/kv/{*key}");
+            .for_route("/v1/kv/{*key}");
         let custom = Method::from_bytes(b"BREW").unwrap();
         for method in [Some(&Method::GET), Some(&Method::GET), Some(&custom), None] {
             route.record(method, StatusCode::OK, Duration::from_millis(1), None);

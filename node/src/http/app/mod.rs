@@ -42,7 +42,7 @@ pub(crate) struct Timeouts {
     /// Maximum time that a request waits for a leader or for this node to start.
     pub(crate) request_timeout: Duration,
     /// Requests that take longer than this are logged as warnings.
-    pub(crate) slow_request: Duration,
+    pub(crate) slow_request_threshold: Duration,
 }
 
 /// The destinations of this node's metrics and traces.
@@ -61,15 +61,15 @@ pub(crate) struct App {
     pub(crate) store: StoreCell,
     /// The value of `Hearth-Cluster-Id`, set when the store opens.
     pub(crate) cluster_id: OnceLock<HeaderValue>,
-    pub(crate) denials: DenialLimiter,
-    /// Set once the node has been asked to stop.
+    pub(crate) denial_limiter: DenialLimiter,
+    /// Set once shutdown has been requested.
     pub(crate) stopping: AtomicBool,
     /// Authentication and authorization, or `None` if they are disabled.
     pub(crate) access: Option<AccessControl>,
     /// The endpoints that never touch the store.
     pub(crate) compute: Compute,
     /// Detects ongoing writes, which take priority over compute requests.
-    activity: WriteActivity,
+    write_activity: WriteActivity,
     /// The open watch streams.
     pub(crate) streams: Streams,
     /// The diagnostic data that this node provides about itself.
@@ -102,11 +102,11 @@ impl App {
             store: StoreCell::new(timeouts.request_timeout),
             diagnostic_buffers: Buffers::new(DIAGNOSTIC_BUFFER_BYTES, timeouts.request_timeout),
             cluster_id: OnceLock::new(),
-            denials: DenialLimiter::default(),
+            denial_limiter: DenialLimiter::default(),
             stopping: AtomicBool::new(false),
             access,
             compute,
-            activity: WriteActivity::new(),
+            write_activity: WriteActivity::new(),
             streams,
             diagnostics,
             registry,
@@ -129,7 +129,7 @@ impl App {
     /// them.
     pub(crate) fn cpu_priority(&self) -> CpuPriority {
         match self.store.get() {
-            Some(store) if self.activity.is_writing(store.revision()) => CpuPriority::Background,
+            Some(store) if self.write_activity.is_writing(store.revision()) => CpuPriority::Background,
             _ => CpuPriority::Immediate,
         }
     }

@@ -16,7 +16,7 @@ use crate::http::app::budget::Budget;
 
 /// Maximum total cost of the bulk requests in flight: four of the largest batches or transactions.
 const IN_FLIGHT_COST_MAX: usize = 4096;
-/// Maximum duration of a turn. A request that takes longer is mostly waiting.
+/// Maximum duration of a turn, during which one bulk request runs exclusively. A request that takes longer is mostly waiting.
 const TURN_MAX: Duration = Duration::from_millis(250);
 /// Maximum duration of the pause after a turn.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ pub(crate) struct Pacer {
     /// Returns the number of ordinary writes applied so far, from any node.
     ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// The number of ordinary writes at the start of the previous turn.
-    seen_writes: AtomicU64,
+    previous_writes: AtomicU64,
 }
 
 /// Held while a bulk request runs.
@@ -69,7 +69,7 @@ impl Pacer {
             in_flight,
             share_percent,
             ordinary_writes,
-            seen_writes: AtomicU64::new(0),
+            previous_writes: AtomicU64::new(0),
         }
     }
 
@@ -79,7 +79,7 @@ impl Pacer {
         let turn = self.turn.acquire(principal, 1).await;
         let (running, finished) = oneshot::channel();
         let writes = (self.ordinary_writes)();
-        let is_contended = self.seen_writes.swap(writes, Ordering::Relaxed) != writes;
+        let is_contended = self.previous_writes.swap(writes, Ordering::Relaxed) != writes;
         let turn = (is_contended && self.share_percent < 100).then_some(turn);
         let (share, writes, start) = (
             self.share_percent,
@@ -104,11 +104,11 @@ impl Pacer {
 
 /// Waits for up to `duration`, as long as ordinary writes keep arriving.
 async fn pause(duration: Duration, ordinary_writes: impl Fn() -> u64) {
-    let (deadline, first) = (Instant::now() + duration, ordinary_writes());
-    let mut seen = first;
-    while Instant::now() < deadline && seen - first < WRITES_PER_TURN {
+    let (deadline, initial_writes) = (Instant::now() + duration, ordinary_writes());
+    let mut latest_writes = initial_writes;
+    while Instant::now() < deadline && latest_writes - initial_writes < WRITES_PER_TURN {
         sleep_until(deadline.min(Instant::now() + IDLE_AFTER)).await;
-        if std::mem::replace(&mut seen, ordinary_writes()) == seen {
+        if std::mem::replace(&mut latest_writes, ordinary_writes()) == latest_writes {
             return;
         }
     }

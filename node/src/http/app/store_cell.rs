@@ -53,8 +53,7 @@ impl StoreCell {
             .map_err(|_| {
                 Problem::new(
                     Code::NoLeader,
-                    "this node is starting and is still waiting for the cluster to form or \
-                     loading its state. Retry later",
+                    "this node is starting: it is waiting for the cluster to form or loading its state. Retry later",
                 )
             })
     }

@@ -13,7 +13,7 @@ use crate::limits::StreamLimits;
 pub(crate) struct Streams {
     limits: StreamLimits,
     budget: Budget,
-    open: IntGauge,
+    open_streams: IntGauge,
     /// Streams dropped because events left the history before the client received them.
     overflows: IntCounter,
     /// Streams closed because the client stopped reading.
@@ -55,7 +55,7 @@ impl Streams {
         Ok(Self {
             limits,
             budget: Budget::new(limits.streams_max),
-            open,
+            open_streams: open,
             overflows: dropped.with_label_values(&["overflow"]),
             write_timeouts: dropped.with_label_values(&["write_timeout"]),
         })
@@ -86,9 +86,9 @@ impl Streams {
             );
             return Err(Problem::new(Code::Overloaded, detail).with_limit(Limit::Streams));
         };
-        self.open.inc();
+        self.open_streams.inc();
         Ok(StreamPermit {
-            open: self.open.clone(),
+            open_streams: self.open_streams.clone(),
             _permit: permit,
         })
     }
@@ -96,12 +96,12 @@ impl Streams {
 
 /// Permit for one open stream, released on drop.
 pub(crate) struct StreamPermit {
-    open: IntGauge,
+    open_streams: IntGauge,
     _permit: Permit,
 }
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        self.open.dec();
+        self.open_streams.dec();
     }
 }

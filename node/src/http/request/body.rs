@@ -56,7 +56,7 @@ pub(crate) async fn receive(
     }
     let store = caller.store().await?;
     store.precheck_write()?;
-    let mut reservation = store.buffers.reserve(caller.name(), 0).await?;
+    let mut reservation = store.buffers.reserve(caller.principal_name(), 0).await?;
     let mut body = Limited::new(body, bytes_max);
     let mut chunks = ChunkBuffer::default();
     while let Some(frame) = body.frame().await {
@@ -77,7 +77,7 @@ pub(crate) async fn receive(
         };
         store
             .buffers
-            .grow(caller.name(), &mut reservation, data.len() * BODY_COPIES)
+            .grow(caller.principal_name(), &mut reservation, data.len() * BODY_COPIES)
             .await?;
         chunks.push(data);
     }
@@ -104,17 +104,17 @@ pub(crate) async fn reject_body(body: Body) -> Result<(), Problem> {
 }
 
 /// Receives a body and parses it as JSON. An empty body is treated as `{}`.
-pub(crate) async fn read<T: for<'a> Deserialize<'a>>(
+pub(crate) async fn receive_json<T: for<'a> Deserialize<'a>>(
     caller: &Caller,
     head: &RequestHead,
     body: Body,
 ) -> Result<T, Problem> {
     let received = receive(caller, "body", &head.headers, body, JSON_BYTES_MAX).await?;
-    parse(strip_bom(&received.bytes)?)
+    parse_json(strip_bom(&received.bytes)?)
 }
 
-/// Parses a body that has already been received, in the same way as [`read`].
-pub(crate) fn parse<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, Problem> {
+/// Parses a body that has already been received, in the same way as [`receive_json`].
+pub(crate) fn parse_json<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, Problem> {
     let body = if body.is_empty() { b"{}" } else { body };
     serde_json::from_slice(body)
         .map_err(|error| Problem::new(Code::InvalidBody, format!("body: {error}")))
@@ -270,7 +270,7 @@ mod tests {
     fn rejects_deeply_nested_body() {
         let levels = JSON_BYTES_MAX / 2;
         let body = "[".repeat(levels) + &"]".repeat(levels);
-        let problem = parse::<serde_json::Value>(body.as_bytes()).unwrap_err();
+        let problem = parse_json::<serde_json::Value>(body.as_bytes()).unwrap_err();
         assert_eq!(problem.code(), Code::InvalidBody);
     }
 
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn accepts_only_json_content_types() {
-        let with = |content_type| {
+        let headers_with = |content_type| {
             HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(content_type))])
         };
         for good in [
@@ -307,7 +307,7 @@ mod tests {
             "application/x-www-form-urlencoded",
             "",
         ] {
-            check_json_type(&with(good)).unwrap();
+            check_json_type(&headers_with(good)).unwrap();
         }
         check_json_type(&HeaderMap::new()).unwrap();
         for bad in [
@@ -317,7 +317,7 @@ mod tests {
             "json",
         ] {
             assert_eq!(
-                check_json_type(&with(bad)).unwrap_err().code(),
+                check_json_type(&headers_with(bad)).unwrap_err().code(),
                 Code::UnsupportedMediaType,
                 "{bad}"
             );

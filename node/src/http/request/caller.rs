@@ -20,9 +20,9 @@ use crate::http::problem::{Code, Problem};
 /// The client of one request. It has no principal if authentication is disabled.
 pub(crate) struct Caller {
     pub(crate) app: Arc<App>,
-    credentials: Option<ClientIdentity>,
+    identity: Option<ClientIdentity>,
     /// Set when the request turns out to be a bulk request.
-    bulk: OnceLock<BulkPermit>,
+    bulk_permit: OnceLock<BulkPermit>,
 }
 
 impl FromRequestParts<Arc<App>> for Caller {
@@ -37,8 +37,8 @@ impl FromRequestParts<Arc<App>> for Caller {
             )),
             credentials => Ok(Self {
                 app: Arc::clone(app),
-                credentials,
-                bulk: OnceLock::new(),
+                identity: credentials,
+                bulk_permit: OnceLock::new(),
             }),
         }
     }
@@ -46,13 +46,13 @@ impl FromRequestParts<Arc<App>> for Caller {
 
 impl Caller {
     pub(crate) fn principal(&self) -> Option<&Principal> {
-        self.credentials
+        self.identity
             .as_ref()
             .map(|identity| &*identity.principal)
     }
 
     /// Returns the name of the principal.
-    pub(crate) fn name(&self) -> Option<&str> {
+    pub(crate) fn principal_name(&self) -> Option<&str> {
         self.principal().map(|principal| &*principal.name)
     }
 
@@ -63,7 +63,7 @@ impl Caller {
 
     /// Fails with 401 if this node knows that the credentials are no longer valid.
     pub(crate) fn revalidate(&self) -> Result<(), Problem> {
-        let (Some(credentials), Some(access)) = (&self.credentials, &self.app.access) else {
+        let (Some(credentials), Some(access)) = (&self.identity, &self.app.access) else {
             return Ok(());
         };
         access
@@ -78,18 +78,18 @@ impl Caller {
             .principal()
             .is_some_and(|principal| principal.token_id.is_some())
         {
-            self.store().await?.linearizable_view(self.name()).await?;
+            self.store().await?.linearizable_view(self.principal_name()).await?;
         }
         self.revalidate()
     }
 
     /// Fails with 403 unless the principal may access all `keys`. Each key is paired with its field
     /// name.
-    pub(crate) fn check<'a, F: AsRef<str>>(
+    pub(crate) fn authorize_keys<'a, F: AsRef<str>>(
         &self,
         keys: impl IntoIterator<Item = (F, &'a str)>,
     ) -> Result<(), Problem> {
-        let (Some(credentials), Some(access)) = (&self.credentials, &self.app.access) else {
+        let (Some(credentials), Some(access)) = (&self.identity, &self.app.access) else {
             return Ok(());
         };
         if credentials.grant.prefixes.is_empty() {
@@ -99,7 +99,7 @@ impl Caller {
             .try_for_each(|(field, key)| access.check_prefix(credentials, field.as_ref(), key))
     }
 
-    /// Returns whether the principal may use a session that `owner` opened.
+    /// Returns whether the principal may use a session that was created by `owner`.
     pub(crate) fn may_use_session_of(&self, owner: &str) -> bool {
         self.principal()
             .is_none_or(|principal| principal.may_use_session_of(owner))
@@ -107,12 +107,12 @@ impl Caller {
 
     /// Returns a linearizable view in which the credentials are valid.
     pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
-        let view = self.store().await?.linearizable_view(self.name()).await?;
+        let view = self.store().await?.linearizable_view(self.principal_name()).await?;
         self.revalidate().map(|()| view)
     }
 
     /// Returns a local view, at `revision` or later, in which the credentials are valid.
-    pub(crate) async fn view_from(&self, revision: u64) -> Result<View, Problem> {
+    pub(crate) async fn view_at_least(&self, revision: u64) -> Result<View, Problem> {
         let store = self.store().await?;
         let view = store
             .view_at_least(store.unchecked_view(), revision)
@@ -124,14 +124,14 @@ impl Caller {
     /// is dropped.
     pub(crate) async fn pace(&self, cost: Cost) -> Result<(), Problem> {
         if cost > Cost::ORDINARY_MAX && !self.is_bulk() {
-            let permit = self.store().await?.enter_bulk(self.name(), cost).await?;
-            self.bulk.get_or_init(|| permit);
+            let permit = self.store().await?.admit_bulk(self.principal_name(), cost).await?;
+            self.bulk_permit.get_or_init(|| permit);
         }
         Ok(())
     }
 
     pub(crate) fn is_bulk(&self) -> bool {
-        self.bulk.get().is_some()
+        self.bulk_permit.get().is_some()
     }
 
     /// Reserves memory for a response of `size_bytes(view)`, and returns the view to build it from.
@@ -146,15 +146,15 @@ impl Caller {
         let buffers = &self.store().await?.buffers;
         let (mut bytes, revision) = (size_bytes(&view), view.revision());
         if Cost::of_bytes(bytes) <= Cost::ORDINARY_MAX
-            && let Some(reservation) = buffers.try_reserve_read(self.name(), bytes)
+            && let Some(reservation) = buffers.try_reserve_read(self.principal_name(), bytes)
         {
             return Ok((view, reservation));
         }
         drop(view);
         loop {
-            let reservation = buffers.reserve_read(self.name(), bytes).await?;
+            let reservation = buffers.reserve_read(self.principal_name(), bytes).await?;
             self.pace(Cost::of_bytes(bytes)).await?;
-            let view = self.view_from(revision).await?;
+            let view = self.view_at_least(revision).await?;
             match size_bytes(&view) {
                 needed if needed <= bytes => return Ok((view, reservation)),
                 // Doubling ends the loop even if the response keeps growing.

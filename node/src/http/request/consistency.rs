@@ -9,7 +9,7 @@ use utoipa::IntoParams;
 
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid};
+use crate::http::request::parameters::{Parameters, invalid_parameter};
 use crate::http::response::data_headers;
 
 /// OpenAPI description of the mutually exclusive parameters that [`Consistency::from_query`]
@@ -60,12 +60,12 @@ impl Consistency {
             parameters.duration("max_staleness")?,
         ) {
             (None, None) | (Some("linearizable"), None) => Ok(Self::Linearizable),
-            (None, Some(time)) => Ok(Self::BoundedStaleness(time)),
+            (None, Some(staleness_max)) => Ok(Self::BoundedStaleness(staleness_max)),
             (Some("local"), None) => Ok(Self::Local),
-            (Some(_), Some(_)) => Err(invalid(
+            (Some(_), Some(_)) => Err(invalid_parameter(
                 "consistency and max_staleness are mutually exclusive".to_owned(),
             )),
-            (Some(other), None) => Err(invalid(format!(
+            (Some(other), None) => Err(invalid_parameter(format!(
                 "consistency: expected linearizable or local, got {other:?}"
             ))),
         }
@@ -73,7 +73,7 @@ impl Consistency {
 }
 
 /// Returns a view with the requested consistency, and the response headers that describe it.
-pub(crate) async fn view(
+pub(crate) async fn read_view(
     caller: &Caller,
     consistency: Consistency,
 ) -> Result<(View, HeaderMap), Problem> {

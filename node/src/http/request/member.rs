@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::http::app::App;
 use crate::http::problem::Problem;
-use crate::http::request::parameters::{Parameters, invalid};
+use crate::http::request::parameters::{Parameters, invalid_parameter};
 
 impl App {
     /// Returns the names of all members, or only this node's name until the store is open.
@@ -38,7 +38,7 @@ impl App {
         if names.iter().any(|known| known == name) {
             return Ok(Some(name.to_owned()));
         }
-        Err(invalid(format!(
+        Err(invalid_parameter(format!(
             "node: {name:?} is not a member. The members are: {}",
             names.join(", ")
         )))

@@ -25,7 +25,7 @@ pub(crate) struct RequestHead {
     pub(crate) uri: Uri,
     pub(crate) headers: HeaderMap,
     /// Earliest time at which the client may have sent the request.
-    pub(crate) sent: Instant,
+    pub(crate) sent_at: Instant,
 }
 
 /// Request extension with the earliest possible send time. Present if the request may have waited
@@ -44,7 +44,7 @@ impl<S: Sync> FromRequestParts<S> for RequestHead {
         Ok(Self {
             uri: std::mem::take(&mut parts.uri),
             headers: std::mem::take(&mut parts.headers),
-            sent,
+            sent_at: sent,
         })
     }
 }

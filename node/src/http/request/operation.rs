@@ -38,20 +38,20 @@ pub(crate) struct OperationFields {
 }
 
 impl OperationFields {
-    pub(crate) fn key(&mut self) -> Result<String, String> {
+    pub(crate) fn take_key(&mut self) -> Result<String, String> {
         required("key", self.key.take())
     }
 
-    pub(crate) fn name(&mut self) -> Result<String, String> {
+    pub(crate) fn take_name(&mut self) -> Result<String, String> {
         required("name", self.name.take())
     }
 
-    pub(crate) fn age(&mut self) -> Result<JsonInteger<u8>, String> {
+    pub(crate) fn take_age(&mut self) -> Result<JsonInteger<u8>, String> {
         required("age", self.age.take())
     }
 
     /// Takes the increment, which defaults to 1.
-    pub(crate) fn by(&mut self) -> JsonInteger<i64> {
+    pub(crate) fn take_increment(&mut self) -> JsonInteger<i64> {
         self.by.take().unwrap_or(JsonInteger(1))
     }
 

@@ -19,14 +19,14 @@ impl Parameters {
     /// Fails, naming the parameter, if it is not in `known`, is repeated, or is badly encoded. A
     /// misspelled parameter must not be silently ignored.
     pub(crate) fn parse(uri: &Uri, known: &[&'static str]) -> Result<Self, Problem> {
-        Self::with_repeated(uri, known, &[])
+        Self::parse_with_repeated(uri, known, &[])
     }
 
     /// Parses the query, allowing the parameters in `repeated` to occur more than once.
     ///
     /// # Errors
     /// See [`Parameters::parse`].
-    pub(crate) fn with_repeated(
+    pub(crate) fn parse_with_repeated(
         uri: &Uri,
         known: &[&'static str],
         repeated: &[&str],
@@ -41,10 +41,10 @@ impl Parameters {
             let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = percent_decode("parameter", Code::InvalidParameter, raw_name)?;
             let Some(name) = known.iter().find(|known| **known == name) else {
-                return Err(invalid(format!("{name}: unknown parameter")));
+                return Err(invalid_parameter(format!("{name}: unknown parameter")));
             };
             if !repeated.contains(name) && parsed.iter().any(|(other, _)| other == name) {
-                return Err(invalid(format!("{name}: specified more than once")));
+                return Err(invalid_parameter(format!("{name}: specified more than once")));
             }
             parsed.push((name, decode_value(name, raw_value)?));
         }
@@ -60,7 +60,7 @@ impl Parameters {
     }
 
     /// Returns all values of `name`.
-    pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0
             .iter()
             .filter(move |(key, _)| *key == name)
@@ -72,7 +72,7 @@ impl Parameters {
         match self.get(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(other) => Err(invalid(format!(
+            Some(other) => Err(invalid_parameter(format!(
                 "{name}: expected true or false, got {other:?}"
             ))),
         }
@@ -90,7 +90,7 @@ impl Parameters {
             .filter(|number| (min..=max).contains(number))
         {
             Some(number) => Ok(Some(number)),
-            None => Err(invalid(format!(
+            None => Err(invalid_parameter(format!(
                 "{name}: {text:?} is not an integer from {min} to {max}"
             ))),
         }
@@ -103,7 +103,7 @@ impl Parameters {
         };
         parse_duration(text)
             .map(Some)
-            .map_err(|error| invalid(format!("{name}: {error}. Use a duration such as 500ms")))
+            .map_err(|error| invalid_parameter(format!("{name}: {error}. Use a duration such as 500ms")))
     }
 }
 
@@ -170,7 +170,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Returns an `invalid_parameter` problem.
-pub(crate) fn invalid(detail: String) -> Problem {
+pub(crate) fn invalid_parameter(detail: String) -> Problem {
     Problem::new(Code::InvalidParameter, detail)
 }
 

@@ -16,7 +16,7 @@ pub(crate) fn key(uri: &Uri) -> Result<String, Problem> {
     )
 }
 
-/// Validates a key or key prefix: at most [`KEY_BYTES_MAX`] bytes, and outside the internal keys.
+/// Validates a key or key prefix. It must be at most [`KEY_BYTES_MAX`] bytes long and must not overlap the internal keys.
 pub(crate) fn validate_key(field: &str, key: String) -> Result<String, Problem> {
     if key.len() > KEY_BYTES_MAX {
         let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
@@ -105,9 +105,9 @@ pub(crate) fn percent_decode<'a>(
 ) -> Result<Cow<'a, str>, Problem> {
     // Reject a percent sign without two hex digits, which the decoder would treat as a literal.
     let mut rest = raw.as_bytes();
-    while let Some(at) = rest.iter().position(|byte| *byte == b'%') {
+    while let Some(offset) = rest.iter().position(|byte| *byte == b'%') {
         if !rest
-            .get(at + 1..at + 3)
+            .get(offset + 1..offset + 3)
             .is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
         {
             return Err(Problem::new(
@@ -115,7 +115,7 @@ pub(crate) fn percent_decode<'a>(
                 format!("{field}: % must be followed by two hexadecimal digits"),
             ));
         }
-        rest = &rest[at + 3..];
+        rest = &rest[offset + 3..];
     }
     percent_decode_str(raw)
         .decode_utf8()

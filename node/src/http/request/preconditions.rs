@@ -16,7 +16,7 @@ use crate::http::request::path::{percent_decode, validate_lock_name};
 /// Maximum length of a quoted revision.
 const ETAG_BYTES_MAX: usize = 22;
 /// Maximum number of entity tags in one header.
-const TAGS_MAX: usize = 64;
+const ENTITY_TAGS_MAX: usize = 64;
 
 /// OpenAPI description of the headers that [`ReadPreconditions`] parses.
 #[derive(IntoParams)]
@@ -78,12 +78,12 @@ pub(crate) struct SupportedPreconditions {
 
 impl SupportedPreconditions {
     /// Builds the set from a predicate that reports whether the operation declares a header.
-    pub(crate) fn from_declared(has: impl Fn(&str) -> bool) -> Self {
+    pub(crate) fn from_declared(is_declared: impl Fn(&str) -> bool) -> Self {
         Self {
-            if_match: has("If-Match"),
-            if_none_match: has("If-None-Match"),
-            if_fence: has("If-Fence"),
-            idempotency_key: has("Idempotency-Key"),
+            if_match: is_declared("If-Match"),
+            if_none_match: is_declared("If-None-Match"),
+            if_fence: is_declared("If-Fence"),
+            idempotency_key: is_declared("Idempotency-Key"),
         }
     }
 
@@ -130,8 +130,8 @@ impl SupportedPreconditions {
 /// Result of evaluating the preconditions of a read.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PreconditionResult {
-    /// Send the resource.
-    Send,
+    /// The preconditions hold, so the resource is returned.
+    Passed,
     /// The client already has the current revision.
     NotModified,
     /// The client requires a revision other than the current one.
@@ -160,32 +160,32 @@ pub(crate) fn etag(revision: u64) -> HeaderValue {
 
 /// Returns the write preconditions from `If-Match` and `If-None-Match`.
 pub(crate) fn write_preconditions(headers: &HeaderMap) -> Result<Vec<Precondition>, Problem> {
-    let mut only_if = Vec::new();
+    let mut preconditions = Vec::new();
     match parse_tags(headers, &IF_MATCH)? {
         None => {}
-        Some(EntityTags::Any) => only_if.push(Precondition::Exists),
+        Some(EntityTags::Any) => preconditions.push(Precondition::Exists),
         Some(EntityTags::List(tags)) => {
             // Strong comparison: a weak tag never matches.
             let strong = tags.into_iter().filter(|(_, weak)| !weak);
-            only_if.push(Precondition::Revisions(
+            preconditions.push(Precondition::Revisions(
                 strong.map(|(revision, _)| revision).collect(),
             ));
         }
     }
     match parse_tags(headers, &IF_NONE_MATCH)? {
         None => {}
-        Some(EntityTags::Any) => only_if.push(Precondition::Absent),
+        Some(EntityTags::Any) => preconditions.push(Precondition::Absent),
         Some(EntityTags::List(tags)) => {
-            only_if.push(Precondition::NotRevisions(
+            preconditions.push(Precondition::NotRevisions(
                 tags.into_iter().map(|(revision, _)| revision).collect(),
             ));
         }
     }
-    Ok(only_if)
+    Ok(preconditions)
 }
 
 /// Parses the locks and fencing tokens in `If-Fence`.
-pub(crate) fn fences(headers: &HeaderMap) -> Result<Vec<Fence>, Problem> {
+pub(crate) fn parse_fences(headers: &HeaderMap) -> Result<Vec<Fence>, Problem> {
     let fences = headers.get_all(IF_FENCE);
     if fences.iter().nth(FENCES_MAX).is_some() {
         return Err(Problem::new(
@@ -253,7 +253,7 @@ impl ReadPreconditions {
         match (if_match_holds, is_cached) {
             (false, _) => PreconditionResult::Failed,
             (true, true) => PreconditionResult::NotModified,
-            (true, false) => PreconditionResult::Send,
+            (true, false) => PreconditionResult::Passed,
         }
     }
 }
@@ -273,9 +273,9 @@ fn parse_tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTag
         }
         while let Some(element) = skip_separators(rest) {
             count += 1;
-            if count > TAGS_MAX {
+            if count > ENTITY_TAGS_MAX {
                 return Err(invalid(&format!(
-                    "too many entity tags; the limit is {TAGS_MAX}"
+                    "too many entity tags; the limit is {ENTITY_TAGS_MAX}"
                 )));
             }
             let Some((inner, is_weak, remainder)) = parse_entity_tag(element) else {
@@ -417,7 +417,7 @@ mod tests {
     #[test]
     fn evaluates_read_preconditions() {
         for (input, expected) in [
-            (vec![], PreconditionResult::Send),
+            (vec![], PreconditionResult::Passed),
             (
                 vec![(IF_NONE_MATCH, "\"5\"")],
                 PreconditionResult::NotModified,
@@ -427,10 +427,10 @@ mod tests {
                 PreconditionResult::NotModified,
             ),
             (vec![(IF_NONE_MATCH, "*")], PreconditionResult::NotModified),
-            (vec![(IF_NONE_MATCH, "\"4\"")], PreconditionResult::Send),
-            (vec![(IF_NONE_MATCH, "\"abc\"")], PreconditionResult::Send),
-            (vec![(IF_MATCH, "\"4\", \"5\"")], PreconditionResult::Send),
-            (vec![(IF_MATCH, "*")], PreconditionResult::Send),
+            (vec![(IF_NONE_MATCH, "\"4\"")], PreconditionResult::Passed),
+            (vec![(IF_NONE_MATCH, "\"abc\"")], PreconditionResult::Passed),
+            (vec![(IF_MATCH, "\"4\", \"5\"")], PreconditionResult::Passed),
+            (vec![(IF_MATCH, "*")], PreconditionResult::Passed),
             (vec![(IF_MATCH, "\"4\"")], PreconditionResult::Failed),
             (vec![(IF_MATCH, "W/\"5\"")], PreconditionResult::Failed),
             // RFC 9110, section 13.2.2: If-Match comes first.
@@ -461,7 +461,7 @@ mod tests {
             ReadPreconditions::new(&headers(&[(IF_NONE_MATCH, "*")]))
                 .unwrap()
                 .evaluate(None),
-            PreconditionResult::Send
+            PreconditionResult::Passed
         );
     }
 

@@ -3,7 +3,7 @@
 use hearth_raft::SessionError;
 
 use crate::http::problem::{Code, Problem};
-use crate::http::request::parameters::invalid;
+use crate::http::request::parameters::invalid_parameter;
 
 /// Parses a session ID. `field` names its source in the error.
 pub(crate) fn parse_id(field: &str, text: &str) -> Result<u64, Problem> {
@@ -11,7 +11,7 @@ pub(crate) fn parse_id(field: &str, text: &str) -> Result<u64, Problem> {
     let id = digits
         .and_then(|text| text.parse().ok())
         .filter(|id| (1..1 << 63).contains(id));
-    id.ok_or_else(|| invalid(format!("{field}: {text:?} is not a valid session ID")))
+    id.ok_or_else(|| invalid_parameter(format!("{field}: {text:?} is not a valid session ID")))
 }
 
 /// Returns the 404 problem for session `id`.
@@ -46,12 +46,12 @@ pub(crate) fn rejection_problem(id: u64, rejection: SessionError) -> Problem {
             Code::Overloaded,
             format!("lock: the limit of {waiting_max} waiters has been reached"),
         ),
-        SessionError::NotHeld => not_held(),
+        SessionError::NotHeld => lock_not_held(),
     }
 }
 
-/// Returns the problem for a write whose fencing token does not hold the lock.
-pub(crate) fn not_held() -> Problem {
+/// Returns the problem for a write whose fencing token is not that of a current lock holder.
+pub(crate) fn lock_not_held() -> Problem {
     let detail =
         "If-Fence: the lock is not held with this fencing token. The write was not applied";
     Problem::new(Code::LockLost, detail)

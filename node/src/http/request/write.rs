@@ -9,8 +9,8 @@ use utoipa::IntoParams;
 
 use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
-use crate::http::request::preconditions::fences;
-use crate::http::request::session::not_held;
+use crate::http::request::preconditions::parse_fences;
+use crate::http::request::session::lock_not_held;
 use crate::http::response::data_headers;
 
 /// OpenAPI description of the headers that [`WriteOptions`] parses.
@@ -47,11 +47,11 @@ pub(crate) struct WriteHeaders {
 /// The principal, fences and idempotency key of a request's writes.
 pub(crate) struct WriteOptions {
     pub(crate) context: WriteContext,
-    pub(crate) key: Option<IdempotencyKey>,
-    /// The time between the client's first attempt and `sent`.
-    age: Duration,
+    pub(crate) idempotency_key: Option<IdempotencyKey>,
+    /// The time between the client's first attempt and `sent_at`.
+    idempotency_key_age: Duration,
     /// The earliest time at which the client may have sent this attempt.
-    pub(crate) sent: Instant,
+    pub(crate) sent_at: Instant,
 }
 
 impl WriteOptions {
@@ -59,25 +59,24 @@ impl WriteOptions {
     pub(crate) fn new(
         caller: &Caller,
         headers: &HeaderMap,
-        sent: Instant,
+        sent_at: Instant,
     ) -> Result<Self, Problem> {
         let context = WriteContext {
             principal: caller.principal().cloned(),
-            fences: fences(headers)?,
+            fences: parse_fences(headers)?,
             ..WriteContext::default()
         };
         Ok(Self {
             context,
-            key: key(headers)?,
-            age: age(headers)?,
-            sent,
+            idempotency_key: parse_idempotency_key(headers)?,
+            idempotency_key_age: parse_key_age(headers)?,
+            sent_at,
         })
     }
 
-    /// Fails with 400 if a request has an age but no idempotency key, because the client expects
-    /// deduplication.
-    pub(crate) fn reject_age(&self) -> Result<(), Problem> {
-        if self.age.is_zero() {
+    /// Fails with 400 if the request has `Idempotency-Key-Age`. Called for requests without an idempotency key, whose client would wrongly expect deduplication.
+    pub(crate) fn reject_key_age(&self) -> Result<(), Problem> {
+        if self.idempotency_key_age.is_zero() {
             return Ok(());
         }
         Err(Problem::new(
@@ -92,13 +91,13 @@ impl WriteOptions {
         caller: &Caller,
         op: &Op,
     ) -> Result<(CommittedWrite, HeaderMap), Problem> {
-        if self.key.is_none() {
-            self.reject_age()?;
+        if self.idempotency_key.is_none() {
+            self.reject_key_age()?;
         }
         let store = caller.store().await?;
-        let _permit = store.enter_write(caller.name()).await?;
+        let _permit = store.admit_write(caller.principal_name()).await?;
         self.context.bulk = caller.is_bulk();
-        let written = self.submit(caller, op, self.key.as_ref()).await?;
+        let written = self.submit(caller, op, self.idempotency_key.as_ref()).await?;
         let mut headers = data_headers(store, written.revision);
         if written.replayed {
             headers.insert(HEARTH_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
@@ -109,12 +108,12 @@ impl WriteOptions {
                     key for each request";
                 Err(Problem::new(Code::IdempotencyKeyReused, detail).with_headers(headers))
             }
-            Reply::SessionFailed(SessionError::NotHeld) => Err(not_held().with_headers(headers)),
+            Reply::SessionFailed(SessionError::NotHeld) => Err(lock_not_held().with_headers(headers)),
             _ => Ok((written, headers)),
         }
     }
 
-    /// Writes `op`, which was already admitted, under `key`.
+    /// Writes `op`, which was already admitted, with the idempotency key `key`.
     pub(crate) async fn submit(
         &self,
         caller: &Caller,
@@ -132,16 +131,16 @@ impl WriteOptions {
         Ok(match key {
             Some(key) => {
                 store
-                    .write_idempotent(&self.context, op, key, self.age + self.sent.elapsed())
+                    .write_idempotent(&self.context, op, key, self.idempotency_key_age + self.sent_at.elapsed())
                     .await?
             }
-            None => store.write_with(&self.context, op).await?,
+            None => store.write_with_context(&self.context, op).await?,
         })
     }
 }
 
 /// Parses the `Idempotency-Key` header.
-fn key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>, Problem> {
+fn parse_idempotency_key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>, Problem> {
     let invalid =
         |reason: &str| Problem::new(Code::InvalidHeader, format!("Idempotency-Key: {reason}"));
     let mut values = headers.get_all(IDEMPOTENCY_KEY).iter();
@@ -160,7 +159,7 @@ fn key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>, Problem> {
 }
 
 /// Parses `Idempotency-Key-Age`: the time since the client first sent a request with this key.
-fn age(headers: &HeaderMap) -> Result<Duration, Problem> {
+fn parse_key_age(headers: &HeaderMap) -> Result<Duration, Problem> {
     let mut values = headers.get_all(IDEMPOTENCY_KEY_AGE).iter();
     let Some(age) = values.next() else {
         return Ok(Duration::ZERO);
@@ -185,7 +184,7 @@ mod tests {
 
     #[test]
     fn parses_idempotency_key() {
-        let with = |values: &[&'static str]| {
+        let headers_with = |values: &[&'static str]| {
             let pairs = values
                 .iter()
                 .map(|value| (IDEMPOTENCY_KEY, HeaderValue::from_static(value)));
@@ -195,9 +194,9 @@ mod tests {
             }
             headers
         };
-        assert_eq!(key(&with(&[])).unwrap(), None);
+        assert_eq!(parse_idempotency_key(&headers_with(&[])).unwrap(), None);
         assert_eq!(
-            key(&with(&["order-1"])).unwrap().unwrap().as_str(),
+            parse_idempotency_key(&headers_with(&["order-1"])).unwrap().unwrap().as_str(),
             "order-1"
         );
         for (values, expected) in [
@@ -205,14 +204,14 @@ mod tests {
             (&[""], "Idempotency-Key: 0 bytes; must be 1 to 128"),
             (&["a b"], "Idempotency-Key: only visible ASCII"),
         ] {
-            let problem = format!("{:?}", key(&with(values)).unwrap_err());
+            let problem = format!("{:?}", parse_idempotency_key(&headers_with(values)).unwrap_err());
             assert!(problem.contains(expected), "{values:?}: {problem}");
         }
     }
 
     #[test]
     fn parses_idempotency_key_age() {
-        let with = |values: &[&'static str]| {
+        let headers_with = |values: &[&'static str]| {
             let pairs = values
                 .iter()
                 .map(|value| (IDEMPOTENCY_KEY_AGE, HeaderValue::from_static(value)));
@@ -222,10 +221,10 @@ mod tests {
             }
             headers
         };
-        assert_eq!(age(&with(&[])).unwrap(), Duration::ZERO);
-        assert_eq!(age(&with(&["61"])).unwrap(), Duration::from_secs(61));
+        assert_eq!(parse_key_age(&headers_with(&[])).unwrap(), Duration::ZERO);
+        assert_eq!(parse_key_age(&headers_with(&["61"])).unwrap(), Duration::from_secs(61));
         for values in [&["1", "1"][..], &[""], &["-1"], &["1.5"], &["4294967296"]] {
-            assert!(age(&with(values)).is_err(), "{values:?}");
+            assert!(parse_key_age(&headers_with(values)).is_err(), "{values:?}");
         }
     }
 }

@@ -14,8 +14,8 @@ use crate::http::request::body::BodyTimeout;
 
 /// Maximum time and bytes spent draining a request after an early rejection, so that the client
 /// sees the response instead of a connection reset.
-pub(super) const LINGER_TIME: Duration = Duration::from_secs(5);
-pub(super) const LINGER_BYTES: usize = 8 * 1024 * 1024;
+pub(super) const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const LINGER_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum bytes and time spent draining an unread request body to keep the connection reusable.
 const DRAIN_BYTES_MAX: u64 = 64 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
@@ -56,8 +56,8 @@ impl DrainLimits {
     };
     /// Limits for draining so that the client receives the response.
     pub(super) const LINGER: Self = Self {
-        bytes_max: LINGER_BYTES as u64,
-        timeout: LINGER_TIME,
+        bytes_max: LINGER_BYTES_MAX as u64,
+        timeout: LINGER_TIMEOUT,
     };
 
     /// Reads and discards `rest`. Returns whether the end of the body was reached.
@@ -91,18 +91,18 @@ pub(super) struct RequestBody {
     /// `None` once the body has been fully read.
     body: Option<Incoming>,
     is_broken: bool,
-    unread: Arc<UnreadBodySlot>,
+    unread_slot: Arc<UnreadBodySlot>,
     timeout: Duration,
     /// Timeout timer, armed the first time the body is pending.
     sleep: Option<Pin<Box<Sleep>>>,
 }
 
 impl RequestBody {
-    pub(super) fn new(body: Incoming, timeout: Duration, unread: Arc<UnreadBodySlot>) -> Self {
+    pub(super) fn new(body: Incoming, timeout: Duration, unread_slot: Arc<UnreadBodySlot>) -> Self {
         Self {
             body: Some(body),
             is_broken: false,
-            unread,
+            unread_slot,
             timeout,
             sleep: None,
         }
@@ -117,7 +117,7 @@ impl Drop for RequestBody {
             .take()
             .filter(|body| is_broken || !body.is_end_stream())
         {
-            self.unread.put(UnreadBody { body, is_broken });
+            self.unread_slot.put(UnreadBody { body, is_broken });
         }
     }
 }

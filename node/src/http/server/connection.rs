@@ -46,7 +46,7 @@ pub(super) struct Connection {
     phase: AtomicU8,
     pub(super) linger: AtomicBool,
     /// Unread body of the current request.
-    unread: Arc<UnreadBodySlot>,
+    unread_body: Arc<UnreadBodySlot>,
     had_request: AtomicBool,
     /// Whether the current response is a watch stream.
     pub(super) is_stream: AtomicBool,
@@ -78,7 +78,7 @@ impl Connection {
             connections_max,
             phase: AtomicU8::new(Phase::Idle as u8),
             linger: AtomicBool::default(),
-            unread: Arc::default(),
+            unread_body: Arc::default(),
             had_request: AtomicBool::default(),
             is_stream: AtomicBool::default(),
             is_long_poll: AtomicBool::default(),
@@ -101,9 +101,9 @@ impl Connection {
         if retry_at > Instant::now() {
             tokio::time::sleep_until(retry_at).await;
         }
-        let next = (self.started.elapsed() + retry_after.min(THROTTLE_DELAY_MAX)).as_micros();
+        let next_retry_at_us = (self.started.elapsed() + retry_after.min(THROTTLE_DELAY_MAX)).as_micros();
         self.retry_at_us
-            .store(u64::try_from(next).unwrap_or(u64::MAX), Ordering::Relaxed);
+            .store(u64::try_from(next_retry_at_us).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     pub(super) fn begin_request(&self) {
@@ -133,13 +133,13 @@ impl Connection {
 
     /// Enables a lingering close: the rest of the request is drained before the connection is
     /// closed.
-    pub(super) fn linger(&self) {
+    pub(super) fn enable_linger(&self) {
         self.linger.store(true, Ordering::Relaxed);
     }
 
     /// Returns the slot that receives the current request's body if it is dropped before its end.
-    pub(super) fn unread(&self) -> &Arc<UnreadBodySlot> {
-        &self.unread
+    pub(super) fn unread_body(&self) -> &Arc<UnreadBodySlot> {
+        &self.unread_body
     }
 
     /// Records whether the response about to be sent is a watch stream.

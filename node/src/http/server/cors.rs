@@ -33,7 +33,7 @@ const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 /// Origins that may send cross-origin requests.
 #[derive(Debug, Default)]
 pub(super) struct Cors {
-    any: bool,
+    allows_any: bool,
     origins: Vec<HeaderValue>,
 }
 
@@ -41,29 +41,29 @@ impl Cors {
     /// Parses `http.cors_origins`. Each entry is `*` or `scheme://host[:port]`, as browsers send
     /// it.
     pub(super) fn new(origins: &[String]) -> anyhow::Result<Self> {
-        let any = origins.iter().any(|origin| origin == "*");
+        let allows_any = origins.iter().any(|origin| origin == "*");
         let origins = origins
             .iter()
             .map(|origin| HeaderValue::from_str(origin))
             .collect::<Result<_, _>>()?;
-        Ok(Self { any, origins })
+        Ok(Self { allows_any, origins })
     }
 
     /// Returns the origin to allow for a request with these headers: its own origin, or `*`.
-    pub(super) fn allowed(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+    pub(super) fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if self.origins.is_empty() {
             return None;
         }
         let origin = headers.get(ORIGIN)?;
-        if self.any {
+        if self.allows_any {
             return Some(HeaderValue::from_static("*"));
         }
         self.origins.contains(origin).then(|| origin.clone())
     }
 
     /// Returns whether responses depend on the request's origin, in which case caches need `Vary`.
-    pub(super) fn varies(&self) -> bool {
-        !self.any && !self.origins.is_empty()
+    pub(super) fn varies_by_origin(&self) -> bool {
+        !self.allows_any && !self.origins.is_empty()
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
 }
 
 /// Builds a preflight response. `allow` lists the methods that the path supports.
-pub(super) fn preflight(allow: HeaderValue) -> Response<Body> {
+pub(super) fn preflight_response(allow: HeaderValue) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
@@ -84,13 +84,13 @@ pub(super) fn preflight(allow: HeaderValue) -> Response<Body> {
 }
 
 /// Allows scripts from `origin` to read the response.
-pub(super) fn expose(headers: &mut HeaderMap, origin: HeaderValue) {
+pub(super) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS);
 }
 
 /// Tells caches that the response varies by origin.
-pub(super) fn vary(headers: &mut HeaderMap) {
+pub(super) fn add_vary_header(headers: &mut HeaderMap) {
     headers.append(VARY, HeaderValue::from_static("origin"));
 }
 
@@ -113,7 +113,7 @@ mod tests {
         };
         let single = cors(&["https://a.example"]);
         assert_eq!(
-            single.allowed(&from("https://a.example")).unwrap(),
+            single.allowed_origin(&from("https://a.example")).unwrap(),
             "https://a.example"
         );
         for other in [
@@ -122,13 +122,13 @@ mod tests {
             "https://a.example.evil",
             "null",
         ] {
-            assert_eq!(single.allowed(&from(other)), None, "{other}");
+            assert_eq!(single.allowed_origin(&from(other)), None, "{other}");
         }
-        assert_eq!(single.allowed(&HeaderMap::new()), None);
-        assert!(single.varies());
+        assert_eq!(single.allowed_origin(&HeaderMap::new()), None);
+        assert!(single.varies_by_origin());
         let any = cors(&["*"]);
-        assert_eq!(any.allowed(&from("http://b.example")).unwrap(), "*");
-        assert!(!any.varies());
-        assert_eq!(Cors::default().allowed(&from("https://a.example")), None);
+        assert_eq!(any.allowed_origin(&from("http://b.example")).unwrap(), "*");
+        assert!(!any.varies_by_origin());
+        assert_eq!(Cors::default().allowed_origin(&from("https://a.example")), None);
     }
 }

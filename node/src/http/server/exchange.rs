@@ -65,17 +65,17 @@ pub(super) async fn handle_http1(
         Body::new(RequestBody::new(
             body,
             body_timeout,
-            Arc::clone(connection.unread()),
+            Arc::clone(connection.unread_body()),
         ))
     });
     let mut response = dispatch(&connection, request).await;
-    if let Some(rest) = connection.unread().take()
+    if let Some(rest) = connection.unread_body().take()
         && !(is_body_sent && DrainLimits::KEEP_ALIVE.drain(rest).await)
     {
         response
             .headers_mut()
             .insert(CONNECTION, HeaderValue::from_static("close"));
-        connection.linger();
+        connection.enable_linger();
     }
     if connection.server.app.is_stopping() {
         // Make the client send its next request elsewhere. Closing the connection later could race
@@ -127,7 +127,7 @@ pub(super) async fn handle_request(
         .client_address(connection.client, request.headers());
     let method = request.method().clone();
     let metrics = &route.metrics;
-    let origin = server.cors.allowed(request.headers());
+    let origin = server.cors.allowed_origin(request.headers());
 
     let client_identity = connection.client_identity.get().unwrap_or(&None);
     let tracer = server.app.tracer.as_ref();
@@ -145,14 +145,14 @@ pub(super) async fn handle_request(
     let mut response = match trace {
         None => {
             server
-                .respond(client_identity, &mut audit, &route, request, handler)
+                .authorize_and_handle(client_identity, &mut audit, &route, request, handler)
                 .await
         }
         // Boxed so that this branch does not enlarge the future of untraced requests.
         Some(trace) => {
             let response_future =
-                server.respond(client_identity, &mut audit, &route, request, handler);
-            Box::pin(traces::within(trace, response_future)).await
+                server.authorize_and_handle(client_identity, &mut audit, &route, request, handler);
+            Box::pin(traces::with_context(trace, response_future)).await
         }
     };
 
@@ -160,7 +160,7 @@ pub(super) async fn handle_request(
     if audit.object.is_some() {
         audit.finish(response.status(), response.extensions().get());
     } else if problem.is_some_and(Problem::is_denial) {
-        audit.deny(response.status(), &server.app.denials);
+        audit.log_denial(response.status(), &server.app.denial_limiter);
     }
     drop(audit);
     server.record_rejection(problem.and_then(Problem::limit));
@@ -185,24 +185,24 @@ pub(super) async fn handle_request(
         &metrics.template,
         status,
         elapsed,
-        server.app.timeouts.slow_request,
+        server.app.timeouts.slow_request_threshold,
     );
     if let (Some(tracer), Some(span)) = (tracer, span) {
         request_span::end(tracer, span, &mut response);
     }
 
     let headers = response.headers_mut();
-    headers.insert(HEARTH_NODE, server.node.clone());
+    headers.insert(HEARTH_NODE, server.node_name.clone());
     if let Some(cluster_id) = server.app.cluster_id.get() {
         headers.insert(HEARTH_CLUSTER_ID, cluster_id.clone());
     }
     headers.insert(HEARTH_REQUEST_ID, request_id);
     headers.insert(CACHE_CONTROL, cache_control(&method, status, headers));
-    if server.cors.varies() {
-        cors::vary(headers);
+    if server.cors.varies_by_origin() {
+        cors::add_vary_header(headers);
     }
     if let Some(origin) = origin {
-        cors::expose(headers, origin);
+        cors::add_cors_headers(headers, origin);
     }
     response
 }

@@ -28,7 +28,7 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 pub(super) enum AllowedHosts {
     /// Any name. The node is reachable from other machines, under names that it does not know.
     Any,
-    /// Names that are safe from DNS rebinding, plus these dotted names, which belong to the node.
+    /// Names that are safe from DNS rebinding, plus these names, which contain a dot and belong to the node.
     Listed(Vec<String>),
 }
 
@@ -86,7 +86,7 @@ pub(super) fn check_origin(headers: &HeaderMap, host: &str, cors: &Cors) -> Resu
             origin.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host))
         }
     };
-    if is_same_origin || cors.allowed(headers).is_some() {
+    if is_same_origin || cors.allowed_origin(headers).is_some() {
         return Ok(());
     }
     let detail = match headers.get(header::ORIGIN) {

@@ -36,7 +36,7 @@ const STREAMS_MAX: u32 = 100;
 /// Flow-control window per request and per connection, in bytes. Matches the HTTP/1 buffer size.
 const WINDOW_BYTES: u32 = 64 * 1024;
 /// Maximum number of bytes buffered per response while the client is not reading.
-const SEND_BYTES_MAX: usize = 64 * 1024;
+const SEND_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of requests that a client may cancel per second before its connection is closed.
 /// A cancelled request costs the node more than the client.
 const RESETS_PER_SECOND_MAX: u32 = 200;
@@ -55,7 +55,7 @@ where
 {
     connection.set_multiplexed();
     let activity = Arc::new(ActivityTracker::new());
-    let builder = builder(&connection.server.limits);
+    let builder = http2_builder(&connection.server.limits);
     let service = {
         let (connection, activity) = (Arc::clone(&connection), Arc::clone(&activity));
         service_fn(move |request| {
@@ -67,27 +67,27 @@ where
     loop {
         let now = Instant::now();
         let wake_at = match activity.pending_event(connection.server.limits.write_timeout) {
-            PendingEvent::WriteProgress { at, is_stream } if at <= now => {
+            PendingEvent::WriteProgress { deadline, is_stream } if deadline <= now => {
                 if is_stream {
                     connection.server.app.streams.record_write_timeout();
                 }
                 return Ok(());
             }
-            PendingEvent::WriteProgress { at, .. } => at,
+            PendingEvent::WriteProgress { deadline, .. } => deadline,
             PendingEvent::Request { idle_since } => {
-                let at = match closing_since {
+                let deadline = match closing_since {
                     None => idle_since + connection.idle_timeout(),
                     Some(since) => idle_since.max(since) + GOAWAY_TIMEOUT,
                 };
-                if at <= now && closing_since.is_some() {
+                if deadline <= now && closing_since.is_some() {
                     return Ok(());
                 }
-                if at <= now {
+                if deadline <= now {
                     connection_future.as_mut().graceful_shutdown();
                     closing_since = Some(now);
                     continue;
                 }
-                at
+                deadline
             }
         };
         tokio::select! {
@@ -103,14 +103,14 @@ where
     }
 }
 
-fn builder(limits: &RequestLimits) -> http2::Builder<TokioExecutor> {
+fn http2_builder(limits: &RequestLimits) -> http2::Builder<TokioExecutor> {
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(u32::try_from(limits.header_bytes_max).unwrap_or(u32::MAX))
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
-        .max_send_buf_size(SEND_BYTES_MAX);
+        .max_send_buf_size(SEND_BUFFER_BYTES_MAX);
     builder
 }
 
@@ -143,12 +143,12 @@ async fn handle_stream(
 
 /// Tracks the activity on a connection in order to enforce its timeouts and reset limit.
 struct ActivityTracker {
-    state: Mutex<State>,
+    state: Mutex<ActivityState>,
     too_many_resets: Notify,
 }
 
-struct State {
-    requests: usize,
+struct ActivityState {
+    in_flight_requests: usize,
     /// Time at which the last request ended or the connection was opened.
     idle_since: Instant,
     /// Response chunks that the client has not fully read, by ID.
@@ -163,14 +163,14 @@ struct State {
 #[derive(Clone, Copy)]
 struct PendingChunk {
     /// Time at which the client last read part of the chunk.
-    since: Instant,
+    last_read_at: Instant,
     is_stream: bool,
 }
 
 /// Event that a connection is waiting for.
 enum PendingEvent {
-    /// The client must read more of a response by `at`.
-    WriteProgress { at: Instant, is_stream: bool },
+    /// The client must read more of a response by `deadline`.
+    WriteProgress { deadline: Instant, is_stream: bool },
     /// The next request.
     Request { idle_since: Instant },
 }
@@ -178,8 +178,8 @@ enum PendingEvent {
 impl ActivityTracker {
     fn new() -> Self {
         let now = Instant::now();
-        let state = State {
-            requests: 0,
+        let state = ActivityState {
+            in_flight_requests: 0,
             idle_since: now,
             chunks: HashMap::new(),
             next_chunk_id: 0,
@@ -192,7 +192,7 @@ impl ActivityTracker {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ActivityState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -200,14 +200,14 @@ impl ActivityTracker {
     /// `write_timeout`.
     fn pending_event(&self, write_timeout: Duration) -> PendingEvent {
         let state = self.state();
-        match state.chunks.values().min_by_key(|chunk| chunk.since) {
+        match state.chunks.values().min_by_key(|chunk| chunk.last_read_at) {
             Some(oldest) => PendingEvent::WriteProgress {
-                at: oldest.since + write_timeout,
+                deadline: oldest.last_read_at + write_timeout,
                 is_stream: oldest.is_stream,
             },
             // A handler is still running. Handlers have their own timeouts.
-            None if state.requests > 0 => PendingEvent::WriteProgress {
-                at: Instant::now() + write_timeout,
+            None if state.in_flight_requests > 0 => PendingEvent::WriteProgress {
+                deadline: Instant::now() + write_timeout,
                 is_stream: false,
             },
             None => PendingEvent::Request {
@@ -236,7 +236,7 @@ struct RequestGuard {
 
 impl RequestGuard {
     fn new(activity: Arc<ActivityTracker>) -> Self {
-        activity.state().requests += 1;
+        activity.state().in_flight_requests += 1;
         Self {
             activity,
             is_complete: false,
@@ -250,7 +250,7 @@ impl Drop for RequestGuard {
             self.activity.record_reset();
         }
         let mut state = self.activity.state();
-        state.requests -= 1;
+        state.in_flight_requests -= 1;
         state.idle_since = Instant::now();
     }
 }
@@ -263,17 +263,17 @@ struct ResponseBody {
 }
 
 impl HttpBody for ResponseBody {
-    type Data = Chunk;
+    type Data = ResponseChunk;
     type Error = axum::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
+    ) -> Poll<Option<Result<Frame<ResponseChunk>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         self.guard.is_complete |= frame.is_none();
         let (activity, is_stream) = (&self.guard.activity, self.is_stream);
-        let to_chunk = |bytes| Chunk::new(bytes, Arc::clone(activity), is_stream);
+        let to_chunk = |bytes| ResponseChunk::new(bytes, Arc::clone(activity), is_stream);
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(to_chunk))))
     }
 
@@ -293,13 +293,13 @@ impl Drop for ResponseBody {
 }
 
 /// Chunk of a response, dropped once its last byte has been sent to the client.
-struct Chunk {
+struct ResponseChunk {
     bytes: Bytes,
     activity: Arc<ActivityTracker>,
     id: u64,
 }
 
-impl Chunk {
+impl ResponseChunk {
     fn new(bytes: Bytes, activity: Arc<ActivityTracker>, is_stream: bool) -> Self {
         let mut state = activity.state();
         let id = state.next_chunk_id;
@@ -307,7 +307,7 @@ impl Chunk {
         state.chunks.insert(
             id,
             PendingChunk {
-                since: Instant::now(),
+                last_read_at: Instant::now(),
                 is_stream,
             },
         );
@@ -320,7 +320,7 @@ impl Chunk {
     }
 }
 
-impl Buf for Chunk {
+impl Buf for ResponseChunk {
     fn remaining(&self) -> usize {
         self.bytes.remaining()
     }
@@ -332,12 +332,12 @@ impl Buf for Chunk {
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
         if let Some(pending) = self.activity.state().chunks.get_mut(&self.id) {
-            pending.since = Instant::now();
+            pending.last_read_at = Instant::now();
         }
     }
 }
 
-impl Drop for Chunk {
+impl Drop for ResponseChunk {
     fn drop(&mut self) {
         let mut state = self.activity.state();
         state.chunks.remove(&self.id);

@@ -21,14 +21,14 @@ use crate::http::server::pause_detector::{PauseDetector, ReadDelay};
 use crate::http::server::timeout_stream::{ClientStream, TimeoutStream};
 use crate::http::server::{HttpServer, exchange, http2};
 use crate::limits::RequestLimits;
-use crate::security::https::Https;
+use crate::security::https::HttpsAcceptor;
 
 /// Delay before accepting again after an error such as too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum interval between warnings about the connection limit or accept errors.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Number of headers that hyper parses without allocating.
-const HYPER_HEADERS: usize = 100;
+const HYPER_INLINE_HEADERS_MAX: usize = 100;
 /// Size of a connection's buffers: large enough to read a big value in a few calls, small enough to
 /// support many connections.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -50,7 +50,7 @@ pub(crate) async fn serve(
     let mut queue = AcceptQueue {
         listener,
         pause_detector: Arc::clone(&pause_detector),
-        since: Instant::now(),
+        earliest_arrival: Instant::now(),
     };
     let graceful = GracefulShutdown::new();
     let builder = http1_builder(&server.limits);
@@ -77,7 +77,7 @@ pub(crate) async fn serve(
                 (
                     stream,
                     client.ip(),
-                    ReadDelay::new(Arc::clone(&pause_detector), now, now - queue.since),
+                    ReadDelay::new(Arc::clone(&pause_detector), now, now - queue.earliest_arrival),
                 )
             }
             Err(error) => {
@@ -130,11 +130,11 @@ async fn handshake_and_serve(
         .header_timeout
         .min(connection.idle_timeout());
     let handshake = async {
-        if Https::is_tls(&stream).await? {
+        if HttpsAcceptor::is_tls(&stream).await? {
             return https.accept(stream).await.map(Some);
         }
         stream
-            .write_all(&connection.server.reject_plaintext())
+            .write_all(&connection.server.tls_required_response())
             .await?;
         stream.shutdown().await?;
         // Closing with unread input would reset the connection and discard the response.
@@ -205,7 +205,7 @@ struct AcceptQueue {
     listener: TcpListener,
     pause_detector: Arc<PauseDetector>,
     /// Earliest possible arrival time of any queued connection.
-    since: Instant,
+    earliest_arrival: Instant,
 }
 
 impl AcceptQueue {
@@ -222,7 +222,7 @@ impl AcceptQueue {
         if let Some(paused) = paused_when_empty {
             // The task wakes as soon as a connection arrives, unless the process was paused.
             let now = Instant::now();
-            self.since = now - self.pause_detector.total_paused(now).saturating_sub(paused);
+            self.earliest_arrival = now - self.pause_detector.total_paused(now).saturating_sub(paused);
         }
         accepted
     }
@@ -256,7 +256,7 @@ fn http1_builder(limits: &RequestLimits) -> http1::Builder {
     builder
         .max_header_size(limits.header_bytes_max)
         .max_buf_size(limits.header_bytes_max.max(BUFFER_BYTES));
-    if limits.headers_max > HYPER_HEADERS {
+    if limits.headers_max > HYPER_INLINE_HEADERS_MAX {
         builder.max_headers(limits.headers_max);
     }
     builder

@@ -48,7 +48,7 @@ use crate::http::server::proxies::TrustedProxies;
 use crate::http::server::request_id::new_request_id;
 use crate::http::server::route::Route;
 use crate::limits::RequestLimits;
-use crate::security::https::{ClientCertIdentity, Https};
+use crate::security::https::{ClientCertIdentity, HttpsAcceptor};
 use crate::security::tokens::redact;
 
 /// State shared by all connections of one HTTP listener.
@@ -57,14 +57,14 @@ pub(crate) struct HttpServer {
     limits: RequestLimits,
     router: Router,
     /// Metrics for requests that match no route.
-    unknown_route: Arc<RouteMetrics>,
+    unknown_route_metrics: Arc<RouteMetrics>,
     cors: Cors,
     hosts: AllowedHosts,
     proxies: TrustedProxies,
     /// TLS configuration, or `None` for plaintext.
-    https: Option<Arc<Https>>,
+    https: Option<Arc<HttpsAcceptor>>,
     surface: ApiSurface,
-    node: HeaderValue,
+    node_name: HeaderValue,
     /// Ensures that the warning about a peer connecting to this port is logged only once.
     peer_warning: Once,
 }
@@ -90,11 +90,10 @@ impl HttpServer {
         });
     }
 
-    /// Validates and authorizes a request, fills in `audit` and runs `handler`. `client_identity`
-    /// comes from the connection's client certificate.
-    async fn respond(
+    /// Validates and authorizes a request, fills in `audit` and runs `handler`. `client_cert` is the result of verifying the connection's client certificate.
+    async fn authorize_and_handle(
         &self,
-        client_identity: &ClientCertIdentity,
+        client_cert: &ClientCertIdentity,
         audit: &mut AuditRecord<'_>,
         route: &Route,
         mut request: Request,
@@ -105,28 +104,28 @@ impl HttpServer {
         }
         if let Some(allow) = &route.allow
             && cors::is_preflight(request.method(), request.headers())
-            && self.cors.allowed(request.headers()).is_some()
+            && self.cors.allowed_origin(request.headers()).is_some()
         {
-            return cors::preflight(allow.clone());
+            return cors::preflight_response(allow.clone());
         }
         let Some(requirements) = &route.requirements else {
             return handler.run(request).await;
         };
         let (permission, headers, uri) =
             (requirements.permission, request.headers(), request.uri());
-        let authorized = self.authorize(permission, client_identity, audit, headers, uri);
-        let credentials = match authorized.await {
-            Ok(credentials) => credentials,
+        let authorized = self.authorize(permission, client_cert, audit, headers, uri);
+        let identity = match authorized.await {
+            Ok(identity) => identity,
             Err(problem) => return problem.into_response(),
         };
         audit.object = permission.is_audited().then(|| redact(&uri.to_string()));
-        let Some(credentials) = credentials else {
+        let Some(identity) = identity else {
             return requirements.check_and_run(request, handler).await;
         };
-        request.extensions_mut().insert(credentials.clone());
-        let request = revocable::bind_request(request, &self.app, &credentials);
+        request.extensions_mut().insert(identity.clone());
+        let request = revocable::wrap_request(request, &self.app, &identity);
         let response = requirements.check_and_run(request, handler).await;
-        revocable::bind_response(response, &self.app, &credentials)
+        revocable::wrap_response(response, &self.app, &identity)
     }
 
     /// Authenticates and authorizes the caller. Returns `None` if authentication is disabled or the
@@ -134,7 +133,7 @@ impl HttpServer {
     async fn authorize(
         &self,
         permission: Permission,
-        client_identity: &ClientCertIdentity,
+        client_cert: &ClientCertIdentity,
         audit: &mut AuditRecord<'_>,
         headers: &HeaderMap,
         uri: &Uri,
@@ -146,12 +145,12 @@ impl HttpServer {
         let (Some(access), Some(_)) = (&self.app.access, permission.role()) else {
             return Ok(None);
         };
-        let credentials = access
-            .authenticate(headers, client_identity, audit.address, &self.app.store)
+        let identity = access
+            .authenticate(headers, client_cert, audit.address, &self.app.store)
             .await?;
-        audit.principal = Some(Arc::clone(&credentials.principal));
-        permission.check(access, &credentials, uri, headers)?;
-        Ok(Some(credentials))
+        audit.principal = Some(Arc::clone(&identity.principal));
+        permission.check(access, &identity, uri, headers)?;
+        Ok(Some(identity))
     }
 
     /// Enforces the limits that hyper does not enforce, or enforces less strictly, and validates
@@ -177,8 +176,8 @@ impl HttpServer {
             return Err(Problem::new(Code::HeadersTooLarge, detail).with_limit(Limit::Headers));
         }
         let (method, uri, headers) = (request.method(), request.uri(), request.headers());
-        protocol::check(method, request.version(), uri, headers)?;
-        let host = protocol::host(uri, headers);
+        protocol::validate_request(method, request.version(), uri, headers)?;
+        let host = protocol::request_host(uri, headers);
         self.hosts.check(host)?;
         match hosts::is_mutating(method, uri.path()) {
             true => hosts::check_origin(headers, host, &self.cors),
@@ -194,7 +193,7 @@ impl HttpServer {
 
     /// Returns the serialized response to a request that hyper could not parse, of which only the
     /// status is known. The response closes the connection.
-    fn reject(&self, status: StatusCode) -> Bytes {
+    fn parse_error_response(&self, status: StatusCode) -> Bytes {
         let RequestLimits {
             header_bytes_max,
             headers_max,
@@ -232,7 +231,7 @@ impl HttpServer {
     }
 
     /// Returns the serialized response to a plaintext request on a TLS port.
-    fn reject_plaintext(&self) -> Bytes {
+    fn tls_required_response(&self) -> Bytes {
         let detail = "this port requires TLS. Use https://";
         self.serialize_problem(
             &Problem::new(Code::InvalidRequest, detail),
@@ -244,7 +243,7 @@ impl HttpServer {
         let request_id = new_request_id();
         let id = request_id.to_str().unwrap_or_default();
         let body = problem.to_json(id);
-        self.unknown_route
+        self.unknown_route_metrics
             .record(None, status, Duration::ZERO, None);
         self.record_rejection(problem.limit());
         tracing::debug!(

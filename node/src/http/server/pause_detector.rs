@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
 /// Interval at which the process records that it is running.
-const TICK: Duration = Duration::from_millis(250);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum gap between ticks that does not count as a pause.
 const TICK_GAP_MAX: Duration = Duration::from_millis(500);
 
@@ -42,7 +42,7 @@ impl PauseDetector {
         });
         let weak = Arc::downgrade(&detector);
         tokio::spawn(async move {
-            let mut tick = tokio::time::interval(TICK);
+            let mut tick = tokio::time::interval(TICK_INTERVAL);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
             while let Some(detector) = weak.upgrade() {
                 detector.record_tick(Instant::now());
@@ -132,21 +132,21 @@ mod tests {
         });
         let read_delay = ReadDelay::new(Arc::clone(&detector), started, Duration::ZERO);
         let second = Duration::from_secs(1);
-        detector.record_tick(started + TICK);
+        detector.record_tick(started + TICK_INTERVAL);
         read_delay.on_read_pending(|| true);
-        assert_eq!(read_delay.upper_bound(started + 2 * TICK), Duration::ZERO);
+        assert_eq!(read_delay.upper_bound(started + 2 * TICK_INTERVAL), Duration::ZERO);
         // The delay is the same before and after the first tick that follows the pause.
         let waited = read_delay.upper_bound(at(10));
         assert!(waited > 9 * second && waited < 10 * second, "{waited:?}");
         detector.record_tick(at(10));
         assert_eq!(read_delay.upper_bound(at(10)), waited);
-        detector.record_tick(at(10) + TICK);
-        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK), waited);
+        detector.record_tick(at(10) + TICK_INTERVAL);
+        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK_INTERVAL), waited);
         // The socket has data that the runtime has not seen yet.
         read_delay.on_read_pending(|| false);
-        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK), waited);
+        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK_INTERVAL), waited);
         read_delay.on_read_pending(|| true);
-        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK), Duration::ZERO);
+        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK_INTERVAL), Duration::ZERO);
         detector.record_tick(at(20));
         assert!(read_delay.upper_bound(at(20)) > 8 * second);
     }

@@ -12,7 +12,7 @@ use crate::http::problem::{Code, Problem};
 ///
 /// # Errors
 /// Returns a 400, 415 or 501 problem that names the header.
-pub(super) fn check(
+pub(super) fn validate_request(
     method: &Method,
     version: Version,
     uri: &Uri,
@@ -28,7 +28,7 @@ pub(super) fn check(
 
 /// Returns the request's host and port: the authority of the target if present, otherwise `Host`
 /// (RFC 9112, section 3.3). Returns an empty string if there is neither.
-pub(super) fn host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> &'a str {
+pub(super) fn request_host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> &'a str {
     match uri.authority() {
         Some(authority) => authority.as_str(),
         None => headers
@@ -165,12 +165,12 @@ mod tests {
             for (name, value) in &headers {
                 map.append(name, HeaderValue::from_static(value));
             }
-            let actual = check(&Method::PUT, Version::HTTP_11, &Uri::default(), &map)
+            let actual = validate_request(&Method::PUT, Version::HTTP_11, &Uri::default(), &map)
                 .err()
                 .map(|problem| problem.code());
             assert_eq!(actual, expected, "{headers:?}");
         }
-        check(
+        validate_request(
             &Method::GET,
             Version::HTTP_10,
             &Uri::default(),
@@ -191,7 +191,7 @@ mod tests {
             let mut map = HeaderMap::new();
             hosts.for_each(|(name, host)| _ = map.append(name, host));
             assert_eq!(
-                check(&Method::GET, Version::HTTP_2, &target, &map).is_ok(),
+                validate_request(&Method::GET, Version::HTTP_2, &target, &map).is_ok(),
                 is_valid,
                 "{map:?}"
             );

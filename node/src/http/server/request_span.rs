@@ -35,14 +35,14 @@ pub(super) fn start(
     Some(span)
 }
 
-/// Ends the span once the response has been sent. Sending gets a child span.
+/// Ends the span once the response has been sent. A child span covers the sending.
 pub(super) fn end(tracer: &Arc<Tracer>, mut span: Span, response: &mut Response) {
     let (status, context) = (response.status(), span.context());
     span.set_attribute("http.response.status_code", i64::from(status.as_u16()));
     if status.is_server_error() {
         span.set_error(status.canonical_reason().unwrap_or_default());
     }
-    if let Ok(header) = HeaderValue::try_from(context.header()) {
+    if let Ok(header) = HeaderValue::try_from(context.to_header_value()) {
         response.headers_mut().insert(TRACERESPONSE, header);
     }
     let is_stream = response.extensions().get::<IsStream>().is_some();

@@ -20,46 +20,44 @@ use crate::http::app::access::{ClientIdentity, REVALIDATION_INTERVAL};
 struct RevocableBody {
     body: Body,
     app: Arc<App>,
-    credentials: ClientIdentity,
+    identity: ClientIdentity,
     /// Wakes an idle body for the next check.
-    idle: Option<Pin<Box<Sleep>>>,
+    revalidation_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl RevocableBody {
-    fn wrap(body: Body, app: &Arc<App>, credentials: &ClientIdentity) -> Body {
+    fn wrap(body: Body, app: &Arc<App>, identity: &ClientIdentity) -> Body {
         Body::new(Self {
             body,
             app: Arc::clone(app),
-            credentials: credentials.clone(),
-            idle: None,
+            identity: identity.clone(),
+            revalidation_timer: None,
         })
     }
 }
 
-/// Aborts the body of `request` when `credentials` become invalid. A write whose last byte arrives
-/// after that is not applied.
-pub(super) fn bind_request(
+/// Wraps the body of `request` so that it is aborted when the credentials of `identity` become invalid. A write whose last byte arrives after that is not applied.
+pub(super) fn wrap_request(
     request: Request,
     app: &Arc<App>,
-    credentials: &ClientIdentity,
+    identity: &ClientIdentity,
 ) -> Request {
     if request.body().is_end_stream() {
         return request;
     }
-    request.map(|body| RevocableBody::wrap(body, app, credentials))
+    request.map(|body| RevocableBody::wrap(body, app, identity))
 }
 
-/// Aborts the body of `response` when `credentials` become invalid, unless the body is already
-/// complete.
-pub(super) fn bind_response(
+/// Wraps the body of `response` so that it is aborted when the credentials of `identity` become invalid. A fully buffered body is left unchanged.
+pub(super) fn wrap_response(
     response: Response,
     app: &Arc<App>,
-    credentials: &ClientIdentity,
+    identity: &ClientIdentity,
 ) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
-    response.map(|body| RevocableBody::wrap(body, app, credentials))
+    response.map(|body| RevocableBody::wrap(body, app, identity))
 }
 
 impl HttpBody for RevocableBody {
@@ -73,17 +71,17 @@ impl HttpBody for RevocableBody {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
         if frame.is_pending() {
             let idle = self
-                .idle
+                .revalidation_timer
                 .get_or_insert_with(|| Box::pin(sleep(REVALIDATION_INTERVAL)));
             ready!(idle.as_mut().poll(cx));
-            self.idle = None;
+            self.revalidation_timer = None;
             cx.waker().wake_by_ref();
         }
         match self
             .app
             .access
             .as_ref()
-            .map(|access| access.revalidate(&self.credentials, self.app.store.get()))
+            .map(|access| access.revalidate(&self.identity, self.app.store.get()))
         {
             // An error, because a regular end would make a partial body look complete.
             Some(Err(error)) => Poll::Ready(Some(Err(axum::Error::new(error)))),

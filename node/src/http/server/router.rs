@@ -29,7 +29,7 @@ use crate::http::server::route::{Requirements, Route};
 use crate::http::server::{ApiSurface, HttpServer};
 use crate::http::{openapi, routes};
 use crate::limits::RequestLimits;
-use crate::security::https::Https;
+use crate::security::https::HttpsAcceptor;
 
 /// The routes that the latency rules in `monitoring/prometheus/rules.yml` select.
 const LATENCY_ALERT_PREFIXES: [&str; 3] = ["/age", "/v1/kv", "/v1/txn"];
@@ -43,44 +43,44 @@ impl HttpServer {
         app: Arc<App>,
         limits: RequestLimits,
         trust: TrustConfig,
-        https: Option<Arc<Https>>,
+        https: Option<Arc<HttpsAcceptor>>,
         address: IpAddr,
         surface: ApiSurface,
     ) -> anyhow::Result<Arc<Self>> {
         let endpoints = routes::all()?;
-        app.set_openapi_document(openapi::json(&endpoints, app.access.is_some())?);
-        let unknown_route = Arc::new(app.http_metrics.route("unknown"));
-        let router = build(&app, endpoints, Arc::clone(&unknown_route))?;
+        app.set_openapi_document(openapi::render_json(&endpoints, app.access.is_some())?);
+        let unknown_route_metrics = Arc::new(app.http_metrics.for_route("unknown"));
+        let router = build(&app, endpoints, Arc::clone(&unknown_route_metrics))?;
         let cors = Cors::new(&trust.cors_origins)?;
-        let is_checked = trust.hosts_everywhere || address.to_canonical().is_loopback();
-        let hosts = AllowedHosts::new(is_checked.then_some(trust.hosts));
+        let checks_host = trust.always_check_host || address.to_canonical().is_loopback();
+        let hosts = AllowedHosts::new(checks_host.then_some(trust.hosts));
         let proxies = TrustedProxies::new(trust.proxies);
-        let node = HeaderValue::from_str(&app.name)?;
+        let node_name = HeaderValue::from_str(&app.name)?;
         let peer_warning = Once::new();
         Ok(Arc::new(Self {
             app,
             limits,
             router,
-            unknown_route,
+            unknown_route_metrics,
             cors,
             hosts,
             proxies,
             https,
             surface,
-            node,
+            node_name,
             peer_warning,
         }))
     }
 }
 
-/// Builds the router. `unknown` records the requests that match no path.
+/// Builds the router. `unknown_route_metrics` records the requests that match no path.
 ///
 /// # Panics
 /// Panics if two endpoints have the same method and path.
 fn build(
     app: &Arc<App>,
     mut endpoints: Vec<Endpoint>,
-    unknown: Arc<RouteMetrics>,
+    unknown_route_metrics: Arc<RouteMetrics>,
 ) -> anyhow::Result<Router> {
     let layer = |metrics: &Arc<RouteMetrics>, allow: Option<&HeaderValue>, requirements| {
         let route = Route {
@@ -91,11 +91,11 @@ fn build(
         from_fn_with_state(Arc::new(route), handle_request)
     };
     let mut router =
-        Router::new().fallback_service(any(unknown_path).layer(layer(&unknown, None, None)));
+        Router::new().fallback_service(any(handle_unknown_path).layer(layer(&unknown_route_metrics, None, None)));
     endpoints.sort_by(|a, b| a.path.cmp(&b.path));
     for endpoints in endpoints.chunk_by(|a, b| a.path == b.path) {
-        let template = template(&endpoints[0].path);
-        let metrics = Arc::new(app.http_metrics.route(&template));
+        let template = route_template(&endpoints[0].path);
+        let metrics = Arc::new(app.http_metrics.for_route(&template));
         let allow = HeaderValue::try_from(allowed_methods(endpoints))?;
         let fallback_layer = layer(&metrics, Some(&allow), None);
         let mut methods = MethodRouter::new();
@@ -111,7 +111,7 @@ fn build(
         }
         // Unlike `fallback`, `any` stops axum from adding its own `Allow`, which omits OPTIONS.
         let fallback =
-            any(async move |method: Method, uri: Uri| other_method(&method, &uri, allow));
+            any(async move |method: Method, uri: Uri| handle_other_method(&method, &uri, allow));
         router = router.route(&template, methods.merge(fallback.layer(fallback_layer)));
     }
     // Applying the state here converts each handler to a service once, not on every request.
@@ -119,7 +119,7 @@ fn build(
 }
 
 /// Converts an OpenAPI path to axum's syntax. OpenAPI has no wildcard parameters.
-fn template(path: &str) -> String {
+fn route_template(path: &str) -> String {
     match path.rsplit_once('{') {
         Some((start, name)) if WILDCARD_PATHS.contains(&path) => format!("{start}{{*{name}"),
         _ => path.to_owned(),
@@ -127,7 +127,7 @@ fn template(path: &str) -> String {
 }
 
 /// Responds to a method that has no endpoint on a known path.
-fn other_method(method: &Method, uri: &Uri, allow: HeaderValue) -> Response {
+fn handle_other_method(method: &Method, uri: &Uri, allow: HeaderValue) -> Response {
     if method == Method::OPTIONS {
         return (StatusCode::NO_CONTENT, [(ALLOW, allow)]).into_response();
     }
@@ -137,10 +137,10 @@ fn other_method(method: &Method, uri: &Uri, allow: HeaderValue) -> Response {
     response
 }
 
-async fn unknown_path(method: Method, uri: Uri) -> Response {
+async fn handle_unknown_path(method: Method, uri: Uri) -> Response {
     if method == Method::OPTIONS && uri.path() == "*" {
         let allow = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE, OPTIONS");
-        return other_method(&method, &uri, allow);
+        return handle_other_method(&method, &uri, allow);
     }
     Problem::new(Code::NotFound, format!("no endpoint at {}", uri.path())).into_response()
 }

@@ -32,7 +32,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::server::TlsStream;
 
-use crate::http::server::body::{LINGER_BYTES, LINGER_TIME};
+use crate::http::server::body::{LINGER_BYTES_MAX, LINGER_TIMEOUT};
 use crate::http::server::connection::{Connection, Phase};
 
 /// Maximum number of slices in a vectored write by hyper. A write with this many may be followed by
@@ -85,7 +85,7 @@ pub(super) struct TimeoutStream<S> {
     /// Start of the current wait for client data, if any.
     waiting_since: Option<Instant>,
     /// Part of the request headers has arrived.
-    in_headers: bool,
+    is_reading_headers: bool,
     /// Timer for the current wait. It may fire before the deadline.
     timer: Option<Pin<Box<Sleep>>>,
     /// Time at which the kernel stopped accepting response data.
@@ -104,7 +104,7 @@ impl<S> TimeoutStream<S> {
             peeked: Bytes::new(),
             is_eof: false,
             waiting_since: None,
-            in_headers: false,
+            is_reading_headers: false,
             timer: None,
             stalled_since: None,
             rejection: None,
@@ -139,12 +139,12 @@ impl<S> TimeoutStream<S> {
             return Poll::Pending;
         }
         let since = *self.waiting_since.get_or_insert_with(Instant::now);
-        let timeout = match self.in_headers {
+        let timeout = match self.is_reading_headers {
             true => self.connection.server.limits.header_timeout,
             false => self.connection.idle_timeout(),
         };
         ready!(self.poll_deadline(cx, since + timeout));
-        Poll::Ready(if self.in_headers {
+        Poll::Ready(if self.is_reading_headers {
             StatusCode::REQUEST_TIMEOUT
         } else {
             StatusCode::OK
@@ -192,14 +192,14 @@ impl<S: ClientStream> TimeoutStream<S> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         if let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(cx, buffer) {
-            if buffer.filled().len() > before && !self.in_headers {
+            if buffer.filled().len() > before && !self.is_reading_headers {
                 // Every peer protocol frame starts with a zero byte, and no HTTP request does.
                 if buffer.filled()[before] == 0
                     && buffer.filled().windows(8).any(|bytes| bytes == b"HEARTHPR")
                 {
                     self.connection.server.warn_peer_on_http_port();
                 }
-                self.in_headers = true;
+                self.is_reading_headers = true;
                 self.waiting_since = None;
             }
             return Poll::Ready(read);
@@ -210,7 +210,7 @@ impl<S: ClientStream> TimeoutStream<S> {
         if ready!(self.poll_read_timeout(cx)) == StatusCode::REQUEST_TIMEOUT {
             // hyper sends no response if the stream ends within the headers. A single write attempt
             // is enough, because no other output is pending.
-            self.rejection = Some(self.connection.server.reject(StatusCode::REQUEST_TIMEOUT));
+            self.rejection = Some(self.connection.server.parse_error_response(StatusCode::REQUEST_TIMEOUT));
             let _ = self.poll_write_rejection(cx)?;
         }
         // Report EOF, as if the client had closed the connection.
@@ -263,23 +263,22 @@ impl<S: AsyncWrite + Unpin> TimeoutStream<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns whether `first`, which hyper is about to write, is hyper's own rejection. If so,
-    /// queues the replacement.
-    fn intercept_rejection(&mut self, first: &[u8]) -> bool {
+    /// Returns whether `first_slice`, which hyper is about to write, is hyper's own rejection. If so, queues the replacement.
+    fn intercept_rejection(&mut self, first_slice: &[u8]) -> bool {
         if self.rejection.is_some() {
             return true;
         }
         if !self.connection.in_phase(Phase::Idle) {
             return false;
         }
-        let status = first
+        let status = first_slice
             .strip_prefix(b"HTTP/1.1 ")
             .and_then(|rest| rest.get(..3));
         let Some(status) = status.and_then(|digits| StatusCode::from_bytes(digits).ok()) else {
             return false;
         };
-        self.rejection = Some(self.connection.server.reject(status));
-        self.connection.linger();
+        self.rejection = Some(self.connection.server.parse_error_response(status));
+        self.connection.enable_linger();
         true
     }
 
@@ -298,7 +297,7 @@ impl<S: AsyncWrite + Unpin> TimeoutStream<S> {
                 if is_last && written == length && self.connection.in_phase(Phase::Encoded) {
                     self.connection.set_phase(Phase::Idle);
                     self.waiting_since = None;
-                    self.in_headers = false;
+                    self.is_reading_headers = false;
                 }
                 Poll::Ready(Ok(written))
             }
@@ -388,10 +387,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
             if !this.connection.linger.load(Ordering::Relaxed) {
                 return Poll::Ready(Ok(()));
             }
-            this.linger_deadline = Some(Instant::now() + LINGER_TIME);
+            this.linger_deadline = Some(Instant::now() + LINGER_TIMEOUT);
         }
         let mut scratch = [0; SCRATCH_BYTES];
-        while this.lingered_bytes < LINGER_BYTES {
+        while this.lingered_bytes < LINGER_BYTES_MAX {
             let mut buffer = ReadBuf::new(&mut scratch);
             match Pin::new(&mut this.stream).poll_read(cx, &mut buffer) {
                 Poll::Ready(Ok(())) if !buffer.filled().is_empty() => {
@@ -399,8 +398,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
                 }
                 Poll::Ready(_) => break,
                 Poll::Pending => {
-                    let until = this.linger_deadline.unwrap_or_else(Instant::now);
-                    ready!(this.poll_deadline(cx, until));
+                    let deadline = this.linger_deadline.unwrap_or_else(Instant::now);
+                    ready!(this.poll_deadline(cx, deadline));
                     break;
                 }
             }

@@ -42,13 +42,12 @@ use crate::types::raft::{TypeConfig, Vote};
 /// Maximum number of in-flight append requests per replication session.
 const PIPELINE_DEPTH: usize = 32;
 
-/// Time after which a replication session with an unanswered request is restarted. Long enough for
-/// a slow fsync on the follower, and short enough to detect a connection whose host has died.
+/// Time after which a replication session is restarted if a request has no response. Long enough for a slow fsync on the follower, and short enough to detect a connection whose host has died.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum duration of a replication session without entries. While openraft sends a snapshot, it
 /// starts such a session on every commit, and nothing on the follower waits for them.
-const EMPTY_SESSION_MIN: Duration = Duration::from_millis(10);
+const EMPTY_SESSION_DURATION_MIN: Duration = Duration::from_millis(10);
 
 /// Timeout for a heartbeat response. Longer than any terrestrial round trip, yet short enough to
 /// report a lost peer promptly.
@@ -152,7 +151,7 @@ impl Peer {
         {
             Ok(ResponseV1::Failed(reason)) => Err(network_error(reason)),
             Ok(response) => Ok(response),
-            Err(CallError::NotSent(reason) | CallError::TooOld(reason)) => {
+            Err(CallError::NotSent(reason) | CallError::UnsupportedByPeer(reason)) => {
                 Err(unreachable_error(reason))
             }
             Err(CallError::NoResponse(reason)) => Err(network_error(reason)),
@@ -175,9 +174,9 @@ impl Peer {
             request.vote.leader_id.term,
             request.prev_log_id.map(|id| id.index),
         );
-        let confirmed = self.peers.matched.get(self.target);
+        let confirmed = self.peers.match_positions.get(self.target);
         match self
-            .call_frame(|id| RequestV1::append_frame(id, request), timeout)
+            .call_frame(|id| RequestV1::encode_append_frame(id, request), timeout)
             .await?
         {
             // openraft considers this impossible and would panic.
@@ -219,7 +218,7 @@ impl Peer {
     fn record_match(&self, term: u64, index: Option<u64>) {
         if let Some(index) = index {
             self.peers
-                .matched
+                .match_positions
                 .record(self.target, MatchPosition { term, index });
         }
     }
@@ -248,7 +247,7 @@ impl Peer {
             ));
         }
         // The peer may have acknowledged the entry on another connection in the meantime.
-        match covers_index(self.peers.matched.get(self.target)) {
+        match covers_index(self.peers.match_positions.get(self.target)) {
             true => Err(network_error("the response is stale")),
             false => Ok(()),
         }
@@ -289,7 +288,7 @@ impl Peer {
         &self.reachability.member.peer
     }
 
-    fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
+    fn timeout_error(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
         Timeout {
             action,
             id: self.peers.node_id,
@@ -327,9 +326,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        let mut last = None;
+        let mut last_result = None;
         while let Some(result) = self.heartbeats.try_join_next() {
-            last = Some(result);
+            last_result = Some(result);
         }
         let peer = self.clone();
         self.heartbeats
@@ -337,7 +336,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let wait_for_response = async {
             while let Some(result) = self.heartbeats.join_next().await {
                 let is_success = matches!(result, Ok(Ok(_)));
-                last = Some(result);
+                last_result = Some(result);
                 if is_success {
                     break;
                 }
@@ -345,7 +344,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         };
         // On timeout, fall back to the previous result.
         drop(tokio::time::timeout(option.soft_ttl(), wait_for_response).await);
-        match last {
+        match last_result {
             Some(Ok(response)) => response,
             Some(Err(error)) => Err(network_error(error)),
             None => Err(network_error(format!(
@@ -370,8 +369,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             return stream_append_sequential(self, input, option);
         }
         let peer: &'s Self = self;
-        let responses = stream::unfold(Some(SessionState::begin(input)), move |state| async move {
-            state?.next(peer).await
+        let responses = stream::unfold(Some(ReplicationState::new(input)), move |state| async move {
+            state?.next_step(peer).await
         });
         let responses: BoxStream<'s, _> = Box::pin(responses);
         Box::pin(std::future::ready(Ok(responses)))
@@ -467,7 +466,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 }
 
 /// The state of a replication session.
-enum SessionState<S> {
+enum ReplicationState<S> {
     /// No connection has been opened because no entries have been sent. Requests that only carry
     /// the commit index use the control link. While sending a snapshot, openraft starts a session
     /// for each such request.
@@ -479,16 +478,16 @@ enum SessionState<S> {
 }
 
 /// One response of a replication session, and the session's next state.
-type SessionStep<S> = (
+type ReplicationStep<S> = (
     Result<StreamAppendResult<TypeConfig>, RpcError>,
-    Option<SessionState<S>>,
+    Option<ReplicationState<S>>,
 );
 
-impl<S> SessionState<S>
+impl<S> ReplicationState<S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
-    fn begin(input: S) -> Self {
+    fn new(input: S) -> Self {
         Self::Unconnected {
             input,
             since: Instant::now(),
@@ -497,7 +496,7 @@ where
 
     /// Returns the next response, or `None` once the input has ended and every request has a
     /// response.
-    async fn next(self, peer: &Peer) -> Option<SessionStep<S>> {
+    async fn next_step(self, peer: &Peer) -> Option<ReplicationStep<S>> {
         let mut session = match self {
             Self::Connected(session) => session,
             Self::Unconnected { mut input, since } => {
@@ -505,7 +504,7 @@ where
                 // this call. Otherwise a node that is down would be dialed a thousand times per
                 // second.
                 let Some(request) = input.next().await else {
-                    tokio::time::sleep_until(since + EMPTY_SESSION_MIN).await;
+                    tokio::time::sleep_until(since + EMPTY_SESSION_DURATION_MIN).await;
                     return None;
                 };
                 if request.entries.is_empty() {
@@ -522,7 +521,7 @@ where
                 let input = stream::iter([request]).chain(input);
                 match peer.connect(Channel::Append).await {
                     Ok(connection) => {
-                        let confirmed = peer.peers.matched.get(peer.target);
+                        let confirmed = peer.peers.match_positions.get(peer.target);
                         ReplicationSession::start(
                             Arc::clone(&peer.peers),
                             connection,
@@ -635,7 +634,7 @@ impl ReplicationSession {
                 };
                 let Some(request) = request else { break };
                 peers.record_advertised_commit(&request);
-                let frame = match RequestV1::append_frame(0, &request) {
+                let frame = match RequestV1::encode_append_frame(0, &request) {
                     Ok(frame) => frame,
                     Err(error) => {
                         tracing::error!(%error, "cannot encode log entries for a peer");
@@ -671,10 +670,10 @@ impl ReplicationSession {
         let Some(sent) = self.in_flight.recv().await else {
             return Ok(None);
         };
-        let frame = tokio::time::timeout(PROGRESS_TIMEOUT, self.reader.next())
+        let frame = tokio::time::timeout(PROGRESS_TIMEOUT, self.reader.next_frame())
             .await
             .map_err(|_| {
-                RPCError::Timeout(peer.timed_out(RPCTypes::AppendEntries, PROGRESS_TIMEOUT))
+                RPCError::Timeout(peer.timeout_error(RPCTypes::AppendEntries, PROGRESS_TIMEOUT))
             })?
             .map_err(network_error)?
             .ok_or_else(|| network_error("the peer closed the replication session"))?;

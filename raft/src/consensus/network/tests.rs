@@ -8,7 +8,7 @@ use openraft::network::NetStreamAppend;
 use super::*;
 use crate::transport::handshake::message::{AdmissionV1, HandshakeV1, LocalIdentity};
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
-use crate::transport::handshake::server::{Caller, accept_handshake};
+use crate::transport::handshake::server::{InboundConnection, accept_handshake};
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::rpc::link::Link;
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
@@ -20,19 +20,18 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// A mock follower that acknowledges every append unless configured otherwise, and records the
 /// channel of each connection.
 #[derive(Clone, Default)]
-struct Follower {
+struct MockFollower {
     channels: Arc<Mutex<Vec<Channel>>>,
     reports_conflicts: bool,
     /// If set, reports a partial success up to this index.
     reported_index: Option<u64>,
     /// Delay before each response.
     delay: Duration,
-    /// Whether to announce shutdown before closing a forward connection, which happens after one
-    /// request.
+    /// Whether to announce shutdown before closing a forwarding connection. Such a connection is closed after its first request.
     announces_shutdown: bool,
 }
 
-impl Follower {
+impl MockFollower {
     async fn start(&self) -> Member {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = listener.local_addr().unwrap().to_string();
@@ -56,8 +55,8 @@ impl Follower {
         let accepted = accept_handshake(stream, &local, &registry).await;
         let mut caller = accepted.unwrap().unwrap();
         caller.read_introduction().await.unwrap();
-        caller.admit(&AdmissionV1::Admitted).await.unwrap();
-        let Caller {
+        caller.send_admission(&AdmissionV1::Admitted).await.unwrap();
+        let InboundConnection {
             handshake,
             mut reader,
             mut writer,
@@ -65,13 +64,13 @@ impl Follower {
         } = caller;
         self.channels.lock().unwrap().push(handshake.channel);
         let mut received = 0;
-        while let Some(frame) = reader.next().await.unwrap() {
+        while let Some(frame) = reader.next_frame().await.unwrap() {
             received += 1;
             let response = match handshake.channel {
                 Channel::Forward if received > 1 => {
                     if self.announces_shutdown {
-                        let end = frame::encode("response", 0, &ResponseV1::Stopped).unwrap();
-                        writer.write_all(&end).await.unwrap();
+                        let stopped = frame::encode("response", 0, &ResponseV1::Stopped).unwrap();
+                        writer.write_all(&stopped).await.unwrap();
                     }
                     return;
                 }
@@ -140,14 +139,14 @@ fn entry() -> AppendEntriesRequest<TypeConfig> {
 
 #[tokio::test]
 async fn heartbeats_share_one_control_connection() {
-    let follower = Follower::default();
+    let follower = MockFollower::default();
     let mut network = factory()
         .new_heartbeat_client(2, &follower.start().await)
         .await;
     for _ in 0..5 {
-        let once = stream::once(async { heartbeat() }).boxed();
+        let requests = stream::once(async { heartbeat() }).boxed();
         let mut responses =
-            NetStreamAppend::stream_append(&mut network, once, RPCOption::new(TIMEOUT))
+            NetStreamAppend::stream_append(&mut network, requests, RPCOption::new(TIMEOUT))
                 .await
                 .unwrap();
         assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
@@ -160,7 +159,7 @@ async fn heartbeats_share_one_control_connection() {
 /// requests on it.
 #[tokio::test]
 async fn does_not_send_unsupported_request_to_older_peer() {
-    let follower = Follower::default();
+    let follower = MockFollower::default();
     let member = follower.start().await;
     let handshake = HandshakeV1::new(Channel::Control, CLUSTER, 1, "n1", 2);
     let link = Link::new(
@@ -174,7 +173,7 @@ async fn does_not_send_unsupported_request_to_older_peer() {
         let result = link
             .call_frame(PROTOCOL_VERSIONS.end() + 1, encode, TIMEOUT)
             .await;
-        assert!(matches!(result, Err(CallError::TooOld(_))), "{result:?}");
+        assert!(matches!(result, Err(CallError::UnsupportedByPeer(_))), "{result:?}");
         link.call(&RequestV1::Status, TIMEOUT).await.unwrap();
     }
     assert_eq!(
@@ -184,14 +183,13 @@ async fn does_not_send_unsupported_request_to_older_peer() {
     );
 }
 
-/// Requests in flight when a node shuts down can safely be retried on the next leader, so clients
-/// never notice.
+/// Requests that a node did not accept before it shut down can safely be retried on the next leader.
 #[tokio::test]
 async fn requests_not_accepted_before_shutdown_count_as_not_sent() {
     for announces_shutdown in [true, false] {
-        let follower = Follower {
+        let follower = MockFollower {
             announces_shutdown,
-            ..Follower::default()
+            ..MockFollower::default()
         };
         let handshake = HandshakeV1::new(Channel::Forward, CLUSTER, 1, "n1", 2);
         let link = Link::new(
@@ -225,7 +223,7 @@ async fn requests_not_accepted_before_shutdown_count_as_not_sent() {
 /// bypass the backoff.
 #[tokio::test]
 async fn replication_session_connects_on_first_entry() {
-    let follower = Follower::default();
+    let follower = MockFollower::default();
     let mut network = factory().new_client(2, &follower.start().await).await;
     let option = || RPCOption::new(TIMEOUT);
     {
@@ -268,16 +266,15 @@ async fn replication_session_connects_on_first_entry() {
             "all entries must share one connection"
         );
     }
-    let nothing = NetStreamAppend::stream_append(&mut network, stream::empty(), option()).await;
-    assert!(nothing.unwrap().next().await.is_none());
+    let empty_session = NetStreamAppend::stream_append(&mut network, stream::empty(), option()).await;
+    assert!(empty_session.unwrap().next().await.is_none());
 }
 
-/// While openraft sends a snapshot, each commit starts a session with a single request without
-/// entries.
+/// While openraft sends a snapshot, each commit starts a replication session that consists of one empty append request.
 #[tokio::test]
 async fn empty_sessions_are_rate_limited_and_open_no_connections() {
     const SESSIONS: u32 = 5;
-    let follower = Follower::default();
+    let follower = MockFollower::default();
     let mut network = factory().new_client(2, &follower.start().await).await;
     let started = Instant::now();
     for _ in 0..SESSIONS {
@@ -291,15 +288,15 @@ async fn empty_sessions_are_rate_limited_and_open_no_connections() {
         assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
         assert!(responses.next().await.is_none());
     }
-    assert!(started.elapsed() >= EMPTY_SESSION_MIN * SESSIONS);
+    assert!(started.elapsed() >= EMPTY_SESSION_DURATION_MIN * SESSIONS);
     assert_eq!(follower.channels(), [Channel::Control]);
 }
 
 #[tokio::test]
 async fn rejects_impossible_conflict() {
-    let follower = Follower {
+    let follower = MockFollower {
         reports_conflicts: true,
-        ..Follower::default()
+        ..MockFollower::default()
     };
     let member = follower.start().await;
     let factory = &mut factory();
@@ -307,9 +304,9 @@ async fn rejects_impossible_conflict() {
         factory.new_client(2, &member).await,
         factory.new_heartbeat_client(2, &member).await,
     ] {
-        let once = stream::iter([heartbeat()]);
+        let requests = stream::iter([heartbeat()]);
         let mut responses =
-            NetStreamAppend::stream_append(&mut network, once, RPCOption::new(TIMEOUT))
+            NetStreamAppend::stream_append(&mut network, requests, RPCOption::new(TIMEOUT))
                 .await
                 .unwrap();
         let error = responses.next().await.unwrap().unwrap_err().to_string();
@@ -321,12 +318,12 @@ async fn rejects_impossible_conflict() {
     }
 }
 
-/// This also applies to the control channel, where `chaos peer-fuzz` once made a leader panic.
+/// The check also applies to the control channel, where `chaos peer-fuzz` once caused a leader to panic.
 #[tokio::test]
 async fn rejects_acknowledgement_of_unsent_entries() {
-    let member = Follower {
+    let member = MockFollower {
         reported_index: Some(5),
-        ..Follower::default()
+        ..MockFollower::default()
     }
     .start()
     .await;
@@ -367,16 +364,16 @@ async fn first_response_within(
     network: &mut Peer,
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Result<StreamAppendResult<TypeConfig>, RpcError> {
-    let once = stream::iter([request]);
-    let responses = NetStreamAppend::stream_append(network, once, RPCOption::new(timeout)).await;
+    let requests = stream::iter([request]);
+    let responses = NetStreamAppend::stream_append(network, requests, RPCOption::new(timeout)).await;
     responses.unwrap().next().await.unwrap()
 }
 
 #[tokio::test]
 async fn slow_heartbeat_falls_back_to_earlier_response() {
-    let follower = Follower {
+    let follower = MockFollower {
         delay: Duration::from_millis(100),
-        ..Follower::default()
+        ..MockFollower::default()
     };
     let mut network = factory()
         .new_heartbeat_client(2, &follower.start().await)
@@ -395,9 +392,9 @@ async fn slow_heartbeat_falls_back_to_earlier_response() {
 /// openraft panic.
 #[tokio::test]
 async fn peer_with_log_regression_is_reported_unreachable() {
-    let follower = Follower {
+    let follower = MockFollower {
         reports_conflicts: true,
-        ..Follower::default()
+        ..MockFollower::default()
     };
     let (member, mut factory) = (follower.start().await, factory());
     let mut heartbeats = factory.new_heartbeat_client(2, &member).await;
@@ -412,16 +409,16 @@ async fn peer_with_log_regression_is_reported_unreachable() {
             .is_err(),
         "a conflict is valid before anything was acknowledged"
     );
-    let mut entries = factory.new_client(2, &member).await;
-    first_response(&mut entries, entry())
+    let mut replication = factory.new_client(2, &member).await;
+    first_response(&mut replication, entry())
         .await
         .unwrap()
         .unwrap();
-    for network in [&mut heartbeats, &mut entries] {
-        let lost = first_response(network, after_first_entry())
+    for network in [&mut heartbeats, &mut replication] {
+        let error = first_response(network, after_first_entry())
             .await
             .unwrap_err();
-        assert!(matches!(lost, RPCError::Unreachable(_)), "{lost}");
+        assert!(matches!(error, RPCError::Unreachable(_)), "{error}");
     }
     // In a later term the conflict is valid, because another leader may have truncated the entry.
     let later = AppendEntriesRequest {
@@ -451,20 +448,20 @@ fn response_must_match_request() {
         last: Some(last),
     };
     let higher = |term| StreamAppendV1::HigherVote(VoteV1 { term, ..vote });
-    for good in [
+    for valid in [
         StreamAppendV1::Matched(Some(last)),
         StreamAppendV1::Conflict(prev),
         higher(3),
     ] {
-        sent.check(&good).unwrap();
+        sent.check(&valid).unwrap();
     }
     let beyond = LogIdV1 { term: 2, index: 6 };
-    for bad in [
+    for invalid in [
         StreamAppendV1::Matched(Some(beyond)),
         StreamAppendV1::Matched(None),
         StreamAppendV1::Conflict(beyond),
         higher(u64::MAX),
     ] {
-        assert!(sent.check(&bad).is_err(), "{bad:?}");
+        assert!(sent.check(&invalid).is_err(), "{invalid:?}");
     }
 }

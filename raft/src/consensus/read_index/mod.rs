@@ -126,27 +126,27 @@ impl ReadIndex {
     /// # Errors
     /// Returns [`ReadRejectionV1`] if this node is not the leader, or no majority confirmed its
     /// leadership in time.
-    pub(crate) async fn get(&self) -> Result<u64, ReadRejectionV1> {
+    pub(crate) async fn request_index(&self) -> Result<u64, ReadRejectionV1> {
         self.coalesced
             .request()
             .await
             .unwrap_or(Err(ReadRejectionV1::NotLeader(None)))
     }
 
-    /// Like [`ReadIndex::get`], but without coalescing, for a caller that already batches reads.
-    pub(crate) async fn get_uncoalesced(&self) -> Result<u64, ReadRejectionV1> {
+    /// Like [`ReadIndex::request_index`], but without coalescing, for a caller that already batches reads.
+    pub(crate) async fn request_index_uncoalesced(&self) -> Result<u64, ReadRejectionV1> {
         self.checker.confirm_read_index().await
     }
 
     /// Returns a read index for reads on `node`, which reported holding `vote` after they started.
     /// Returns `None` unless the two nodes' votes form a quorum.
-    pub(crate) fn get_with_vote(&self, node: u64, vote: VoteV1) -> Option<u64> {
+    pub(crate) fn index_for_follower_vote(&self, node: u64, vote: VoteV1) -> Option<u64> {
         let term_commit = self.checker.current_term_commit()?;
         if !vote.same_term_and_candidate(&term_commit.vote) {
             return None;
         }
         let votes = BTreeSet::from([self.checker.own_id(), node]);
-        is_quorum(&self.checker.membership(), &votes).then(|| self.checker.index(term_commit))
+        is_quorum(&self.checker.membership(), &votes).then(|| self.checker.read_index(term_commit))
     }
 }
 
@@ -166,7 +166,7 @@ impl QuorumChecker {
 
     /// Returns an index that covers everything acknowledged, or exposed by any node, before this
     /// call.
-    fn index(&self, term_commit: TermCommit) -> u64 {
+    fn read_index(&self, term_commit: TermCommit) -> u64 {
         term_commit
             .index
             .max(self.state_handle.applied_index())
@@ -188,7 +188,7 @@ impl QuorumChecker {
             Some(term_commit) => term_commit,
             None => self.await_term_commit().await?,
         };
-        let index = self.index(term_commit);
+        let index = self.read_index(term_commit);
         let membership = self.membership();
         let mut votes = BTreeSet::from([self.own_id()]);
         if is_quorum(&membership, &votes) {

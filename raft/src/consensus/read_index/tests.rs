@@ -5,7 +5,7 @@ use crate::transport::peers::advertised_commit::AdvertisedCommitIndex;
 use crate::types::member::Member;
 use crate::types::raft::Membership;
 
-fn voters(configs: &[&[u64]]) -> StoredMembership {
+fn membership_with_voters(configs: &[&[u64]]) -> StoredMembership {
     let configs: Vec<BTreeSet<u64>> = configs
         .iter()
         .map(|ids| ids.iter().copied().collect())
@@ -34,7 +34,7 @@ fn quorum_requires_majority_of_every_voter_set() {
     for (configs, votes, expected) in cases {
         let votes = votes.iter().copied().collect();
         assert_eq!(
-            is_quorum(&voters(configs), &votes),
+            is_quorum(&membership_with_voters(configs), &votes),
             expected,
             "{votes:?} of {configs:?}"
         );

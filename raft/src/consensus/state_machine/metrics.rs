@@ -15,7 +15,7 @@ pub(crate) struct StateMetrics {
     pub(crate) checkpoint_written_unix_seconds: IntGauge,
     pub(crate) expired_keys: IntCounter,
     keys: IntGauge,
-    names: IntGauge,
+    age_lists: IntGauge,
     bytes: IntGauge,
     cached_responses: IntGauge,
     cached_response_bytes: IntGauge,
@@ -57,16 +57,15 @@ impl StateMetrics {
                 "hearth_store_keys",
                 "Number of keys in the store.",
             )?,
-            names: gauge(
+            age_lists: gauge(
                 registry,
                 "hearth_store_names",
-                "Number of names that have an age list.",
+                "Number of age lists in the store.",
             )?,
             bytes: gauge(
                 registry,
                 "hearth_store_bytes",
-                "Total size of keys, values, names and ages in bytes. Limited by \
-                 storage.data_bytes_max.",
+                "Total size of keys, values and age lists, in bytes. Limited by storage.data_bytes_max.",
             )?,
             cached_responses: gauge(
                 registry,
@@ -86,7 +85,7 @@ impl StateMetrics {
     pub(crate) fn observe(&self, state: &State) {
         self.keys
             .set(i64::try_from(state.keys.len()).unwrap_or(i64::MAX));
-        self.names
+        self.age_lists
             .set(i64::try_from(state.ages.len()).unwrap_or(i64::MAX));
         self.bytes
             .set(i64::try_from(state.data_bytes).unwrap_or(i64::MAX));
@@ -97,12 +96,12 @@ impl StateMetrics {
     }
 }
 
-/// Gauges for the extent of the watch history, updated when metrics are read.
+/// Gauges for the size and range of the watch history, updated on each scrape.
 #[derive(Clone)]
 pub(crate) struct HistoryGauges {
     events: IntGauge,
     bytes: IntGauge,
-    oldest: IntGauge,
+    oldest_revision: IntGauge,
 }
 
 impl HistoryGauges {
@@ -119,7 +118,7 @@ impl HistoryGauges {
                 "Size of the events retained in the watch history, in bytes. Limited by \
                  watch.history_bytes.",
             )?,
-            oldest: gauge(
+            oldest_revision: gauge(
                 registry,
                 "hearth_watch_history_oldest_revision",
                 "The oldest revision after which a watch can be resumed on this node.",
@@ -131,10 +130,10 @@ impl HistoryGauges {
         let HistoryStats {
             events,
             bytes,
-            oldest,
+            oldest_resumable_revision: oldest,
         } = stats;
         self.events.set(i64::try_from(events).unwrap_or(i64::MAX));
         self.bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        self.oldest.set(i64::try_from(oldest).unwrap_or(i64::MAX));
+        self.oldest_revision.set(i64::try_from(oldest).unwrap_or(i64::MAX));
     }
 }

@@ -1,10 +1,6 @@
 //! The openraft state machine, implemented on top of [`State`].
 //!
-//! **View publication.** While a view shares the maps' nodes, each update must copy the nodes on
-//! its path instead of modifying them in place, which costs several times as much as the update
-//! itself. A batch therefore publishes a view only if a reader has taken one since the last batch
-//! or is waiting for one. Otherwise it drops the previous view, which would also keep overwritten
-//! values alive.
+//! **View publication.** While a view shares tree nodes with the live maps, each update must copy the tree nodes on its path instead of modifying them in place, which costs several times as much as the update itself. A batch therefore publishes a view only if a reader has taken one since the last batch or is waiting for one. Otherwise it drops the previous view, which would keep overwritten values in memory.
 //!
 //! Under a steady read load, every batch publishes a view and no read takes the lock. Only the
 //! first read after an idle period creates its own view, under the lock that is held while a batch
@@ -69,7 +65,7 @@ struct Shared {
     cached_response_bytes: AtomicU64,
     clock_ms: AtomicU64,
     next_expiry_ms: AtomicU64,
-    started: AtomicBool,
+    raft_started: AtomicBool,
     hash_checks: HashChecks,
     quarantine: Quarantine,
 }
@@ -91,13 +87,13 @@ impl StateHandle {
             applied_index,
             applied_bytes: AtomicU64::new(0),
             ordinary_writes: AtomicU64::new(0),
-            started: AtomicBool::new(false),
+            raft_started: AtomicBool::new(false),
             hash_checks: HashChecks::default(),
             quarantine: Quarantine::new(),
         }))
     }
 
-    /// Returns the full state hash at the latest hash-check entry.
+    /// Returns the hash checks, which hold the full state hash at the latest hash-check entry.
     pub(crate) fn hash_checks(&self) -> &HashChecks {
         &self.0.hash_checks
     }
@@ -165,7 +161,7 @@ impl StateHandle {
     /// Records that openraft has started. From now on, it requests a snapshot only in order to send
     /// it.
     pub(crate) fn mark_started(&self) {
-        self.0.started.store(true, Ordering::Relaxed);
+        self.0.raft_started.store(true, Ordering::Relaxed);
     }
 
     /// Returns the most recently published view, if it is still retained.
@@ -293,7 +289,7 @@ impl StateMachine {
         self.metrics.apply_batch_entries.observe(batch.len() as f64);
         // Entries replayed at startup have no waiting client and were already counted when first
         // applied.
-        let is_new = self.handle.0.started.load(Ordering::Relaxed);
+        let is_first_apply = self.handle.0.raft_started.load(Ordering::Relaxed);
         let traced = self.stages.as_ref().map(|stages| (stages, Instant::now()));
         let wakeups = {
             let mut state = self.handle.lock()?;
@@ -305,11 +301,11 @@ impl StateMachine {
                         .0
                         .applied_bytes
                         .fetch_add(bytes, Ordering::Relaxed);
-                    is_hash_check = command.is_hash_check() && is_new;
+                    is_hash_check = command.is_hash_check() && is_first_apply;
                 }
                 let reply = apply_entry(&mut state, entry, &mut self.changes)?;
                 if let Reply::Expired { keys } = reply.reply
-                    && is_new
+                    && is_first_apply
                 {
                     self.metrics.expired_keys.inc_by(keys);
                 }
@@ -405,12 +401,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 io::Error::other("a checkpoint cannot be installed as a snapshot")
             })?;
             // On restart, openraft passes back the checkpoint that is already loaded.
-            if view.meta() != meta {
+            if view.snapshot_meta() != meta {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     format!(
                         "snapshot metadata mismatch: contents have {:?}, expected {meta:?}",
-                        view.meta()
+                        view.snapshot_meta()
                     ),
                 ));
             }
@@ -418,7 +414,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 // A snapshot from the leader is already on disk. This matters because Raft handles
                 // no requests while this runs.
                 SnapshotData::Incoming(incoming) => checkpoints.install(incoming)?,
-                SnapshotData::View(view) => checkpoints.replace(view)?,
+                SnapshotData::View(view) => checkpoints.write_full(view)?,
                 SnapshotData::OnDisk => {}
             }
             Ok(view)
@@ -445,7 +441,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let last = self.checkpoints.last();
+        let last = self.checkpoints.last_position();
         if last.last_applied.is_none() {
             return Ok(None);
         }
@@ -455,13 +451,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let view = Arc::new(self.handle.lock()?.clone());
         // Only a leader is asked for a snapshot, and a quarantined leader transfers leadership. A
         // checkpoint is never sent.
-        if self.handle.quarantine().get().is_some() {
+        if self.handle.quarantine().cause().is_some() {
             return Ok(Some(checkpoint_snapshot(&last)));
         }
         Ok(Some(
-            match self.handle.0.started.load(Ordering::Relaxed) || view.meta() == last.meta() {
+            match self.handle.0.raft_started.load(Ordering::Relaxed) || view.snapshot_meta() == last.meta() {
                 true => Snapshot {
-                    meta: view.meta(),
+                    meta: view.snapshot_meta(),
                     snapshot: SnapshotData::View(view),
                 },
                 false => checkpoint_snapshot(&last),

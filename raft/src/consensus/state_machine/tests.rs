@@ -8,7 +8,7 @@ use crate::types::raft::Entry;
 use crate::watch::history::HistoryLimits;
 
 /// Updates the state the same way as an applied batch.
-fn write(handle: &StateHandle, index: u64) {
+fn apply_put(handle: &StateHandle, index: u64) {
     let mut state = handle.lock().unwrap();
     apply(&mut state, index, put("k", b"v"));
     handle.publish_progress(&state);
@@ -16,7 +16,7 @@ fn write(handle: &StateHandle, index: u64) {
 
 /// Applies a batch and returns whether it published a view.
 fn batch_publishes_view(handle: &StateHandle, index: u64) -> bool {
-    write(handle, index);
+    apply_put(handle, index);
     handle.latest_view().is_some()
 }
 
@@ -45,7 +45,7 @@ fn applied_index_and_views_stay_consistent() {
     const ENTRIES: u64 = 100_000;
     let handle = StateHandle::new(Arc::new(State::default()));
     std::thread::scope(|scope| {
-        scope.spawn(|| (1..=ENTRIES).for_each(|index| write(&handle, index)));
+        scope.spawn(|| (1..=ENTRIES).for_each(|index| apply_put(&handle, index)));
         let mut index = 0;
         while index < ENTRIES {
             let view = handle.view();
@@ -64,7 +64,7 @@ fn applied_index_and_views_stay_consistent() {
     });
 }
 
-fn machine(dir: &Path) -> StateMachine {
+fn open_state_machine(dir: &Path) -> StateMachine {
     let metrics = StateMetrics::register(&prometheus::Registry::new()).unwrap();
     Checkpoints::create(dir).unwrap();
     let (checkpoints, view) = Checkpoints::open(
@@ -103,13 +103,11 @@ async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclu
         .unwrap();
 }
 
-/// openraft purges the log up to the snapshot that it is given. During startup, the
-/// snapshot must therefore exclude entries that were only replayed. After startup, a follower gets
-/// the latest state.
+/// openraft purges the log up to the snapshot that it is given, so during startup the snapshot must exclude entries that were replayed but not checkpointed. After startup, the snapshot is the latest state.
 #[tokio::test]
 async fn snapshot_during_startup_is_last_checkpoint() {
     let dir = tempfile::TempDir::new().unwrap();
-    let mut first = machine(dir.path());
+    let mut first = open_state_machine(dir.path());
     assert!(first.get_current_snapshot().await.unwrap().is_none());
     apply_entries(&mut first, 1..=2).await;
     let built = first
@@ -122,7 +120,7 @@ async fn snapshot_during_startup_is_last_checkpoint() {
     apply_entries(&mut first, 3..=3).await;
     drop(first);
 
-    let mut second = machine(dir.path());
+    let mut second = open_state_machine(dir.path());
     apply_entries(&mut second, 3..=4).await;
     let checkpoint = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(checkpoint.meta, built.meta);
@@ -139,7 +137,7 @@ async fn snapshot_during_startup_is_last_checkpoint() {
     second.handle.mark_started();
     let newest = second.get_current_snapshot().await.unwrap().unwrap();
     let view = Arc::clone(newest.snapshot.view().unwrap());
-    assert_eq!((view.revision(), view.meta()), (4, newest.meta));
+    assert_eq!((view.revision(), view.snapshot_meta()), (4, newest.meta));
 }
 
 /// A panic while applying leaves a partially applied entry, which must be neither written to disk
@@ -147,7 +145,7 @@ async fn snapshot_during_startup_is_last_checkpoint() {
 #[tokio::test]
 async fn partially_applied_state_is_not_persisted_or_sent() {
     let dir = tempfile::TempDir::new().unwrap();
-    let mut machine = machine(dir.path());
+    let mut machine = open_state_machine(dir.path());
     apply_entries(&mut machine, 1..=2).await;
     machine
         .get_snapshot_builder()
@@ -172,14 +170,14 @@ async fn partially_applied_state_is_not_persisted_or_sent() {
             .is_err()
     );
     assert!(machine.get_current_snapshot().await.is_err());
-    assert_eq!(machine.checkpoints.last().revision(), 2);
+    assert_eq!(machine.checkpoints.last_position().revision(), 2);
 }
 
 /// An overwritten value must not stay in memory just because it was once read or checkpointed.
 #[tokio::test]
 async fn frees_overwritten_values() {
     let dir = tempfile::TempDir::new().unwrap();
-    let mut machine = machine(dir.path());
+    let mut machine = open_state_machine(dir.path());
     apply_entries(&mut machine, 1..=2).await;
     let record = machine.handle.view().keys.get("k1").unwrap().clone();
     machine
@@ -213,8 +211,8 @@ async fn frees_overwritten_values() {
 #[tokio::test]
 async fn counts_expired_keys_once() {
     let dir = tempfile::TempDir::new().unwrap();
-    let mut machine = machine(dir.path());
-    let put_with_ttl = Op::PutWith {
+    let mut machine = open_state_machine(dir.path());
+    let put_with_ttl = Op::PutWithOptions {
         key: "k".into(),
         value: Default::default(),
         content_type: Default::default(),

@@ -1,10 +1,7 @@
 //! Membership changes that the leader makes automatically.
 //!
-//! - A voter that is being replaced is removed once its successor has caught up. The successor
-//!   takes over its vote.
-//! - Learners with the voter role are promoted once they have caught up, but only so many that the
-//!   number of voters is odd. An even count adds a node that can fail without tolerating an extra
-//!   failure. The rest remain standby learners.
+//! - A voter that is being replaced is removed once its replacement has caught up. The replacement becomes a voter.
+//! - Learners with the voter role are promoted once they have caught up, provided that this results in an odd number of voters. An even number does not improve fault tolerance. The rest remain standby learners.
 //! - If enabled, a voter that has been dead for a long time is removed, and a standby learner
 //!   replaces it.
 //! - A member's addresses are updated when it advertises new ones, unless another member already
@@ -24,11 +21,11 @@ const VOTERS_MIN: usize = 3;
 /// The cluster state and settings from which automatic changes are derived.
 pub(super) struct Autopilot<'a> {
     /// Voters that have been dead long enough to be removed.
-    pub(super) dead: BTreeSet<u64>,
+    pub(super) dead_voters: BTreeSet<u64>,
     /// Whether learners are promoted automatically.
     pub(super) auto_promote: bool,
     /// Maximum number of entries by which a learner may lag and still be promoted.
-    pub(super) lag_max: u64,
+    pub(super) lag_entries_max: u64,
     pub(super) view: &'a MembershipView,
 }
 
@@ -63,7 +60,7 @@ impl Autopilot<'_> {
         let (id, old) = members.all.iter().find_map(|(id, member)| {
             let old = member.replaces.filter(|_| !member.reserved)?;
             let is_ready =
-                !members.all.contains_key(&old) || self.view.has_caught_up(*id, self.lag_max);
+                !members.all.contains_key(&old) || self.view.has_caught_up(*id, self.lag_entries_max);
             is_ready.then_some((*id, old))
         })?;
         let mut next = members.clone();
@@ -73,8 +70,7 @@ impl Autopilot<'_> {
         member.replaces = None;
         let name = member.name.clone();
         if had_vote {
-            // Promote the successor even if it was added as a learner, because no one approved
-            // reducing the number of voters.
+            // Promote the replacement even if it was added as a learner, because the operator did not ask to reduce the number of voters.
             member.role = Role::Voter;
             next.voters.insert(id);
         }
@@ -90,7 +86,7 @@ impl Autopilot<'_> {
                 member.role == Role::Voter && !member.reserved && member.replaces.is_none();
             is_eligible
                 && !members.voters.contains(id)
-                && self.view.has_caught_up(**id, self.lag_max)
+                && self.view.has_caught_up(**id, self.lag_entries_max)
         });
         standby.map(|(id, _)| *id)
     }
@@ -98,13 +94,13 @@ impl Autopilot<'_> {
     fn remove_dead_voter(&self) -> Option<(String, Members)> {
         let members = &self.view.members;
         let dead = *self
-            .dead
+            .dead_voters
             .iter()
             .find(|id| members.voters.contains(id) && **id != self.view.leader)?;
         let mut next = members.clone();
         next.voters.remove(&dead);
-        let successor = self.standby_learners().next().filter(|_| self.auto_promote);
-        next.voters.extend(successor);
+        let replacement = self.standby_learners().next().filter(|_| self.auto_promote);
+        next.voters.extend(replacement);
         let alive = next.voters.intersection(&self.view.reachable).count();
         if next.voters.len() < VOTERS_MIN || alive < quorum(next.voters.len()) {
             return None;

@@ -19,18 +19,18 @@ fn make_view(voters: u64, members: u64, down: &[u64]) -> MembershipView {
             all: (1..=members).map(|id| (id, member(id))).collect(),
         },
         reachable: (1..=members).filter(|id| !down.contains(id)).collect(),
-        advertised: BTreeMap::new(),
+        advertised_addresses: BTreeMap::new(),
         lag_entries: (1..=members).map(|id| (id, 0)).collect(),
-        outdated: BTreeSet::new(),
+        outdated_members: BTreeSet::new(),
     }
 }
 
 fn next_change(view: &MembershipView, dead: &[u64]) -> Option<(String, Members)> {
     let dead = dead.iter().copied().collect();
     Autopilot {
-        dead,
+        dead_voters: dead,
         auto_promote: true,
-        lag_max: 10,
+        lag_entries_max: 10,
         view,
     }
     .next_change()
@@ -67,7 +67,7 @@ fn promotion_keeps_voter_count_odd() {
 }
 
 #[test]
-fn successor_takes_over_after_catching_up() {
+fn replacement_takes_over_after_catching_up() {
     let mut view = make_view(3, 4, &[3]);
     view.members.all.get_mut(&4).unwrap().replaces = Some(3);
     view.lag_entries.insert(4, 11);
@@ -81,10 +81,9 @@ fn successor_takes_over_after_catching_up() {
     assert_eq!(next_change(&view, &[]), None);
 }
 
-/// A node started with `cluster.role = "learner"` and later promoted manually keeps its vote after
-/// losing its disk.
+/// A node started with `cluster.role = "learner"` and later promoted manually remains a voter when it rejoins after losing its disk.
 #[test]
-fn successor_inherits_vote_regardless_of_role() {
+fn replacement_of_voter_becomes_voter_regardless_of_role() {
     for voters in [1, 3] {
         let mut view = make_view(voters, 4, &[]);
         let successor = view.members.all.get_mut(&4).unwrap();
@@ -120,20 +119,19 @@ fn removes_dead_voter_only_if_three_voters_remain() {
     }
 }
 
-/// Has the three members advertise the peer addresses in `advertised`. Returns the addresses to be
-/// stored and the address conflicts.
+/// Simulates three members advertising the peer addresses in `advertised`. Returns the addresses to be stored and the address conflicts.
 fn advertise_addresses(advertised: &[&str]) -> (Vec<String>, Vec<String>) {
     let mut view = make_view(3, 3, &[]);
     let addresses = |peer: &&str| NodeAddresses {
         peer: (*peer).to_owned(),
         http: String::new(),
     };
-    view.advertised = (1..).zip(advertised.iter().map(addresses)).collect();
+    view.advertised_addresses = (1..).zip(advertised.iter().map(addresses)).collect();
     let next = next_change(&view, &[]).map_or_else(|| view.members.clone(), |(_, next)| next);
     assert_eq!(next.voters, view.members.voters);
     let conflicts = view.address_conflicts().into_iter();
     let conflicts = conflicts
-        .map(|AddressConflict { name, peer, other }| format!("{name} at {peer} of {other}"));
+        .map(|AddressConflict { name, peer, other_name: other }| format!("{name} at {peer} of {other}"));
     (
         next.all.into_values().map(|member| member.peer).collect(),
         conflicts.collect(),

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::policy::{
-    WAIT_LOG_INTERVAL, feature_level_for_version, format_members, majority, to_wire,
+    WAIT_LOG_INTERVAL, feature_level_for_version, format_members, majority, members_to_wire,
 };
 use crate::storage::disk::data_dir::{DataDir, Identity};
 use crate::transport::rpc::message::{BootstrapRequestV1, BootstrapResponseV1};
@@ -40,9 +40,7 @@ impl BootstrapAdmission {
         }
     }
 
-    /// Handles a bootstrap request from node `name`, which has no identity and uses protocol
-    /// `version`. `replicated` is the membership that this node has applied. Blocks on disk I/O
-    /// when it admits the node.
+    /// Handles a bootstrap request from node `name`, which has no identity and uses protocol `version`. Blocks on disk I/O when it admits the node.
     ///
     /// # Errors
     /// Fails if the node's version is too old for the cluster, or if the admission cannot be
@@ -52,7 +50,7 @@ impl BootstrapAdmission {
         name: &str,
         version: u16,
         request: &BootstrapRequestV1,
-        replicated: &StoredMembership,
+        applied_membership: &StoredMembership,
     ) -> io::Result<BootstrapResponseV1> {
         // Poisoning is harmless: the identity is replaced atomically, and only after it has been
         // persisted.
@@ -63,11 +61,11 @@ impl BootstrapAdmission {
         }
         let is_invited = request.cluster_id == Some(cluster_id);
         // Any node can send this request, so disclose the cluster ID only to nodes that may join.
-        let known_id = if is_invited { cluster_id } else { 0 };
-        if request.members != to_wire(&identity.initial_members) {
+        let disclosed_cluster_id = if is_invited { cluster_id } else { 0 };
+        if request.members != members_to_wire(&identity.initial_members) {
             let members = format_members(&identity.initial_members);
             return Ok(BootstrapResponseV1::FormedWith {
-                cluster_id: known_id,
+                cluster_id: disclosed_cluster_id,
                 members,
             });
         }
@@ -80,24 +78,24 @@ impl BootstrapAdmission {
             .filter(|id| *id != identity.node_id);
         let Some(caller_id) = caller_id.filter(|_| identity.is_bootstrap_node()) else {
             return Ok(BootstrapResponseV1::Member {
-                cluster_id: known_id,
+                cluster_id: disclosed_cluster_id,
             });
         };
         // The ID is retired, even if the node was invited earlier. No leader would replicate to it.
-        if was_removed(caller_id, replicated) {
+        if was_removed(caller_id, applied_membership) {
             return Ok(BootstrapResponseV1::Lost {
-                cluster_id: known_id,
+                cluster_id: disclosed_cluster_id,
             });
         }
         if !identity.pending_members.contains(&caller_id) {
             return Ok(match is_invited {
                 true => BootstrapResponseV1::Admitted { cluster_id },
                 false => BootstrapResponseV1::Lost {
-                    cluster_id: known_id,
+                    cluster_id: disclosed_cluster_id,
                 },
             });
         }
-        if feature_level_for_version(version) < identity.level {
+        if feature_level_for_version(version) < identity.feature_level {
             let reason = format!(
                 "{name} runs an older release than the one that bootstrapped the cluster: upgrade \
                  it first"
@@ -107,12 +105,12 @@ impl BootstrapAdmission {
         if !is_invited {
             return Ok(BootstrapResponseV1::Invited { cluster_id });
         }
-        let mut joined = identity.clone();
-        joined.pending_members.retain(|id| *id != caller_id);
-        self.dir.write_identity(&joined).map_err(io::Error::other)?;
+        let mut updated_identity = identity.clone();
+        updated_identity.pending_members.retain(|id| *id != caller_id);
+        self.dir.write_identity(&updated_identity).map_err(io::Error::other)?;
         self.pending_members
-            .send_replace(joined.pending_members.clone());
-        *identity = joined;
+            .send_replace(updated_identity.pending_members.clone());
+        *identity = updated_identity;
         Ok(BootstrapResponseV1::Admitted { cluster_id })
     }
 
@@ -124,14 +122,14 @@ impl BootstrapAdmission {
             if !identity.is_bootstrap_node() {
                 return;
             }
-            let at_level = |member: &Member| Member {
-                level: identity.level,
+            let with_feature_level = |member: &Member| Member {
+                level: identity.feature_level,
                 ..member.clone()
             };
             identity
                 .initial_members
                 .iter()
-                .map(|(id, member)| (*id, at_level(member)))
+                .map(|(id, member)| (*id, with_feature_level(member)))
                 .collect::<Vec<_>>()
         };
         self.wait_for_members(
@@ -159,11 +157,11 @@ impl BootstrapAdmission {
         state_handle: &StateHandle,
         absent_max: usize,
     ) {
-        let mut joining = self.pending_members.subscribe();
+        let mut pending_changes = self.pending_members.subscribe();
         let mut is_warning_due = false;
         loop {
-            let replicated = state_handle.with_state(|state| Arc::clone(&state.membership));
-            let absent = absent_members(members, &self.pending_members.borrow(), &replicated);
+            let applied_membership = state_handle.with_state(|state| Arc::clone(&state.membership));
+            let absent = absent_members(members, &self.pending_members.borrow(), &applied_membership);
             if absent.len() <= absent_max {
                 return;
             }
@@ -173,7 +171,7 @@ impl BootstrapAdmission {
                     "some initial members have not joined yet"
                 );
             }
-            is_warning_due = tokio::time::timeout(WAIT_LOG_INTERVAL, joining.changed())
+            is_warning_due = tokio::time::timeout(WAIT_LOG_INTERVAL, pending_changes.changed())
                 .await
                 .is_err();
         }
@@ -184,16 +182,16 @@ impl BootstrapAdmission {
 pub(crate) fn absent_members(
     members: &[(u64, Member)],
     pending_members: &[u64],
-    replicated: &StoredMembership,
+    applied_membership: &StoredMembership,
 ) -> Vec<(u64, Member)> {
     let absent = members
         .iter()
-        .filter(|(id, _)| pending_members.contains(id) && !was_removed(*id, replicated));
+        .filter(|(id, _)| pending_members.contains(id) && !was_removed(*id, applied_membership));
     absent.cloned().collect()
 }
 
 /// Returns whether the initial member `id` has been removed. The replicated membership is empty
 /// before the first term.
-fn was_removed(id: u64, replicated: &StoredMembership) -> bool {
-    replicated.nodes().next().is_some() && replicated.get_node(&id).is_none()
+fn was_removed(id: u64, applied_membership: &StoredMembership) -> bool {
+    applied_membership.nodes().next().is_some() && applied_membership.get_node(&id).is_none()
 }

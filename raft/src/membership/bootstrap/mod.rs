@@ -15,13 +15,7 @@
 //!    as admitted. The node persists its identity and starts Raft.
 //! 4. The bootstrap node starts the first term once a majority has joined.
 //!
-//! **A node never participates a second time with an empty disk.** It would have forgotten its
-//! votes and its log, and a majority of such nodes would lose acknowledged writes. A node
-//! participates only after the bootstrap node has durably recorded that it joined. From then on,
-//! the bootstrap node admits it only if it presents its invitation, which is on the node's disk
-//! from before it participates until its identity replaces it. A disk that holds an invitation has
-//! therefore never voted or acknowledged anything. A node that has joined but has no invitation has
-//! lost its disk, and is rejected. A crash on either side at any point only repeats a step.
+//! **A node never participates a second time with an empty disk.** It would have lost its persisted vote and its log, and a majority of such nodes would lose acknowledged writes. A node participates only after the bootstrap node has durably recorded that it joined. From then on, the bootstrap node admits it only if it presents its invitation. The node stores the invitation on disk and overwrites it with its identity before it starts Raft, so a node that still holds an invitation has never voted or acknowledged anything. A node that has joined but has no invitation has lost its disk, and is rejected. A crash on either side at any point only repeats a step.
 //!
 //! **No second cluster forms if the bootstrap node loses its disk.** Acknowledged writes are stored
 //! on a majority, so at least ⌊n/2⌋ of the other nodes participate in the cluster. The bootstrap
@@ -32,10 +26,7 @@
 //! 3-node cluster, and 4 nodes of a 5-node cluster. With fewer, the bootstrap node could not
 //! distinguish a first start from a lost disk.
 //!
-//! **Clusters that have outgrown the list.** The argument above covers only the initial members.
-//! The bootstrap node therefore also stops if a member of any cluster connects to it. If those
-//! members are unreachable, only a manual [`BootstrapPolicy`] prevents a second cluster; see also
-//! [`crate::store::background::superseded`].
+//! **Clusters whose membership has changed.** The argument above covers only the initial members. The bootstrap node therefore also aborts if a member of any cluster connects to it. If those members are unreachable, only a manual [`BootstrapPolicy`] prevents a second cluster; see also [`crate::store::background::wait_until_superseded`].
 //!
 //! **The cluster ID is random.** If it were derived from the member list, as in other systems, a
 //! node that lost its disk would return as an empty member of the same cluster.
@@ -63,15 +54,15 @@ use crate::codec;
 use crate::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use crate::membership::bootstrap::policy::{
     BootstrapError, BootstrapPolicy, WAIT_LOG_INTERVAL, feature_level_for_version, format_members,
-    majority, required_denials, to_wire,
+    majority, required_denials, members_to_wire,
 };
-use crate::storage::disk::data_dir::{BOOTSTRAP, DataDir, Identity};
+use crate::storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity};
 use crate::transport::frame;
 use crate::transport::handshake::message::{
     Channel, HANDSHAKE_TIMEOUT, HandshakeV1, LocalIdentity,
 };
 use crate::transport::handshake::registry::PeerRegistry;
-use crate::transport::handshake::server::{BoundedConnections, Caller, accept_handshake};
+use crate::transport::handshake::server::{BoundedConnections, InboundConnection, accept_handshake};
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{
     BootstrapRequestV1, BootstrapResponseV1, RequestV1, ResponseV1,
@@ -124,7 +115,7 @@ pub(crate) async fn form_or_join(
             Some((_, bootstrap_node)) if bootstrap_node.name != node.name => {
                 node.join(bootstrap_node).await
             }
-            _ => node.form().await,
+            _ => node.form_cluster().await,
         }
     };
     tokio::select! {
@@ -134,12 +125,12 @@ pub(crate) async fn form_or_join(
 }
 
 /// Waits until `node`, the bootstrap node, is allowed to bootstrap. Writes nothing.
-pub(crate) async fn await_clearance(
+pub(crate) async fn wait_until_bootstrap_allowed(
     node: EmptyNode,
     listener: &TcpListener,
 ) -> Result<(), BootstrapError> {
     tokio::select! {
-        gathered = node.gather() => gathered.map(drop),
+        gathered = node.wait_for_agreement() => gathered.map(drop),
         never = node.serve_status(listener) => match never {},
     }
 }
@@ -191,15 +182,15 @@ impl EmptyNode {
             name,
             initial_members,
             pending_members,
-            level,
+            feature_level: level,
         };
         self.dir.write_identity_async(&identity).await?;
         Ok(identity)
     }
 
     /// Forms the cluster. Runs on the bootstrap node.
-    async fn form(&self) -> Result<Identity, BootstrapError> {
-        let level = self.gather().await?;
+    async fn form_cluster(&self) -> Result<Identity, BootstrapError> {
+        let level = self.wait_for_agreement().await?;
         // The ID 0 is reserved to mean no cluster.
         let cluster_id = rand::random::<u128>().max(1);
         let node_id = self.node_id();
@@ -219,23 +210,23 @@ impl EmptyNode {
 
     /// Polls the other members until enough are up and it is certain that no cluster exists.
     /// Returns the highest feature level that all responding nodes support.
-    async fn gather(&self) -> Result<u16, BootstrapError> {
+    async fn wait_for_agreement(&self) -> Result<u16, BootstrapError> {
         let (majority, denials_min) = (
             majority(self.members.len()),
             required_denials(self.members.len()),
         );
         let (started, mut last_warning) = (Instant::now(), Instant::now());
-        let is_permitted = || !self.policy.is_manual || self.dir.path().join(BOOTSTRAP).exists();
+        let is_permitted = || !self.policy.is_manual || self.dir.path().join(BOOTSTRAP_FILE).exists();
         if !is_permitted() {
-            tracing::info!("{}", self.bootstrap_advice());
+            tracing::info!("{}", self.manual_bootstrap_hint());
         }
         loop {
-            let (mut empty, mut denials) = (1, 0);
+            let (mut empty_nodes, mut denials) = (1, 0);
             let (mut missing, mut level) = (Vec::new(), LEVEL_LATEST);
             for (member, response) in self.query_peers().await {
                 match response {
                     Ok((BootstrapResponseV1::Empty, version)) => {
-                        (empty, denials) = (empty + 1, denials + 1);
+                        (empty_nodes, denials) = (empty_nodes + 1, denials + 1);
                         level = level.min(feature_level_for_version(version));
                     }
                     Ok((BootstrapResponseV1::ListMismatch(list), _)) => {
@@ -243,17 +234,17 @@ impl EmptyNode {
                         missing.push(format!("{member} has initial_cluster {list}"));
                     }
                     Ok((BootstrapResponseV1::Restored, _)) => {
-                        return Err(BootstrapError::Restored(member.peer.clone()));
+                        return Err(BootstrapError::PeerRestored(member.peer.clone()));
                     }
-                    Ok(_) => return Err(already_formed(&self.name, member)),
+                    Ok(_) => return Err(already_formed_error(&self.name, member)),
                     Err(error) => missing.push(describe_unreachable(member, &error)),
                 }
             }
             if let Some((caller, _)) = self.registry.foreign_caller.borrow().clone() {
-                return Err(BootstrapError::KnownElsewhere(caller));
+                return Err(BootstrapError::ContactedByExistingCluster(caller));
             }
-            let is_agreed = empty >= majority && denials >= denials_min;
-            if is_agreed && started.elapsed() >= self.policy.listen_for && is_permitted() {
+            let is_agreed = empty_nodes >= majority && denials >= denials_min;
+            if is_agreed && started.elapsed() >= self.policy.discovery_period && is_permitted() {
                 return Ok(level);
             }
             if last_warning.elapsed() >= WAIT_LOG_INTERVAL {
@@ -261,7 +252,7 @@ impl EmptyNode {
                 tracing::warn!(
                     "{}",
                     if is_agreed {
-                        self.bootstrap_advice()
+                        self.manual_bootstrap_hint()
                     } else {
                         self.describe_bootstrap_wait(&missing)
                     }
@@ -281,8 +272,8 @@ impl EmptyNode {
         let mut last_warning = Instant::now();
         loop {
             let denials = self.fence().denials;
-            let mut pause = POLL_INTERVAL;
-            let obstacle = match self
+            let mut poll_delay = POLL_INTERVAL;
+            let blocker = match self
                 .query_status(bootstrap_node, invited_to)
                 .await
                 .map(|(status, _)| status)
@@ -310,10 +301,10 @@ impl EmptyNode {
                     return Ok(identity);
                 }
                 Ok(BootstrapResponseV1::Lost { .. }) => {
-                    return Err(already_formed(&self.name, bootstrap_node));
+                    return Err(already_formed_error(&self.name, bootstrap_node));
                 }
                 Ok(BootstrapResponseV1::Restored) => {
-                    return Err(BootstrapError::Restored(bootstrap_node.peer.clone()));
+                    return Err(BootstrapError::PeerRestored(bootstrap_node.peer.clone()));
                 }
                 Ok(BootstrapResponseV1::Empty) => None,
                 Ok(BootstrapResponseV1::ListMismatch(list)) => {
@@ -325,9 +316,9 @@ impl EmptyNode {
                     if let Some((restored, _)) = responses.find(|(_, response)| {
                         matches!(response, Ok((BootstrapResponseV1::Restored, _)))
                     }) {
-                        return Err(BootstrapError::Restored(restored.peer.clone()));
+                        return Err(BootstrapError::PeerRestored(restored.peer.clone()));
                     }
-                    pause = POLL_INTERVAL_AFTER_FAILURE;
+                    poll_delay = POLL_INTERVAL_AFTER_FAILURE;
                     Some(format!(
                         "the cluster of {bootstrap_node} was bootstrapped with {members}, which \
                          differs from initial_cluster. Correct the list, or start this node with \
@@ -340,7 +331,7 @@ impl EmptyNode {
                 )),
                 Err(error) => {
                     if let CallError::NoResponse(_) = error {
-                        pause = POLL_INTERVAL_AFTER_FAILURE;
+                        poll_delay = POLL_INTERVAL_AFTER_FAILURE;
                     }
                     Some(describe_unreachable(bootstrap_node, &error))
                 }
@@ -349,22 +340,20 @@ impl EmptyNode {
                 last_warning = Instant::now();
                 tracing::warn!(
                     "{}",
-                    self.describe_join_wait(bootstrap_node, obstacle).await
+                    self.describe_join_wait(bootstrap_node, blocker).await
                 );
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(poll_delay).await;
         }
     }
 
-    /// Describes why this node, which is not the bootstrap node, cannot join yet. `obstacle` is the
-    /// problem found when polling the bootstrap node, or `None` if that node is itself still
-    /// waiting.
+    /// Describes why this node, which is not the bootstrap node, cannot join yet. `blocker` is the problem found when polling the bootstrap node, or `None` if that node is itself still waiting.
     async fn describe_join_wait(
         &self,
         bootstrap_node: &Member,
-        obstacle: Option<String>,
+        blocker: Option<String>,
     ) -> String {
-        let (mut missing, mut formed) = (Vec::from_iter(obstacle), Vec::new());
+        let (mut missing, mut formed) = (Vec::from_iter(blocker), Vec::new());
         for (member, response) in self.query_peers().await {
             match response {
                 Ok((response, _)) if response.indicates_existing_cluster() => {
@@ -377,7 +366,7 @@ impl EmptyNode {
             }
         }
         if missing.is_empty() && formed.is_empty() && self.policy.is_manual {
-            return self.bootstrap_advice();
+            return self.manual_bootstrap_hint();
         }
         if missing.is_empty() {
             missing.push(format!("a node that {bootstrap_node} cannot reach"));
@@ -393,7 +382,7 @@ impl EmptyNode {
         )
     }
 
-    fn bootstrap_advice(&self) -> String {
+    fn manual_bootstrap_hint(&self) -> String {
         let bootstrap_node = self.members.first().map_or("", |(_, member)| &member.name);
         format!(
             "data_dir is empty and bootstrap is manual. If the cluster is new, run `hearth \
@@ -404,10 +393,10 @@ impl EmptyNode {
 
     /// Describes how many nodes bootstrap requires and which ones are missing.
     fn describe_bootstrap_wait(&self, missing: &[String]) -> String {
-        let all = self.members.len();
-        let needed = match required_denials(all) + 1 {
-            needed if needed == all => format!("all {all} nodes"),
-            needed => format!("{needed} of {all} nodes"),
+        let member_count = self.members.len();
+        let needed = match required_denials(member_count) + 1 {
+            needed if needed == member_count => format!("all {member_count} nodes"),
+            needed => format!("{needed} of {member_count} nodes"),
         };
         format!(
             "first start: waiting for a majority, {needed} must be up; missing={}",
@@ -433,15 +422,15 @@ impl EmptyNode {
         member: &Member,
         invited_to: Option<u128>,
     ) -> Result<(BootstrapResponseV1, u16), CallError> {
-        let to = self
+        let target_id = self
             .members
             .iter()
             .find(|(_, known)| known == member)
             .map_or(0, |(id, _)| *id);
-        let handshake = HandshakeV1::new(Channel::Bootstrap, 0, 0, &self.name, to);
+        let handshake = HandshakeV1::new(Channel::Bootstrap, 0, 0, &self.name, target_id);
         let request = BootstrapRequestV1 {
             cluster_id: invited_to,
-            members: to_wire(&self.members),
+            members: members_to_wire(&self.members),
         };
         match single_call::call(
             &member.peer,
@@ -474,7 +463,7 @@ impl EmptyNode {
                         tokio::time::sleep(POLL_INTERVAL).await;
                     }
                 },
-                Some(result) = connections.next() => if let Ok(Err(error)) = result {
+                Some(result) = connections.next_finished() => if let Ok(Err(error)) = result {
                     tracing::debug!(%error, "peer connection closed");
                 },
             }
@@ -490,13 +479,13 @@ impl EmptyNode {
         let Some(caller) = accept_handshake(stream, &local, &self.registry).await? else {
             return Ok(());
         };
-        let Caller {
+        let InboundConnection {
             mut reader,
             mut writer,
             ..
         } = caller;
         reader.set_frame_limit(Channel::Bootstrap.frame_bytes_max());
-        let Some(frame) = reader.next().await? else {
+        let Some(frame) = reader.next_frame().await? else {
             return Ok(());
         };
         let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body)? else {
@@ -504,7 +493,7 @@ impl EmptyNode {
         };
         let response = match self.fence().try_deny() {
             Err(cluster_id) => BootstrapResponseV1::Member { cluster_id },
-            Ok(()) if request.members == to_wire(&self.members) => BootstrapResponseV1::Empty,
+            Ok(()) if request.members == members_to_wire(&self.members) => BootstrapResponseV1::Empty,
             Ok(()) => BootstrapResponseV1::ListMismatch(format_members(&self.members)),
         };
         writer
@@ -521,14 +510,14 @@ impl EmptyNode {
 fn describe_unreachable(member: &Member, error: &CallError) -> String {
     match error {
         // The reason already starts with the address.
-        CallError::NotSent(reason) | CallError::TooOld(reason) => {
+        CallError::NotSent(reason) | CallError::UnsupportedByPeer(reason) => {
             format!("{} at {reason}", member.name)
         }
         CallError::NoResponse(reason) => format!("{} at {}: {reason}", member.name, member.peer),
     }
 }
 
-fn already_formed(local_name: &str, member: &Member) -> BootstrapError {
+fn already_formed_error(local_name: &str, member: &Member) -> BootstrapError {
     BootstrapError::AlreadyFormed {
         local_name: local_name.to_owned(),
         name: member.name.clone(),

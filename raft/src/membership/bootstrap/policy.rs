@@ -1,4 +1,4 @@
-//! The initial members of a cluster.
+//! Bootstrap policy, bootstrap errors, and helpers for the initial member list.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +18,10 @@ pub struct BootstrapPolicy {
     /// Whether to wait for
     /// [`request_bootstrap`](crate::storage::disk::data_dir::request_bootstrap).
     pub is_manual: bool,
-    /// Whether the caller restores a backup into an empty node without an operator's command.
+    /// Whether the caller automatically restores a backup into an empty node.
     pub restores_backup: bool,
     /// Time to listen for members of an existing cluster before bootstrapping.
-    pub listen_for: Duration,
+    pub discovery_period: Duration,
 }
 
 /// An error that prevents a node from bootstrapping or joining a cluster.
@@ -29,7 +29,7 @@ pub struct BootstrapPolicy {
 pub enum BootstrapError {
     /// The member list omits this node or contains a duplicate name.
     #[error("initial_cluster: {0}")]
-    InvalidList(String),
+    InvalidMemberList(String),
     /// Neither `join` nor `initial_cluster` is configured.
     #[error(
         "data_dir is empty, and neither join nor initial_cluster is set. If this node is already \
@@ -57,11 +57,11 @@ pub enum BootstrapError {
          node lost its disk. Mount its disk, or start it once with --rejoin --join HOST:PORT, the \
          peer address of a running member. If that cluster was discarded, stop its nodes"
     )]
-    KnownElsewhere(String),
+    ContactedByExistingCluster(String),
     /// The initial member at this peer address was restored or recovered, so the caller should join
     /// it.
     #[error("the member at {0} was restored. Start this node with --join {0}")]
-    Restored(String),
+    PeerRestored(String),
     /// An existing cluster rejected this node's join request.
     #[error("cannot join the cluster: {0}")]
     JoinRejected(String),
@@ -83,13 +83,13 @@ pub(crate) fn assign_ids(
         .map(|member| (member.name.as_str(), member))
         .collect();
     if by_name.len() != list.len() {
-        return Err(BootstrapError::InvalidList(
+        return Err(BootstrapError::InvalidMemberList(
             "a member name is listed twice".to_owned(),
         ));
     }
     if !by_name.contains_key(name) {
         let names = by_name.keys().copied().collect::<Vec<_>>().join(",");
-        return Err(BootstrapError::InvalidList(format!(
+        return Err(BootstrapError::InvalidMemberList(format!(
             "this node ({name}) is not in the list ({names})"
         )));
     }
@@ -100,7 +100,7 @@ pub(crate) fn assign_ids(
 /// unsupported version. Each new level needs a new protocol version and a match arm here.
 pub(crate) fn feature_level_for_version(version: u16) -> u16 {
     match version {
-        message::VERSION_OLDEST.. => LEVEL_OLDEST,
+        message::PROTOCOL_VERSION_MIN.. => LEVEL_OLDEST,
         _ => 0,
     }
 }
@@ -116,7 +116,7 @@ pub(crate) fn required_denials(members: usize) -> usize {
     members.div_ceil(2).min(members.saturating_sub(1))
 }
 
-pub(crate) fn to_wire(members: &[(u64, Member)]) -> Vec<(u64, MemberAddressV1)> {
+pub(crate) fn members_to_wire(members: &[(u64, Member)]) -> Vec<(u64, MemberAddressV1)> {
     members
         .iter()
         .map(|(id, member)| (*id, member.clone().into()))

@@ -87,8 +87,8 @@ async fn waiting_node_reports_missing_members() {
 
     list.extend([n3.member(), member("n5", "127.0.0.1:5")]);
     list[3].name = "n4".to_owned();
-    let of_five = n3.empty_node(n3.open().0, &list, None);
-    let message = of_five.describe_bootstrap_wait(&["n4".to_owned()]);
+    let five_member_node = n3.empty_node(n3.open().0, &list, None);
+    let message = five_member_node.describe_bootstrap_wait(&["n4".to_owned()]);
     assert_eq!(
         message,
         "first start: waiting for a majority, 4 of 5 nodes must be up; missing=n4"
@@ -96,13 +96,13 @@ async fn waiting_node_reports_missing_members() {
 }
 
 /// A node's disk and address, which persist across simulated restarts.
-struct Node {
+struct TestNode {
     name: &'static str,
     disk: TempDir,
     listener: TcpListener,
 }
 
-impl Node {
+impl TestNode {
     async fn new(name: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         Self {
@@ -153,7 +153,7 @@ impl Node {
     /// Accepts one bootstrap request. Returns the cluster ID of the caller's invitation, and the
     /// response writer.
     async fn accept_request(&self) -> (Option<u128>, PeerWriter) {
-        let own = LocalIdentity {
+        let local_identity = LocalIdentity {
             cluster_id: 1,
             node_id: 1,
             name: self.name,
@@ -161,16 +161,16 @@ impl Node {
         let (stream, _) = self.listener.accept().await.unwrap();
         let caller = server::accept_handshake(
             stream,
-            &own,
+            &local_identity,
             &PeerRegistry::new(NodeAddresses::default(), None),
         )
         .await
         .unwrap()
         .unwrap();
-        let Caller {
+        let InboundConnection {
             mut reader, writer, ..
         } = caller;
-        let frame = reader.next().await.unwrap().unwrap();
+        let frame = reader.next_frame().await.unwrap().unwrap();
         let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap() else {
             panic!()
         };
@@ -195,13 +195,13 @@ impl Node {
             else {
                 continue;
             };
-            let Caller {
+            let InboundConnection {
                 handshake,
                 mut reader,
                 mut writer,
                 ..
             } = caller;
-            let Ok(Some(frame)) = reader.next().await else {
+            let Ok(Some(frame)) = reader.next_frame().await else {
                 continue;
             };
             let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap()
@@ -233,19 +233,19 @@ impl Node {
     }
 }
 
-async fn three_nodes() -> ([Node; 3], Vec<Member>) {
+async fn three_nodes() -> ([TestNode; 3], Vec<Member>) {
     let nodes = [
-        Node::new("n1").await,
-        Node::new("n2").await,
-        Node::new("n3").await,
+        TestNode::new("n1").await,
+        TestNode::new("n2").await,
+        TestNode::new("n3").await,
     ];
-    let list = nodes.iter().map(Node::member).collect();
+    let list = nodes.iter().map(TestNode::member).collect();
     (nodes, list)
 }
 
 /// Sets up a cluster that the bootstrap node has formed. n2 and n3 were up, but crashed before
 /// being invited.
-async fn bootstrapped_cluster() -> ([Node; 3], Vec<Member>, u128) {
+async fn bootstrapped_cluster() -> ([TestNode; 3], Vec<Member>, u128) {
     let (nodes, list) = three_nodes().await;
     let [n1, n2, n3] = &nodes;
     let formed = tokio::select! {
@@ -306,7 +306,7 @@ async fn invited_node_joins_after_crash() {
     let (dir, identity) = n1.open();
     let request = BootstrapRequestV1 {
         cluster_id: Some(cluster_id),
-        members: to_wire(&identity.clone().unwrap().initial_members),
+        members: members_to_wire(&identity.clone().unwrap().initial_members),
     };
     let admitted = BootstrapAdmission::new(dir, identity.unwrap())
         .handle_request("n2", VERSION, &request, &empty_membership())
@@ -323,7 +323,7 @@ async fn admission_fails_unless_it_is_persisted() {
     let (dir, identity) = n1.open();
     let request = BootstrapRequestV1 {
         cluster_id: Some(cluster_id),
-        members: to_wire(&identity.clone().unwrap().initial_members),
+        members: members_to_wire(&identity.clone().unwrap().initial_members),
     };
     let admission = BootstrapAdmission::new(dir, identity.unwrap());
     // Block the path of the temporary identity file.
@@ -383,14 +383,14 @@ async fn node_removed_before_joining_is_rejected() {
     let members = identity.clone().unwrap().initial_members;
     let invited = BootstrapRequestV1 {
         cluster_id: Some(cluster_id),
-        members: to_wire(&members),
+        members: members_to_wire(&members),
     };
     let uninvited = BootstrapRequestV1 {
         cluster_id: None,
         ..invited.clone()
     };
     let admission = BootstrapAdmission::new(dir, identity.unwrap());
-    let replicated = |ids: &[u64]| {
+    let membership_of = |ids: &[u64]| {
         let all = ids
             .iter()
             .map(|id| (*id, list[0].clone()))
@@ -398,10 +398,10 @@ async fn node_removed_before_joining_is_rejected() {
         let membership = Membership::new(vec![ids.iter().copied().collect()], all).unwrap();
         StoredMembership::new(Some(LogId::new_term_index(1, 1)), membership)
     };
-    let (all, without_n3) = (replicated(&[1, 2, 3]), replicated(&[1, 2]));
-    let respond = |request, replicated| {
+    let (all, without_n3) = (membership_of(&[1, 2, 3]), membership_of(&[1, 2]));
+    let respond = |request, membership_of| {
         admission
-            .handle_request("n3", VERSION, request, replicated)
+            .handle_request("n3", VERSION, request, membership_of)
             .unwrap()
     };
     assert_eq!(
@@ -417,7 +417,7 @@ async fn node_removed_before_joining_is_rejected() {
         BootstrapResponseV1::Lost { cluster_id }
     );
     // The cluster no longer waits for the removed node.
-    let absent = |replicated| admission::absent_members(&members, &[2, 3], replicated).len();
+    let absent = |membership_of| admission::absent_members(&members, &[2, 3], membership_of).len();
     assert_eq!(
         (
             absent(&empty_membership()),
@@ -434,9 +434,8 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster() {
     let ((), joined) = tokio::join!(n1.serve(2), n2.bootstrap(&list));
     joined.unwrap();
     n1.wipe();
-    // n1 and n3, which never joined, are a majority. But n2's silence does not prove that no
-    // cluster exists.
-    let both = async {
+    // n1 and n3, which never joined, form a majority. But n2 does not respond, so n1 cannot rule out an existing cluster.
+    let no_cluster_forms = async {
         tokio::select! {
             formed = n1.bootstrap(&list) => panic!("{formed:?}"),
             joined = n3.bootstrap(&list) => panic!("{joined:?}"),
@@ -444,7 +443,7 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster() {
         }
     };
     assert!(
-        tokio::time::timeout(POLL_INTERVAL * 10, both)
+        tokio::time::timeout(POLL_INTERVAL * 10, no_cluster_forms)
             .await
             .is_err()
     );
@@ -469,17 +468,17 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster() {
 async fn node_with_different_list_counts_as_denial_but_not_toward_majority() {
     let (nodes, list) = three_nodes().await;
     let [n1, n2, n3] = &nodes;
-    let other = [n1.member(), n3.member()];
+    let other_list = [n1.member(), n3.member()];
     let formed = tokio::select! {
         formed = n1.bootstrap(&list) => formed.unwrap(),
         early = n2.bootstrap(&list) => panic!("{early:?}"),
-        early = n3.bootstrap(&other) => panic!("{early:?}"),
+        early = n3.bootstrap(&other_list) => panic!("{early:?}"),
     };
     assert_ne!(formed.cluster_id, 0);
     // n3 receives the cluster's member list instead of an invitation.
     let served = async {
         tokio::select! {
-            joined = n3.bootstrap(&other) => panic!("{joined:?}"),
+            joined = n3.bootstrap(&other_list) => panic!("{joined:?}"),
             () = n1.serve(3) => {}
         }
     };
@@ -505,9 +504,9 @@ async fn denial_invalidates_earlier_admission() {
 
         let (invited_to, mut writer) = n1.accept_request().await;
         assert_eq!(invited_to, Some(7));
-        let without_disk = n1.empty_node(n1.open().0, &list, None);
+        let wiped_node = n1.empty_node(n1.open().0, &list, None);
         assert_eq!(
-            without_disk.query_status(&list[1], None).await.unwrap().0,
+            wiped_node.query_status(&list[1], None).await.unwrap().0,
             BootstrapResponseV1::Empty
         );
         writer.write_all(&admitted).await.unwrap();
@@ -528,7 +527,7 @@ fn rejects_node_below_feature_level_of_new_cluster() {
     let initial_members = vec![(1, member("n1", "h:1")), (2, member("n2", "h:2"))];
     let request = BootstrapRequestV1 {
         cluster_id: None,
-        members: to_wire(&initial_members),
+        members: members_to_wire(&initial_members),
     };
     let level = LEVEL_LATEST + 1;
     let identity = Identity {
@@ -537,7 +536,7 @@ fn rejects_node_below_feature_level_of_new_cluster() {
         name: "n1".into(),
         initial_members,
         pending_members: vec![2],
-        level,
+        feature_level: level,
     };
     let admission =
         BootstrapAdmission::new(Arc::new(DataDir::lock(disk.path()).unwrap()), identity);

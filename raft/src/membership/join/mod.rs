@@ -7,9 +7,7 @@
 //! 2. *Claim.* The node repeats the request with its reserved ID. The leader replicates the claim
 //!    and only then confirms it. The node persists its identity and starts Raft.
 //!
-//! **A node never participates a second time with an empty disk.** It would have forgotten its
-//! votes and its log. A claimed ID is only ever confirmed to the node that has the reservation on
-//! disk, and the node persists it before participating. A crash at any point only repeats a step.
+//! **A node never participates a second time with an empty disk.** It would have lost its persisted vote and its log. A claim is confirmed only to the node that has the reservation on disk, and the node persists the reservation before participating. A crash at any point only repeats a step.
 //!
 //! Any node that is accepted on the peer port can join. See [`crate::transport::socket::tls`].
 
@@ -74,7 +72,7 @@ impl MembershipManager {
                     JoinResponse::Reserved(reservation)
                 }
             }
-            Err(ChangeError::NotLeader(leader)) => match leader.and_then(|id| self.address(id)) {
+            Err(ChangeError::NotLeader(leader)) => match leader.and_then(|id| self.peer_address(id)) {
                 Some(address) => JoinResponse::Redirect(address),
                 None => JoinResponse::RetryLater("there is no leader".to_owned()),
             },
@@ -120,11 +118,11 @@ impl MembershipManager {
             }
             // Validate first, so that a rejected request does not consume a log entry.
             plan_reservation(&view, request, 0)?;
-            self.check_predecessor_stopped(&view, request, deadline)
+            self.check_replaced_member_stopped(&view, request, deadline)
                 .await?;
-            let id = self.new_id(deadline).await?;
+            let id = self.allocate_member_id(deadline).await?;
             let result = self
-                .replicate(
+                .replicate_membership(
                     change_guard,
                     &view,
                     plan_reservation(&view, request, id)?,
@@ -137,7 +135,7 @@ impl MembershipManager {
             return result.map(|_| (id, false));
         };
         if let Some(next) = plan_claim(&view, request, id)? {
-            self.replicate(change_guard, &view, next, deadline).await?;
+            self.replicate_membership(change_guard, &view, next, deadline).await?;
             tracing::info!(id, "membership changed: {description}");
         }
         Ok((id, true))
@@ -145,7 +143,7 @@ impl MembershipManager {
 
     /// Rejects a node that would replace a running member with the same name, which indicates a
     /// copied configuration.
-    async fn check_predecessor_stopped(
+    async fn check_replaced_member_stopped(
         &self,
         view: &MembershipView,
         request: &JoinRequest,
@@ -154,7 +152,7 @@ impl MembershipManager {
         let replaced = request
             .replaces
             .as_deref()
-            .and_then(|member| view.find(member).ok());
+            .and_then(|member| view.find_member(member).ok());
         let Some(id) = replaced.filter(|id| view.members.all[id].name == request.name) else {
             return Ok(());
         };
@@ -165,8 +163,7 @@ impl MembershipManager {
                  member first"
             )));
         }
-        // The member either just stopped or is only slow. The joining node retries until that is
-        // clear.
+        // The member has either just stopped or is responding slowly. The joining node retries until the leader can tell which.
         if self.view()?.reachable.contains(&id) {
             return Err(ChangeError::InProgress(format!(
                 "checking that member {} has stopped",
@@ -184,13 +181,13 @@ fn take_undelivered(
     view: &MembershipView,
     name: &str,
 ) -> Option<u64> {
-    let is_free = |id: &u64| {
+    let is_reusable = |id: &u64| {
         view.members
             .all
             .get(id)
             .is_some_and(|member| member.reserved && member.name == name)
     };
-    let id = undelivered.iter().copied().find(is_free);
+    let id = undelivered.iter().copied().find(is_reusable);
     undelivered.retain(|other| Some(*other) != id && view.members.all.contains_key(other));
     id
 }
@@ -211,16 +208,16 @@ fn plan_reservation(
         replaces,
         ..
     } = request;
-    let awaited = view
+    let existing_reservation = view
         .members
         .all
         .iter()
         .find(|(_, member)| member.reserved && member.name == *name);
-    let Some((id, reserved)) = awaited else {
+    let Some((id, reserved)) = existing_reservation else {
         // The node's previous incarnation may already have been removed.
         let replaces = replaces
             .as_deref()
-            .filter(|old| *old != *name || view.find(old).is_ok());
+            .filter(|old| *old != *name || view.find_member(old).is_ok());
         return view.with_reserved_member(name, peer, *role, replaces, new_id);
     };
     let mut next = view.members.clone();
@@ -305,8 +302,7 @@ pub(crate) struct JoinClient {
 }
 
 impl JoinClient {
-    /// Retries until this node is a member, then persists its identity. In the meantime, handshakes
-    /// from peers are told that this node is empty.
+    /// Retries until this node is a member, then persists its identity. Until then, responds to peer handshakes as an empty node.
     ///
     /// # Errors
     /// Returns [`BootstrapError::JoinRejected`] if the cluster permanently rejects the node, or a
@@ -324,14 +320,14 @@ impl JoinClient {
     }
 
     async fn request_until_joined(&self) -> Result<Identity, BootstrapError> {
-        let known = self
+        let known_peers = self
             .reservation
             .iter()
             .flat_map(|reservation| &reservation.initial_members);
-        let known = known
+        let known_peers = known_peers
             .filter(|(_, member)| member.name != self.request.name)
             .map(|(_, member)| member.peer.clone());
-        let addresses: Vec<String> = self.addresses.iter().cloned().chain(known).collect();
+        let addresses: Vec<String> = self.addresses.iter().cloned().chain(known_peers).collect();
         tracing::info!(
             members = addresses.join(","),
             "data_dir is empty; requesting to join the cluster"
@@ -414,7 +410,7 @@ impl JoinClient {
             reason = match self.send_request(&address, self.request.clone()).await {
                 Ok(JoinResponse::Reserved(reservation) | JoinResponse::Claimed(reservation)) => {
                     let pending_members = vec![reservation.id];
-                    return Ok(Ok(self.identity(reservation, pending_members)));
+                    return Ok(Ok(self.build_identity(reservation, pending_members)));
                 }
                 Ok(JoinResponse::Rejected(rejection)) => return Ok(Err(rejection)),
                 Ok(JoinResponse::Redirect(address)) => {
@@ -520,13 +516,13 @@ impl JoinClient {
         reservation: ReservationV1,
         pending_members: Vec<u64>,
     ) -> Result<Identity, BootstrapError> {
-        let identity = self.identity(reservation, pending_members);
+        let identity = self.build_identity(reservation, pending_members);
         self.dir.write_identity_async(&identity).await?;
         Ok(identity)
     }
 
     /// Builds this node's identity from `reservation`.
-    fn identity(&self, reservation: ReservationV1, pending_members: Vec<u64>) -> Identity {
+    fn build_identity(&self, reservation: ReservationV1, pending_members: Vec<u64>) -> Identity {
         let initial_members = reservation
             .members
             .into_iter()
@@ -546,7 +542,7 @@ impl JoinClient {
             name,
             initial_members,
             pending_members,
-            level,
+            feature_level: level,
         }
     }
 }

@@ -16,9 +16,9 @@ fn make_view() -> MembershipView {
             all: (1..=3).map(|id| (id, member(id))).collect(),
         },
         reachable: (1..=3).collect(),
-        advertised: BTreeMap::new(),
+        advertised_addresses: BTreeMap::new(),
         lag_entries: BTreeMap::new(),
-        outdated: BTreeSet::new(),
+        outdated_members: BTreeSet::new(),
     }
 }
 
@@ -72,11 +72,11 @@ fn member_id_is_bound_to_one_disk() {
         Ok(None),
         "a repeated claim must be a no-op"
     );
-    let elsewhere = JoinRequest {
+    let from_other_address = JoinRequest {
         peer: "n9:1".to_owned(),
         ..join_request("n4", Some(201))
     };
-    let rejection = plan_claim(&joined, &elsewhere, 201)
+    let rejection = plan_claim(&joined, &from_other_address, 201)
         .unwrap_err()
         .to_string();
     assert_eq!(
@@ -139,7 +139,7 @@ fn learner_role_from_reservation_or_request_wins() {
 }
 
 #[test]
-fn joins_as_new_member_if_predecessor_was_removed() {
+fn joins_as_new_member_if_replaced_member_was_removed() {
     let replacing = |old: &str, name: &str| {
         let request = JoinRequest {
             replaces: Some(old.to_owned()),

@@ -34,11 +34,11 @@ pub(super) struct MembershipView {
     /// Members that responded to the leader recently, including the leader itself.
     pub(super) reachable: BTreeSet<u64>,
     /// Addresses advertised by reachable members, where known.
-    pub(super) advertised: BTreeMap<u64, NodeAddresses>,
+    pub(super) advertised_addresses: BTreeMap<u64, NodeAddresses>,
     /// Number of log entries by which each member lags.
     pub(super) lag_entries: BTreeMap<u64, u64>,
     /// Members that may not support the latest feature level.
-    pub(super) outdated: BTreeSet<u64>,
+    pub(super) outdated_members: BTreeSet<u64>,
 }
 
 /// All members of the cluster, and the subset that votes.
@@ -84,18 +84,18 @@ pub(super) struct AddressConflict {
     /// The conflicting address.
     pub(super) peer: String,
     /// Name of the other member.
-    pub(super) other: String,
+    pub(super) other_name: String,
 }
 
 /// The action that carries out a change request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ChangePlan {
     /// Replicate this membership.
-    Members(Members),
+    Reconfigure(Members),
     /// Transfer leadership to this voter, or to the most up-to-date one if `None`.
     TransferLeadership(Option<u64>),
-    /// Like `Members`, but the leader would lose its vote, so leadership must be transferred first.
-    MembersAfterTransfer(Members),
+    /// Like `Reconfigure`, but the leader would no longer be a voter, so leadership must be transferred first.
+    ReconfigureAfterTransfer(Members),
 }
 
 /// Returns how many more voter failures the cluster can tolerate. Negative if it has no quorum.
@@ -106,7 +106,7 @@ fn fault_tolerance(voters: &BTreeSet<u64>, reachable: &BTreeSet<u64>) -> i64 {
 
 impl MembershipView {
     /// Summarizes `members` for display.
-    pub(super) fn summaries(&self, members: &Members) -> Vec<MemberSummary> {
+    pub(super) fn member_summaries(&self, members: &Members) -> Vec<MemberSummary> {
         let summary = |(id, member): (&u64, &Member)| MemberSummary {
             id: *id,
             name: member.name.clone(),
@@ -123,7 +123,7 @@ impl MembershipView {
 
     /// Looks up a member by name or ID. If two members share the name, returns the one that is
     /// being replaced.
-    pub(super) fn find(&self, member: &str) -> Result<u64, ChangeError> {
+    pub(super) fn find_member(&self, member: &str) -> Result<u64, ChangeError> {
         let all = &self.members.all;
         let by_name = all.iter().filter(|(_, known)| known.name == member);
         let by_name = by_name
@@ -144,7 +144,7 @@ impl MembershipView {
         }
     }
 
-    fn name(&self, id: u64) -> String {
+    fn member_name(&self, id: u64) -> String {
         self.members
             .all
             .get(&id)
@@ -155,8 +155,7 @@ impl MembershipView {
     /// Plans `request`. If it adds a member, that member gets the ID `new_id`.
     ///
     /// # Errors
-    /// Returns a [`ChangeError`] if the change is impossible, has no effect, or carries a risk that
-    /// was not accepted.
+    /// Returns a [`ChangeError`] if the change is invalid, has no effect, or carries a risk that was not accepted.
     pub(super) fn plan(
         &self,
         request: &ChangeRequest,
@@ -175,10 +174,10 @@ impl MembershipView {
                 let replaces = replaces.as_deref();
                 return self
                     .with_reserved_member(name, peer, *role, replaces, new_id)
-                    .map(ChangePlan::Members);
+                    .map(ChangePlan::Reconfigure);
             }
             Change::Promote { member } => {
-                let id = self.find(member)?;
+                let id = self.find_member(member)?;
                 let target = &self.members.all[&id];
                 if next.voters.contains(&id) {
                     return Err(ChangeError::NoEffect(format!(
@@ -206,8 +205,8 @@ impl MembershipView {
                 }
             }
             Change::Demote { member } => {
-                let id = self.find(member)?;
-                let name = self.name(id);
+                let id = self.find_member(member)?;
+                let name = self.member_name(id);
                 if !next.voters.remove(&id) {
                     return Err(ChangeError::NoEffect(format!("{name} is not a voter")));
                 }
@@ -216,7 +215,7 @@ impl MembershipView {
                 }
             }
             Change::Remove { member } => {
-                let id = self.find(member)?;
+                let id = self.find_member(member)?;
                 next.voters.remove(&id);
                 next.all.remove(&id);
                 for member in next
@@ -228,7 +227,7 @@ impl MembershipView {
                 }
             }
             Change::UpdateAddress { member, peer, http } => {
-                let id = self.find(member)?;
+                let id = self.find_member(member)?;
                 for (field, address) in [("peer", peer), ("http", http)] {
                     if let Some(address) = address {
                         check_address(field, address)?;
@@ -272,8 +271,8 @@ impl MembershipView {
         }
         self.check_voters(&next.voters, request.accepted)?;
         Ok(match next.voters.contains(&self.leader) {
-            true => ChangePlan::Members(next),
-            false => ChangePlan::MembersAfterTransfer(next),
+            true => ChangePlan::Reconfigure(next),
+            false => ChangePlan::ReconfigureAfterTransfer(next),
         })
     }
 
@@ -290,8 +289,8 @@ impl MembershipView {
         new_id: u64,
     ) -> Result<Members, ChangeError> {
         let mut next = self.members.clone();
-        let replaces = replaces.map(|old| self.find(old)).transpose()?;
-        // Drop any earlier successor of the same member that never took over.
+        let replaces = replaces.map(|old| self.find_member(old)).transpose()?;
+        // Drop any earlier replacement for the same member that is still pending.
         next.all
             .retain(|_, member| replaces.is_none() || member.replaces != replaces);
         check_name(name)?;
@@ -307,7 +306,7 @@ impl MembershipView {
             let is_standby = !member.reserved && !next.voters.contains(id);
             if let Some(old) = replaces
                 .filter(|_| is_standby)
-                .map(|old| self.name(old))
+                .map(|old| self.member_name(old))
                 .filter(|old| old != name)
             {
                 return Err(ChangeError::Impossible(format!(
@@ -322,11 +321,11 @@ impl MembershipView {
         }
         // Members are addressed by name or by ID, so a name equal to another member's ID would be
         // ambiguous. A node that rejoins under its previous name adds no new ambiguity.
-        let had_name = replaces
+        let keeps_name = replaces
             .and_then(|old| next.all.get(&old))
             .is_some_and(|old| old.name == name);
         let by_id = name.parse().ok().and_then(|id: u64| next.all.get(&id));
-        if let Some(owner) = by_id.filter(|_| !had_name) {
+        if let Some(owner) = by_id.filter(|_| !keeps_name) {
             let reason = format!(
                 "{name} is ambiguous because it is also the ID of member {}. Choose another name",
                 owner.name
@@ -356,7 +355,7 @@ impl MembershipView {
     /// advertises the original node's address.
     pub(super) fn with_advertised_addresses(&self, members: &Members) -> Members {
         let mut next = members.clone();
-        for (id, NodeAddresses { peer, http }) in &self.advertised {
+        for (id, NodeAddresses { peer, http }) in &self.advertised_addresses {
             let Some(member) = next.all.get_mut(id).filter(|member| !member.reserved) else {
                 continue;
             };
@@ -387,12 +386,12 @@ impl MembershipView {
     pub(super) fn address_conflicts(&self) -> Vec<AddressConflict> {
         let next = self.with_advertised_addresses(&self.members);
         let advertises = |id: &u64, peer: &str| {
-            self.advertised
+            self.advertised_addresses
                 .get(id)
                 .is_some_and(|addresses| addresses.peer == peer)
         };
         let conflicts = self
-            .advertised
+            .advertised_addresses
             .iter()
             .filter_map(|(id, NodeAddresses { peer, .. })| {
                 let member = next
@@ -405,7 +404,7 @@ impl MembershipView {
                 Some(AddressConflict {
                     name: member.name.clone(),
                     peer: peer.clone(),
-                    other: other.name.clone(),
+                    other_name: other.name.clone(),
                 })
             });
         conflicts.collect()
@@ -415,7 +414,7 @@ impl MembershipView {
     fn check_voters(
         &self,
         voters: &BTreeSet<u64>,
-        accepted: Option<Risk>,
+        accepted_risk: Option<Risk>,
     ) -> Result<(), ChangeError> {
         if *voters == self.members.voters {
             return Ok(());
@@ -431,20 +430,20 @@ impl MembershipView {
         );
         let count = |n: usize| n as u64;
         if before < 0 || after < 0 {
-            let short_voters = if before < 0 {
+            let voters_without_quorum = if before < 0 {
                 &self.members.voters
             } else {
                 voters
             };
             return Err(ChangeError::NoQuorum {
-                reachable: count(short_voters.intersection(&self.reachable).count()),
-                voters: count(short_voters.len()),
-                quorum: count(quorum(short_voters.len())),
+                reachable: count(voters_without_quorum.intersection(&self.reachable).count()),
+                voters: count(voters_without_quorum.len()),
+                quorum: count(quorum(voters_without_quorum.len())),
             });
         }
         let down: Vec<String> = voters
             .difference(&self.reachable)
-            .map(|id| self.name(*id))
+            .map(|id| self.member_name(*id))
             .collect();
         let (risk, explanation) = if !down.is_empty() && voters.len() < self.members.voters.len() {
             let down = down.join(", ");
@@ -461,7 +460,7 @@ impl MembershipView {
         } else {
             return Ok(());
         };
-        if accepted == Some(risk) {
+        if accepted_risk == Some(risk) {
             return Ok(());
         }
         Err(ChangeError::Risky { risk, explanation })
@@ -477,8 +476,8 @@ impl MembershipView {
                 )),
             };
         };
-        let id = self.find(to)?;
-        let name = self.name(id);
+        let id = self.find_member(to)?;
+        let name = self.member_name(id);
         if id == self.leader {
             return Err(ChangeError::NoEffect(format!(
                 "{name} is already the leader"
@@ -504,12 +503,12 @@ impl MembershipView {
         }
         // Ignore what an unreachable member reported earlier. It may have been stopped for a
         // downgrade.
-        let is_blocking = |id: &u64| self.outdated.contains(id) || !self.reachable.contains(id);
+        let blocks_upgrade = |id: &u64| self.outdated_members.contains(id) || !self.reachable.contains(id);
         let blocking = self
             .members
             .all
             .iter()
-            .filter(|(id, member)| !member.reserved && is_blocking(id));
+            .filter(|(id, member)| !member.reserved && blocks_upgrade(id));
         let blocking: Vec<&str> = blocking.map(|(_, member)| member.name.as_str()).collect();
         if !blocking.is_empty() {
             let blocking = blocking.join(", ");

@@ -17,9 +17,9 @@ fn make_view(members: u64, voters: u64, down: &[u64]) -> MembershipView {
             all: (1..=members).map(|id| (id, member(id))).collect(),
         },
         reachable: (1..=members).filter(|id| !down.contains(id)).collect(),
-        advertised: BTreeMap::new(),
+        advertised_addresses: BTreeMap::new(),
         lag_entries: (1..=members).map(|id| (id, 0)).collect(),
-        outdated: BTreeSet::new(),
+        outdated_members: BTreeSet::new(),
     }
 }
 
@@ -27,7 +27,7 @@ fn request(change: Change) -> ChangeRequest {
     ChangeRequest {
         change,
         accepted: None,
-        step: crate::types::member_change::ChangeMode::Apply,
+        mode: crate::types::member_change::ChangeMode::Apply,
     }
 }
 
@@ -38,8 +38,8 @@ fn plan_outcome(view: &MembershipView, change: Change, accepted: Option<Risk>) -
         ..request(change)
     };
     match view.plan(&request, 200, 10) {
-        Ok(ChangePlan::Members(next)) => format!("{:?} of {}", next.voters, next.all.len()),
-        Ok(ChangePlan::MembersAfterTransfer(next)) => {
+        Ok(ChangePlan::Reconfigure(next)) => format!("{:?} of {}", next.voters, next.all.len()),
+        Ok(ChangePlan::ReconfigureAfterTransfer(next)) => {
             format!("after transfer, {:?} of {}", next.voters, next.all.len())
         }
         Ok(ChangePlan::TransferLeadership(to)) => format!("leader {to:?}"),
@@ -309,21 +309,21 @@ fn member_with_numeric_name_can_replace_itself() {
 }
 
 #[test]
-fn second_successor_supersedes_first() {
-    let mut members = make_view(3, 3, &[]);
+fn second_replacement_supersedes_first() {
+    let mut view = make_view(3, 3, &[]);
     for id in [200, 201] {
-        let planned = members
+        let planned = view
             .plan(&request(add("n3", "", Some("n3"))), id, 10)
             .unwrap();
-        let ChangePlan::Members(next) = planned else {
+        let ChangePlan::Reconfigure(next) = planned else {
             panic!("{planned:?}")
         };
         assert_eq!(next.all.keys().copied().collect::<Vec<_>>(), [1, 2, 3, id]);
         let member = &next.all[&id];
         assert!(member.reserved && member.replaces == Some(3) && member.level == LEVEL_LATEST);
-        members.members = next;
+        view.members = next;
         assert_eq!(
-            members.find("n3").unwrap(),
+            view.find_member("n3").unwrap(),
             3,
             "the name must still resolve to the old member"
         );
@@ -341,12 +341,12 @@ fn raises_feature_level_only_if_all_members_support_it() {
         plan_outcome(&view, Change::Upgrade, None),
         "risk no-downgrade"
     );
-    view.outdated.insert(2);
+    view.outdated_members.insert(2);
     let outcome = plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade));
     let expected = "some members are unreachable or run an older release: n2. Upgrade every \
         member first, and remove any that are permanently lost";
     assert_eq!(outcome, expected);
-    view.outdated.clear();
+    view.outdated_members.clear();
     // n2 supported the latest level, but may have been stopped for a downgrade.
     view.reachable.remove(&2);
     assert_eq!(
@@ -364,7 +364,7 @@ fn raises_feature_level_only_if_all_members_support_it() {
         accepted: Some(Risk::Downgrade),
         ..request(Change::Upgrade)
     };
-    let Ok(ChangePlan::Members(next)) = view.plan(&upgrade, 200, 10) else {
+    let Ok(ChangePlan::Reconfigure(next)) = view.plan(&upgrade, 200, 10) else {
         panic!("not planned")
     };
     assert_eq!(feature_level(&next), LEVEL_LATEST);
@@ -385,7 +385,7 @@ fn manual_address_update_must_not_contradict_advertised_address() {
         peer: "h3:7080".to_owned(),
         http: "h3:8080".to_owned(),
     };
-    reachable_view.advertised.insert(3, addresses);
+    reachable_view.advertised_addresses.insert(3, addresses);
     let (applied, rejected) = (
         "{1, 2, 3} of 3",
         "n3 is reachable and advertises its own addresses. Set peer_advertise and http_advertise \
@@ -411,7 +411,7 @@ fn manual_address_update_must_not_contradict_advertised_address() {
         );
     }
     // If n3 runs with a copy of n1's configuration, its advertised address is ignored.
-    reachable_view.advertised.insert(
+    reachable_view.advertised_addresses.insert(
         3,
         NodeAddresses {
             peer: "h1:7080".to_owned(),

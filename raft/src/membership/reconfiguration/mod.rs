@@ -18,7 +18,7 @@ use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::Raft;
 use crate::membership::autopilot::Autopilot;
 use crate::membership::plan::{AddressConflict, ChangePlan, Members, MembershipView};
-use crate::storage::disk::data_dir::ID_MIN;
+use crate::storage::disk::data_dir::ADDED_MEMBER_ID_MIN;
 use crate::transport::handshake::message::Channel;
 use crate::transport::handshake::registry::NodeAddresses;
 use crate::transport::peers::Peers;
@@ -28,7 +28,7 @@ use crate::types::member_change_error::ChangeError;
 use crate::types::raft::{Membership, TypeConfig};
 
 /// Interval at which the leader checks for automatic membership changes.
-const TICK: Duration = Duration::from_millis(250);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before retrying while openraft is still completing the previous change.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -39,7 +39,7 @@ const MEMBERSHIP_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options for automatic membership changes.
 #[derive(Debug, Clone)]
-pub struct MemberOptions {
+pub struct MembershipOptions {
     /// The role that this node requests when it joins.
     pub role: Role,
     /// Whether the leader automatically promotes learners that have the voter role.
@@ -55,11 +55,11 @@ pub(crate) struct MembershipManager {
     raft: Raft,
     peers: Arc<Peers>,
     proposer: Arc<Proposer>,
-    elections: Arc<ElectionGate>,
-    options: MemberOptions,
+    election_gate: Arc<ElectionGate>,
+    options: MembershipOptions,
     election_timeout_min: Duration,
     /// A member that has not responded for this long is considered unreachable.
-    reachable_within: Duration,
+    reachability_timeout: Duration,
     /// Held for the duration of a change.
     change_lock: Arc<tokio::sync::Mutex<()>>,
     /// Description of the change in progress, reported to callers that time out waiting for the
@@ -75,7 +75,7 @@ impl MembershipManager {
         peers: Arc<Peers>,
         proposer: Arc<Proposer>,
         elections: Arc<ElectionGate>,
-        options: MemberOptions,
+        options: MembershipOptions,
         election_timeouts: (Duration, Duration),
     ) -> Arc<Self> {
         let (election_timeout_min, election_timeout_max) = election_timeouts;
@@ -83,17 +83,17 @@ impl MembershipManager {
             raft,
             peers,
             proposer,
-            elections,
+            election_gate: elections,
             options,
             election_timeout_min,
-            reachable_within: 2 * election_timeout_max,
+            reachability_timeout: 2 * election_timeout_max,
             change_lock: Arc::default(),
             current_change: Mutex::default(),
             undelivered_ids: Mutex::default(),
         })
     }
 
-    /// Applies or plans `request`, giving up at `deadline`.
+    /// Applies `request`, or only plans it if it is a dry run. Gives up at `deadline`.
     ///
     /// # Errors
     /// Returns a [`ChangeError`], which is `NotLeader` if the request must be sent to another node.
@@ -115,25 +115,25 @@ impl MembershipManager {
         let mut plan = view.plan(request, 0, lag_max)?;
         let leader = self.member_name(&view, view.leader);
         let mut outcome = ChangeOutcome {
-            before: view.summaries(&view.members),
-            after: view.summaries(&view.members),
+            before: view.member_summaries(&view.members),
+            after: view.member_summaries(&view.members),
             leader_before: leader.clone(),
             leader_after: leader,
             revision: None,
         };
-        if request.step == ChangeMode::Apply && matches!(request.change, Change::Add { .. }) {
-            let new_id = self.new_id(deadline).await?;
+        if request.mode == ChangeMode::Apply && matches!(request.change, Change::Add { .. }) {
+            let new_id = self.allocate_member_id(deadline).await?;
             plan = view.plan(request, new_id, lag_max)?;
         }
-        if let ChangePlan::Members(next) | ChangePlan::MembersAfterTransfer(next) = &plan {
-            outcome.after = view.summaries(next);
+        if let ChangePlan::Reconfigure(next) | ChangePlan::ReconfigureAfterTransfer(next) = &plan {
+            outcome.after = view.member_summaries(next);
         }
-        if request.step == ChangeMode::Plan {
+        if request.mode == ChangeMode::DryRun {
             return Ok(outcome);
         }
         match plan {
-            ChangePlan::Members(next) => {
-                outcome.revision = Some(self.replicate(change_guard, &view, next, deadline).await?);
+            ChangePlan::Reconfigure(next) => {
+                outcome.revision = Some(self.replicate_membership(change_guard, &view, next, deadline).await?);
             }
             ChangePlan::TransferLeadership(to) => {
                 let leader = self
@@ -141,7 +141,7 @@ impl MembershipManager {
                     .await?;
                 outcome.leader_after = self.member_name(&view, leader);
             }
-            ChangePlan::MembersAfterTransfer(next) => {
+            ChangePlan::ReconfigureAfterTransfer(next) => {
                 let leaving = view
                     .members
                     .voters
@@ -175,10 +175,9 @@ impl MembershipManager {
         Ok(change_guard)
     }
 
-    /// Returns the leader stickiness period, during which voters keep supporting a leader that they
-    /// no longer hear from.
+    /// Returns the leader stickiness period: the time after the last contact with the leader during which a voter rejects other candidates.
     pub(crate) fn leader_stickiness(&self) -> Duration {
-        self.reachable_within / 2
+        self.reachability_timeout / 2
     }
 
     fn current_change(&self) -> MutexGuard<'_, String> {
@@ -200,12 +199,12 @@ impl MembershipManager {
     /// # Errors
     /// Returns `NotLeader` if this node is not the leader.
     pub(super) fn view(&self) -> Result<MembershipView, ChangeError> {
-        self.view_within(self.reachable_within)
+        self.view_with_timeout(self.reachability_timeout)
     }
 
     /// Returns the membership view, counting only members that responded within `silence_max` as
     /// reachable.
-    fn view_within(&self, silence_max: Duration) -> Result<MembershipView, ChangeError> {
+    fn view_with_timeout(&self, silence_max: Duration) -> Result<MembershipView, ChangeError> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         // A leader that has removed itself remains leader briefly, and openraft panics if it
         // receives another change.
@@ -223,53 +222,50 @@ impl MembershipManager {
                 .filter(|leader| *leader != metrics.id);
             return Err(ChangeError::NotLeader(leader));
         }
-        let last = metrics.last_log_index.unwrap_or(0);
+        let last_log_index = metrics.last_log_index.unwrap_or(0);
         let matched = metrics.replication.iter().flatten();
-        let lag = |matched: u64| last.saturating_sub(matched);
+        let lag = |matched: u64| last_log_index.saturating_sub(matched);
         let lag_entries = matched
-            .filter_map(|(id, at)| Some((*id, lag(at.as_ref()?.index))))
+            .filter_map(|(id, matched_log_id)| Some((*id, lag(matched_log_id.as_ref()?.index))))
             .collect();
         let members = Members::from(metrics.membership_config.membership());
         let others = members.all.keys().copied().filter(|id| *id != metrics.id);
         let outdated = others
-            .filter(|id| self.peers.registry.may_lack_level(LEVEL_LATEST, *id))
+            .filter(|id| self.peers.registry.may_not_support_level(LEVEL_LATEST, *id))
             .collect();
-        let reachable = reachable(&metrics, silence_max);
+        let reachable = reachable_members(&metrics, silence_max);
         Ok(MembershipView {
             leader: metrics.id,
             membership_log_id: *metrics.membership_config.log_id(),
-            advertised: self.advertised_addresses(&reachable),
+            advertised_addresses: self.advertised_addresses(&reachable),
             reachable,
             lag_entries,
-            outdated,
+            outdated_members: outdated,
             members,
         })
     }
 
-    /// Returns a view based only on responses received from now on, once all members have responded
-    /// or timed out.
+    /// Returns a view based only on responses received after this call, once all members have responded or timed out.
     ///
-    /// [`MembershipManager::view`] would still count a member that just died, and a change that
-    /// depends on its vote would make the cluster unavailable. A newly elected leader also has not
-    /// heard from any member yet.
+    /// [`MembershipManager::view`] would still count a member that just failed as reachable, and a change that depends on its vote would make the cluster unavailable. A newly elected leader also has not heard from any member yet.
     pub(super) async fn fresh_view(
         &self,
         deadline: Instant,
     ) -> Result<MembershipView, ChangeError> {
         let started = Instant::now();
         // Leave time for the change itself, however long the election timeouts are.
-        let until = started
+        let wait_deadline = started
             + self
-                .reachable_within
+                .reachability_timeout
                 .min(deadline.saturating_duration_since(started) / 2);
         loop {
-            let view = self.view_within(started.elapsed())?;
+            let view = self.view_with_timeout(started.elapsed())?;
             let mut expected = view
                 .members
                 .all
                 .iter()
                 .filter(|(_, member)| !member.reserved);
-            if expected.all(|(id, _)| view.reachable.contains(id)) || Instant::now() >= until {
+            if expected.all(|(id, _)| view.reachable.contains(id)) || Instant::now() >= wait_deadline {
                 return Ok(view);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -277,11 +273,11 @@ impl MembershipManager {
     }
 
     /// Allocates a member ID that has never been used, derived from the log index of a no-op entry.
-    pub(crate) async fn new_id(&self, deadline: Instant) -> Result<u64, ChangeError> {
+    pub(crate) async fn allocate_member_id(&self, deadline: Instant) -> Result<u64, ChangeError> {
         let noop = Command::encode(&Op::Txn(Txn::default()))
             .map_err(|error| ChangeError::Impossible(error.to_string()))?;
         match self.proposer.propose_until(noop, deadline).await {
-            Ok(written) => Ok(ID_MIN + written.revision),
+            Ok(written) => Ok(ADDED_MEMBER_ID_MIN + written.revision),
             // Whether or not the entry was committed, no member has this ID.
             Err(_) => Err(ChangeError::NotLeader(None)),
         }
@@ -290,7 +286,7 @@ impl MembershipManager {
     /// Replicates `next` as the new membership and returns the log index of its entry. The change
     /// continues even if the caller stops waiting. `change_guard` must have been held since before
     /// `next` was planned. Nothing changes if the membership no longer matches `view`.
-    pub(super) async fn replicate(
+    pub(super) async fn replicate_membership(
         &self,
         change_guard: tokio::sync::OwnedMutexGuard<()>,
         view: &MembershipView,
@@ -335,7 +331,7 @@ impl MembershipManager {
     }
 
     /// Waits up to `timeout` for another node to become leader, and returns its ID.
-    async fn wait_for_successor(&self, timeout: Duration) -> Option<u64> {
+    async fn wait_for_new_leader(&self, timeout: Duration) -> Option<u64> {
         let own_id = *self.raft.node_id();
         let has_other_leader = |metrics: &RaftMetrics<TypeConfig>| {
             metrics.current_leader.is_some_and(|id| id != own_id)
@@ -406,7 +402,7 @@ impl MembershipManager {
             if let Err(error) = self.raft.trigger().transfer_leader(*candidate).await {
                 return Err(ChangeError::OutcomeUnknown(error.to_string()));
             }
-            if let Some(leader) = self.wait_for_successor(self.election_timeout_min).await {
+            if let Some(leader) = self.wait_for_new_leader(self.election_timeout_min).await {
                 return check_target(leader);
             }
         }
@@ -417,7 +413,7 @@ impl MembershipManager {
         }
         // A candidate may still be persisting its vote.
         match self
-            .wait_for_successor(deadline.saturating_duration_since(Instant::now()))
+            .wait_for_new_leader(deadline.saturating_duration_since(Instant::now()))
             .await
         {
             Some(leader) => check_target(leader),
@@ -430,7 +426,7 @@ impl MembershipManager {
     /// Runs membership maintenance for the lifetime of the node. See
     /// [`crate::membership::autopilot`].
     pub(crate) async fn run_maintenance(self: Arc<Self>) {
-        let mut tick = tokio::time::interval(TICK);
+        let mut tick = tokio::time::interval(MAINTENANCE_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Time at which each unresponsive voter was first found unreachable.
         let mut unreachable_since: HashMap<u64, Instant> = HashMap::new();
@@ -442,8 +438,8 @@ impl MembershipManager {
             if is_member != self.removal_reason().is_none() {
                 is_member = !is_member;
                 match is_member {
-                    true => self.elections.unblock(ElectionBlocker::Removal),
-                    false => self.elections.block(ElectionBlocker::Removal),
+                    true => self.election_gate.unblock(ElectionBlocker::Removal),
+                    false => self.election_gate.block(ElectionBlocker::Removal),
                 }
                 match self.removal_reason() {
                     Some(reason) => {
@@ -470,16 +466,14 @@ impl MembershipManager {
         }
     }
 
-    /// Connects to the member with the next ID after `last` and returns that ID. The peer rejects
-    /// the handshake if this node has been removed.
+    /// Connects to the member with the next ID after `last_probed_id` and returns that member's ID. The peer rejects the handshake if this node has been removed.
     ///
-    /// No peer contacts a removed node, and a learner has no other reason to contact a peer, so it
-    /// would otherwise wait for a leader forever.
-    async fn probe_membership(&self, last: u64) -> u64 {
+    /// No peer contacts a removed node, and a learner has no other reason to contact a peer. Without this probe, a removed learner would wait for a leader forever.
+    async fn probe_membership(&self, last_probed_id: u64) -> u64 {
         let (membership, own_id) = (self.membership(), *self.raft.node_id());
         let others = || membership.nodes().filter(|(id, _)| **id != own_id);
         let Some((id, member)) = others()
-            .find(|(id, _)| **id > last)
+            .find(|(id, _)| **id > last_probed_id)
             .or_else(|| others().next())
         else {
             return 0;
@@ -507,12 +501,12 @@ impl MembershipManager {
             return Ok(());
         };
         let membership = self.membership();
-        let deadline = Instant::now() + self.reachable_within;
+        let deadline = Instant::now() + self.reachability_timeout;
         if membership.get_joint_config().len() > 1 {
             // A previous leader did not complete this change.
             "complete an interrupted change".clone_into(&mut self.current_change());
             let index = self
-                .replicate(change_guard, view, resolve_joint(&membership), deadline)
+                .replicate_membership(change_guard, view, resolve_joint(&membership), deadline)
                 .await?;
             tracing::info!(index, "completed an interrupted membership change");
             return Ok(());
@@ -521,13 +515,13 @@ impl MembershipManager {
         let remove_after = self.options.remove_dead_after;
         let is_dead = |since: &Instant| remove_after.is_some_and(|after| since.elapsed() >= after);
         let autopilot = Autopilot {
-            dead: unreachable_since
+            dead_voters: unreachable_since
                 .iter()
                 .filter(|(_, since)| is_dead(since))
                 .map(|(id, _)| *id)
                 .collect(),
             auto_promote: self.options.auto_promote,
-            lag_max: self.options.promote_lag_entries,
+            lag_entries_max: self.options.promote_lag_entries,
             view,
         };
         let Some((description, next)) = autopilot.next_change() else {
@@ -554,18 +548,18 @@ impl MembershipManager {
                     );
                     return Ok(());
                 }
-                // No successor is available, so an election will follow the change.
+                // No other voter can take over, so an election will follow the change.
                 Err(ChangeError::Impossible(_)) => {}
                 Err(error) => return Err(error),
             }
         }
-        let index = self.replicate(change_guard, view, next, deadline).await?;
+        let index = self.replicate_membership(change_guard, view, next, deadline).await?;
         tracing::info!(index, "membership changed: {description}");
         Ok(())
     }
 
     fn warn_about_address_conflicts(&self, view: &MembershipView) {
-        for AddressConflict { name, peer, other } in view.address_conflicts() {
+        for AddressConflict { name, peer, other_name: other } in view.address_conflicts() {
             if self
                 .peers
                 .registry
@@ -598,7 +592,7 @@ impl MembershipManager {
     }
 
     /// Returns the peer address of member `id`.
-    pub(crate) fn address(&self, id: u64) -> Option<String> {
+    pub(crate) fn peer_address(&self, id: u64) -> Option<String> {
         let advertised = self
             .peers
             .registry
@@ -648,7 +642,7 @@ impl MembershipManager {
             stored.log_id().map_or(0, |id| id.index),
         );
         // While catching up, a node replays memberships from before it joined.
-        let has_joined = index > id.saturating_sub(ID_MIN);
+        let has_joined = index > id.saturating_sub(ADDED_MEMBER_ID_MIN);
         if has_joined && stored.nodes().next().is_some() && stored.get_node(&id).is_none() {
             return Some(format!("removed at log index {index}"));
         }
@@ -665,23 +659,21 @@ impl MembershipManager {
 
 /// Returns the members that responded to the leader within `silence_max`, including the leader
 /// itself.
-fn reachable(metrics: &RaftMetrics<TypeConfig>, silence_max: Duration) -> BTreeSet<u64> {
-    let heard = metrics.heartbeat.iter().flatten();
-    let heard =
-        heard.filter(|(_, at)| at.is_some_and(|at| at.into_inner().elapsed() <= silence_max));
-    heard.map(|(id, _)| *id).chain([metrics.id]).collect()
+fn reachable_members(metrics: &RaftMetrics<TypeConfig>, silence_max: Duration) -> BTreeSet<u64> {
+    let heartbeats = metrics.heartbeat.iter().flatten();
+    let heartbeats =
+        heartbeats.filter(|(_, last_ack)| last_ack.is_some_and(|last_ack| last_ack.into_inner().elapsed() <= silence_max));
+    heartbeats.map(|(id, _)| *id).chain([metrics.id]).collect()
 }
 
-/// Returns the openraft changes that lead from `old` to `next`, and whether voters that lose their
-/// vote are retained as members.
+/// Returns the openraft changes that lead from `old` to `next`, and whether former voters are retained as learners.
 ///
-/// The records of departing voters are included in the joint configuration, so that a new leader
-/// that has to complete the change can tell which members stay.
+/// The records of departing voters are included in the joint configuration, so that a new leader that has to complete the change can tell which members stay.
 fn to_raft_changes(old: &Members, next: Members) -> (ChangeMembers<u64, Member>, bool) {
     let leaving = old.voters.iter().filter(|id| !next.all.contains_key(id));
     let leaving: Vec<(u64, Member)> = leaving
         .filter_map(|id| Some((*id, old.all.get(id)?.clone())))
-        .map(as_leaving)
+        .map(mark_departing)
         .collect();
     let retain = leaving.is_empty();
     let mut all = next.all;
@@ -695,7 +687,7 @@ fn to_raft_changes(old: &Members, next: Members) -> (ChangeMembers<u64, Member>,
 
 /// Marks a departing voter with the voter role, which distinguishes it from a demoted one with the
 /// learner role.
-fn as_leaving((id, member): (u64, Member)) -> (u64, Member) {
+fn mark_departing((id, member): (u64, Member)) -> (u64, Member) {
     (
         id,
         Member {
@@ -708,14 +700,14 @@ fn as_leaving((id, member): (u64, Member)) -> (u64, Member) {
 /// Returns the membership that results from completing a joint configuration.
 fn resolve_joint(membership: &Membership) -> Members {
     let mut members = Members::from(membership);
-    let before = membership
+    let old_voters = membership
         .get_joint_config()
         .first()
         .cloned()
         .unwrap_or_default();
     let voters = members.voters.clone();
     members.all.retain(|id, member| {
-        voters.contains(id) || !before.contains(id) || member.role == Role::Learner
+        voters.contains(id) || !old_voters.contains(id) || member.role == Role::Learner
     });
     members
 }

@@ -23,8 +23,7 @@ use crate::types::raft::{LogId, Membership, StoredMembership};
 const EXPIRED_RESPONSES_MAX: usize = 1024;
 /// Approximate size in bytes of the internal key of a session or lock queue entry.
 const INTERNAL_ROW_BYTES: usize = 64;
-/// A command grows the data by at most its own size plus this: the digits and media types of a
-/// transaction's counters, or the key and row header of an internal record.
+/// Maximum number of bytes by which a command can grow the data beyond its own size. Covers the digits and content types of a transaction's counters, or the key and row header of an internal record.
 const GROWTH_SLACK_BYTES: u64 = 8 * 1024;
 /// Grace period before an expired cached response triggers an `Expire` operation. Normally, later
 /// idempotent writes remove expired responses first.
@@ -43,7 +42,7 @@ impl State {
         command: &Command,
         changes: &mut Changes,
     ) -> Result<ApplyResult, CodecError> {
-        changes.begin(log_id.index);
+        changes.begin_revision(log_id.index);
         let clock_before_ms = self.clock_ms;
         let result = self.execute(changes, command)?;
         debug_assert!(self.clock_ms >= clock_before_ms, "the clock went backwards");
@@ -91,7 +90,7 @@ impl State {
             return Ok(Reply::Rejected(rejection).into());
         }
         if let Some(idempotency) = &idempotency {
-            if let Some(replayed) = self.replay(idempotency)? {
+            if let Some(replayed) = self.replay_cached_reply(idempotency)? {
                 return Ok(replayed);
             }
             context.read_bytes_max = context.read_bytes_max.min(CACHED_READ_BYTES_MAX);
@@ -141,7 +140,7 @@ impl State {
         changes: &mut Changes,
         apply: impl FnOnce(&mut Self, &mut Changes) -> Result<Reply, Reply>,
     ) -> Reply {
-        // The maps are persistent, so only the nodes that change are copied.
+        // The maps are persistent data structures, so only the tree nodes that change are copied.
         let (before, changes_before) = (self.clone(), changes.list.len());
         match apply(self, changes) {
             Ok(reply) => reply,
@@ -174,7 +173,7 @@ impl State {
             } => Reply::Written {
                 created: self.put(changes, key, &value, &content_type, None),
             },
-            Op::PutWith {
+            Op::PutWithOptions {
                 key,
                 value,
                 content_type,
@@ -203,11 +202,11 @@ impl State {
             }
             Op::DeletePrefix { prefix } => self.delete_prefix(changes, &prefix),
             Op::AgeAppend { name, age } => self.append_age(changes.revision(), name, age),
-            Op::AgeDelete { name } => self.delete_ages(&name),
+            Op::AgeDelete { name } => self.delete_age_list(&name),
             Op::AgeDeleteIf { name, only_if } => {
                 let current = self.ages.get(name.as_str()).map(AgeList::revision);
                 match self.check_preconditions(current, &only_if) {
-                    Ok(()) => self.delete_ages(&name),
+                    Ok(()) => self.delete_age_list(&name),
                     Err(failed) => failed,
                 }
             }
@@ -267,7 +266,7 @@ impl State {
                     operation: 0,
                     reason,
                 };
-                self.add(changes, &key, by)
+                self.add_to_counter(changes, &key, by)
                     .map_or_else(rejected, Reply::Added)
             }
             Op::CreateToken {
@@ -284,20 +283,20 @@ impl State {
         self.keys.get(key).map(|record| record.revision)
     }
 
-    fn delete_ages(&mut self, name: &str) -> Reply {
+    fn delete_age_list(&mut self, name: &str) -> Reply {
         let existed = self.ages.contains_key(name);
-        self.remove_ages(name);
+        self.remove_age_list(name);
         Reply::Deleted { existed }
     }
 
     /// Removes an age list.
-    pub(crate) fn remove_ages(&mut self, name: &str) {
+    pub(crate) fn remove_age_list(&mut self, name: &str) {
         if let Some(old) = self.ages.remove(name) {
             let bytes = (name.len() + old.len()) as u64;
             assert!(self.data_bytes >= bytes, "the age list was not counted");
             self.data_bytes -= bytes;
             self.hash = self.hash.wrapping_sub(old.hash);
-            self.dirty.mark_ages(name, Some(&old));
+            self.dirty.mark_age_list(name, Some(&old));
         }
     }
 
@@ -314,11 +313,11 @@ impl State {
         // must never expire early.
         let expires_at_ms =
             ttl_ms.map(|ttl_ms| ttl_ms.saturating_add(self.clock_ms).saturating_add(1));
-        self.put_until(changes, key, value, content_type, expires_at_ms)
+        self.put_with_expiry(changes, key, value, content_type, expires_at_ms)
     }
 
     /// Sets a key with an absolute expiry time and returns whether it was created.
-    pub(super) fn put_until(
+    pub(super) fn put_with_expiry(
         &mut self,
         changes: &mut Changes,
         key: SmolStr,
@@ -327,8 +326,8 @@ impl State {
         expires_at_ms: Option<NonZeroU64>,
     ) -> bool {
         let revision = changes.revision();
-        self.replace(changes, key, value, |old| Metadata {
-            content_type: crate::state::record::content_type(
+        self.upsert(changes, key, value, |old| Metadata {
+            content_type: crate::state::record::reuse_content_type(
                 content_type,
                 old.map(|old| &old.content_type),
             ),
@@ -341,7 +340,7 @@ impl State {
 
     /// Stores `value` under `key` and returns whether the key was created. `new` builds the
     /// metadata from the previous record, if any.
-    pub(crate) fn replace(
+    pub(crate) fn upsert(
         &mut self,
         changes: &mut Changes,
         key: SmolStr,
@@ -349,8 +348,7 @@ impl State {
         new: impl FnOnce(Option<&Record>) -> Metadata,
     ) -> bool {
         let new = |old: Option<&Record>| Record::new(&key, new(old), value);
-        // Traverse the tree only once if the key exists, because its nodes are unlikely to be in
-        // the CPU cache.
+        // Traverse the tree only once if the key exists, because the tree nodes are unlikely to be in the CPU cache.
         let (record, old) = match self.keys.get_mut(key.as_str()) {
             Some(slot) => {
                 let record = new(Some(slot));
@@ -390,7 +388,7 @@ impl State {
     pub(crate) fn track_record(&mut self, key: &str, record: &Record) {
         self.data_bytes += record_bytes(key, record);
         self.hash = self.hash.wrapping_add(record.hash);
-        if let Some(owner) = sessions::owner_of(key, record) {
+        if let Some(owner) = sessions::session_owner(key, record) {
             self.session_usage.add(owner, 1);
         }
         if let Some(expires_at_ms) = record.expires_at_ms {
@@ -404,7 +402,7 @@ impl State {
         assert!(self.data_bytes >= bytes, "the record was not counted");
         self.data_bytes -= bytes;
         self.hash = self.hash.wrapping_sub(record.hash);
-        if let Some(owner) = sessions::owner_of(key, record) {
+        if let Some(owner) = sessions::session_owner(key, record) {
             self.session_usage.subtract(owner, 1);
         }
         if let Some(expires_at_ms) = record.expires_at_ms {
@@ -420,7 +418,7 @@ impl State {
             };
         }
         let keys: Vec<SmolStr> = self
-            .with_prefix(prefix)
+            .scan_prefix(prefix)
             .map(|(key, _)| key.clone())
             .collect();
         for key in &keys {
@@ -434,25 +432,24 @@ impl State {
     fn append_age(&mut self, revision: u64, name: String, age: u8) -> Reply {
         self.data_bytes += 1;
         if let Some(list) = self.ages.get_mut(name.as_str()) {
-            let name_hash = hash::of_name(&name, list.created_revision());
+            let name_hash = hash::list_seed(&name, list.created_revision());
             let hash = hash::of_age(name_hash, list.len(), age);
             self.hash = self.hash.wrapping_add(hash);
             list.hash = list.hash.wrapping_add(hash);
-            self.dirty.mark_ages(&name, Some(list));
+            self.dirty.mark_age_list(&name, Some(list));
             list.push(age, revision);
             return Reply::Written { created: false };
         }
         self.data_bytes += name.len() as u64;
-        let hash = hash::of_age(hash::of_name(&name, revision), 0, age);
+        let hash = hash::of_age(hash::list_seed(&name, revision), 0, age);
         self.hash = self.hash.wrapping_add(hash);
-        self.dirty.mark_ages(&name, None);
+        self.dirty.mark_age_list(&name, None);
         self.ages
             .insert(name.into(), AgeList::new(age, revision, hash));
         Reply::Written { created: true }
     }
 
-    /// Removes up to `keys_max` expired keys: half of them the oldest, and half the newest, so that
-    /// a key does not wait for a backlog that expired before it.
+    /// Removes up to `keys_max` expired keys, half from each end of the expiry order, so that a backlog of old expired keys does not delay a key that has just expired.
     fn expire(&mut self, changes: &mut Changes, keys_max: u32) -> Reply {
         let oldest = self
             .expired_keys(self.clock_ms)
@@ -509,7 +506,7 @@ impl State {
                 value,
                 content_type,
             }
-            | Op::PutWith {
+            | Op::PutWithOptions {
                 key,
                 value,
                 content_type,
@@ -532,9 +529,9 @@ impl State {
                 metadata: value, ..
             }
             | Op::AcquireLock { value, .. }
-            | Op::CreateToken { data: value, .. } => signed(INTERNAL_ROW_BYTES + value.len()),
+            | Op::CreateToken { data: value, .. } => saturating_i64(INTERNAL_ROW_BYTES + value.len()),
             Op::AgeAppend { name, .. } if self.ages.contains_key(name.as_str()) => 1,
-            Op::AgeAppend { name, .. } => signed(name.len() + 1),
+            Op::AgeAppend { name, .. } => saturating_i64(name.len() + 1),
             Op::Txn(txn) => self.growth_of_txn(txn),
             Op::Delete { .. }
             | Op::DeleteIf { .. }
@@ -553,7 +550,7 @@ impl State {
     pub(crate) fn writes_value(&self, op: &Op) -> bool {
         match op {
             Op::Put { .. }
-            | Op::PutWith { .. }
+            | Op::PutWithOptions { .. }
             | Op::PutInSession { .. }
             | Op::OpenSession { .. }
             | Op::AcquireLock { .. }
@@ -579,7 +576,7 @@ impl State {
 
     pub(crate) fn growth_of_put(&self, key: &str, value_bytes: usize, content_type: &str) -> i64 {
         let old = self.keys.get(key).map_or(0, |old| record_bytes(key, old));
-        signed(key.len() + value_bytes + content_type.len())
+        saturating_i64(key.len() + value_bytes + content_type.len())
             - i64::try_from(old).unwrap_or(i64::MAX)
     }
 
@@ -618,14 +615,14 @@ impl State {
             .find(|precondition| !self.precondition_holds(precondition, current));
         match failed {
             None => Ok(()),
-            Some(Precondition::Held { .. }) => Err(Reply::SessionFailed(SessionError::NotHeld)),
+            Some(Precondition::LockHeld { .. }) => Err(Reply::SessionFailed(SessionError::NotHeld)),
             Some(_) => Err(Reply::PreconditionFailed { current }),
         }
     }
 
     /// Returns whether a precondition holds for a key or age list whose revision is `current`.
-    pub(super) fn precondition_holds(&self, expect: &Precondition, current: Option<u64>) -> bool {
-        expect.holds(current, |lock, token| {
+    pub(super) fn precondition_holds(&self, precondition: &Precondition, current: Option<u64>) -> bool {
+        precondition.holds(current, |lock, token| {
             self.holds_lock(lock, token) == Some(true)
         })
     }
@@ -636,7 +633,7 @@ fn record_bytes(key: &str, record: &Record) -> u64 {
     (key.len() + record.value().len() + record.content_type.len()) as u64
 }
 
-fn signed(bytes: usize) -> i64 {
+fn saturating_i64(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 

@@ -11,11 +11,11 @@ use crate::consensus::state_machine::apply_entry;
 use crate::state::tests::{age, apply, apply_at, put, state_after};
 use crate::types::raft::{Entry, LogId};
 
-fn plain(op: &Op) -> Command {
+fn plain_command(op: &Op) -> Command {
     Command::encode(op).unwrap()
 }
 
-fn idempotent(op: &Op, key: &str) -> Command {
+fn idempotent_command(op: &Op, key: &str) -> Command {
     Command::encode_idempotent(
         &Default::default(),
         op,
@@ -26,7 +26,7 @@ fn idempotent(op: &Op, key: &str) -> Command {
 }
 
 fn put_if(only_if: Vec<Precondition>) -> Op {
-    Op::PutWith {
+    Op::PutWithOptions {
         key: "k".into(),
         value: Bytes::from_static(b"new"),
         content_type: String::new(),
@@ -36,7 +36,7 @@ fn put_if(only_if: Vec<Precondition>) -> Op {
 }
 
 fn put_with_ttl(key: &str, ttl_ms: u64) -> Op {
-    Op::PutWith {
+    Op::PutWithOptions {
         key: key.into(),
         value: Bytes::from_static(b"v"),
         content_type: String::new(),
@@ -179,7 +179,7 @@ fn get(key: &str) -> TxnOp {
     TxnOp::Get { key: key.into() }
 }
 
-/// Otherwise, a series of transactions could exceed the data quota.
+/// If repeated puts were all counted, a series of transactions could exceed the data quota.
 #[test]
 fn growth_estimate_counts_only_last_put_of_key() {
     let state = state_after([put("large", &[0; 1000])]);
@@ -204,7 +204,7 @@ fn deletes_do_not_count_as_value_writes() {
     let absent = || {
         vec![Condition {
             key: "k".into(),
-            test: Predicate::Expect(Precondition::Absent),
+            predicate: Predicate::Precondition(Precondition::Absent),
         }]
     };
     let delete = || vec![TxnOp::Delete { key: "k".into() }, get("k")];
@@ -225,11 +225,11 @@ fn later_operations_see_earlier_ones() {
     let mut state = state_after([put("a", b"1"), put("gone", b"x")]);
     let value = Condition {
         key: "a".into(),
-        test: Predicate::Value("1".into()),
+        predicate: Predicate::Value("1".into()),
     };
     let absent = Condition {
         key: "n".into(),
-        test: Predicate::Expect(Precondition::Absent),
+        predicate: Predicate::Precondition(Precondition::Absent),
     };
     let then = vec![
         TxnOp::Delete { key: "gone".into() },
@@ -269,7 +269,7 @@ fn later_operations_see_earlier_ones() {
     // The condition on `n` no longer holds.
     let absent = Condition {
         key: "n".into(),
-        test: Predicate::Expect(Precondition::Absent),
+        predicate: Predicate::Precondition(Precondition::Absent),
     };
     let reply = apply(
         &mut state,
@@ -352,7 +352,7 @@ fn limits_transaction_read_size() {
     let reason = TxnError::ResultTooLarge {
         bytes_max: 16 << 10,
     };
-    let cached = apply_at(&mut state, 4, 0, idempotent(&reads(1), "key")).reply;
+    let cached = apply_at(&mut state, 4, 0, idempotent_command(&reads(1), "key")).reply;
     assert_eq!(
         cached,
         Reply::TxnFailed {
@@ -367,16 +367,16 @@ fn limits_transaction_read_size() {
 fn keys_expire_by_command_timestamp() {
     let mut state = State::default();
     let expire = |state: &mut State, index, clock_ms, keys_max| {
-        apply_at(state, index, clock_ms, plain(&Op::Expire { keys_max })).reply
+        apply_at(state, index, clock_ms, plain_command(&Op::Expire { keys_max })).reply
     };
     for (index, (key, ttl_ms)) in
         (1..).zip([("b", 100), ("a", 100), ("c", 300), ("d", 100), ("e", 100)])
     {
-        apply_at(&mut state, index, 1000, plain(&put_with_ttl(key, ttl_ms)));
+        apply_at(&mut state, index, 1000, plain_command(&put_with_ttl(key, ttl_ms)));
     }
     // A put without a TTL clears the TTL, an add preserves it, and a put with a TTL replaces it.
-    apply_at(&mut state, 6, 1000, plain(&put("d", b"for good")));
-    apply_at(&mut state, 7, 1000, plain(&put_with_ttl("e", 400)));
+    apply_at(&mut state, 6, 1000, plain_command(&put("d", b"for good")));
+    apply_at(&mut state, 7, 1000, plain_command(&put_with_ttl("e", 400)));
     assert_eq!(
         expire(&mut state, 8, 1100, 10),
         Reply::Expired { keys: 0 },
@@ -392,12 +392,12 @@ fn keys_expire_by_command_timestamp() {
     assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["d"]);
     assert!(state.expiries.is_empty());
 
-    apply_at(&mut state, 13, 10_000, plain(&put_with_ttl("n", 100)));
+    apply_at(&mut state, 13, 10_000, plain_command(&put_with_ttl("n", 100)));
     apply_at(
         &mut state,
         14,
         10_000,
-        plain(&Op::Delete { key: "n".into() }),
+        plain_command(&Op::Delete { key: "n".into() }),
     );
     let counter = TxnOp::Put {
         key: "n".into(),
@@ -410,7 +410,7 @@ fn keys_expire_by_command_timestamp() {
         &mut state,
         15,
         10_000,
-        plain(&txn(vec![], vec![counter, add("n", 1)], vec![])),
+        plain_command(&txn(vec![], vec![counter, add("n", 1)], vec![])),
     );
     assert_eq!(
         state.keys.get("n").unwrap().expires_at_ms,
@@ -423,11 +423,11 @@ fn keys_expire_by_command_timestamp() {
 fn idempotent_write_is_applied_once() {
     let mut state = State::default();
     let (first, other) = (age("n", 1), age("n", 2));
-    let applied = apply_at(&mut state, 1, 1000, idempotent(&first, "key"));
+    let applied = apply_at(&mut state, 1, 1000, idempotent_command(&first, "key"));
     assert_eq!(applied, Reply::Written { created: true }.into());
     // A retry returns the original response, even though the revision and `created` would now
     // differ.
-    let retried = apply_at(&mut state, 2, 1500, idempotent(&first, "key"));
+    let retried = apply_at(&mut state, 2, 1500, idempotent_command(&first, "key"));
     assert_eq!(
         retried,
         ApplyResult {
@@ -436,25 +436,25 @@ fn idempotent_write_is_applied_once() {
         }
     );
     assert_eq!(
-        apply_at(&mut state, 3, 1500, idempotent(&other, "key")),
+        apply_at(&mut state, 3, 1500, idempotent_command(&other, "key")),
         Reply::KeyReused.into()
     );
     assert_eq!(state.ages.get("n").unwrap().iter().collect::<Vec<_>>(), [1]);
     // A cached rejection is replayed, even though the write would now succeed.
-    let absent = put_if(vec![Precondition::Exists]);
+    let put_if_exists = put_if(vec![Precondition::Exists]);
     let rejected = Reply::PreconditionFailed { current: None };
     assert_eq!(
-        apply_at(&mut state, 4, 1500, idempotent(&absent, "refused")).reply,
+        apply_at(&mut state, 4, 1500, idempotent_command(&put_if_exists, "refused")).reply,
         rejected
     );
     apply(&mut state, 5, put("k", b""));
     assert_eq!(
-        apply_at(&mut state, 6, 1500, idempotent(&absent, "refused")).reply,
+        apply_at(&mut state, 6, 1500, idempotent_command(&put_if_exists, "refused")).reply,
         rejected
     );
     // The idempotency window has elapsed.
     assert_eq!(
-        apply_at(&mut state, 7, 2500, idempotent(&first, "key")).replay_of,
+        apply_at(&mut state, 7, 2500, idempotent_command(&first, "key")).replay_of,
         None
     );
     assert_eq!(state.ages.get("n").unwrap().len(), 2);
@@ -465,7 +465,7 @@ fn idempotent_write_is_applied_once() {
 #[test]
 fn responses_stay_cached_for_full_window() {
     let mut state = State::default();
-    let write = |number: u64| idempotent(&age("n", 1), &format!("key-{number}"));
+    let write = |number: u64| idempotent_command(&age("n", 1), &format!("key-{number}"));
     // All timestamps fall within the one-second window of the first write.
     for number in 1..=2000 {
         assert_eq!(
@@ -488,8 +488,8 @@ fn responses_stay_cached_for_full_window() {
     );
     let bytes = state.cached_responses.memory_bytes();
     assert!((2000 * 100..2000 * 120).contains(&bytes), "{bytes}");
-    apply_at(&mut state, 4001, 20_000, plain(&Op::Expire { keys_max: 1 }));
-    apply_at(&mut state, 4002, 20_000, plain(&Op::Expire { keys_max: 1 }));
+    apply_at(&mut state, 4001, 20_000, plain_command(&Op::Expire { keys_max: 1 }));
+    apply_at(&mut state, 4002, 20_000, plain_command(&Op::Expire { keys_max: 1 }));
     assert_eq!(
         (
             state.cached_responses.len(),
@@ -514,14 +514,14 @@ fn cached_responses_expire_in_insertion_order() {
             &mut state,
             index,
             1000 + index,
-            idempotent(&age("n", 1), key),
+            idempotent_command(&age("n", 1), key),
         );
     }
-    apply_at(&mut state, 5, 2001, idempotent(&age("n", 1), "e"));
+    apply_at(&mut state, 5, 2001, idempotent_command(&age("n", 1), "e"));
     assert_eq!(cached_keys(&state), ["a", "b", "d", "e"]);
-    apply_at(&mut state, 6, 2003, idempotent(&age("n", 1), "f"));
+    apply_at(&mut state, 6, 2003, idempotent_command(&age("n", 1), "f"));
     assert_eq!(cached_keys(&state), ["b", "e", "f"]);
-    apply_at(&mut state, 7, 5000, plain(&Op::Expire { keys_max: 1 }));
+    apply_at(&mut state, 7, 5000, plain_command(&Op::Expire { keys_max: 1 }));
     assert_eq!(cached_keys(&state), [""; 0]);
     for (index, delete) in (8..).zip([Op::AgeDelete { name: "n".into() }]) {
         apply(&mut state, index, delete);
@@ -537,17 +537,17 @@ fn oversized_idempotency_table_shrinks_gradually() {
             &mut state,
             index,
             1000,
-            idempotent(&age("n", 1), &format!("key-{index}")),
+            idempotent_command(&age("n", 1), &format!("key-{index}")),
         );
     }
-    apply_at(&mut state, 201, 2000, idempotent(&age("n", 1), "small"));
+    apply_at(&mut state, 201, 2000, idempotent_command(&age("n", 1), "small"));
     assert_eq!(state.cached_responses.len(), 201 - 64);
     for index in 202..205 {
         apply_at(
             &mut state,
             index,
             2000,
-            idempotent(&age("n", 1), &format!("small-{index}")),
+            idempotent_command(&age("n", 1), &format!("small-{index}")),
         );
     }
     assert_eq!(state.cached_responses.len(), 4);
@@ -590,22 +590,22 @@ fn records_each_key_change_once() {
         descriptions.collect::<Vec<String>>()
     };
     let none: [&str; 0] = [];
-    let all = |then: Vec<TxnOp>| plain(&txn(vec![], then, vec![]));
+    let txn_command = |then: Vec<TxnOp>| plain_command(&txn(vec![], then, vec![]));
     let delete = |key: &str| TxnOp::Delete { key: key.into() };
 
-    assert_eq!(changes_of(1, plain(&put("k", b"1"))), ["k: 1 new"]);
-    assert_eq!(changes_of(1, plain(&put("k", b"2"))), ["k: 2"]);
+    assert_eq!(changes_of(1, plain_command(&put("k", b"1"))), ["k: 1 new"]);
+    assert_eq!(changes_of(1, plain_command(&put("k", b"2"))), ["k: 2"]);
     assert_eq!(
-        changes_of(1, plain(&put_if(vec![Precondition::Absent]))),
+        changes_of(1, plain_command(&put_if(vec![Precondition::Absent]))),
         none
     );
     assert_eq!(
-        changes_of(1, plain(&put_if(vec![Precondition::Exists]))),
+        changes_of(1, plain_command(&put_if(vec![Precondition::Exists]))),
         ["k: new"]
     );
-    assert_eq!(changes_of(1, plain(&age("n", 3))), none);
+    assert_eq!(changes_of(1, plain_command(&age("n", 3))), none);
     assert_eq!(
-        changes_of(1, plain(&Op::Delete { key: "gone".into() })),
+        changes_of(1, plain_command(&Op::Delete { key: "gone".into() })),
         none
     );
     let ops = vec![
@@ -617,38 +617,38 @@ fn records_each_key_change_once() {
         add("c", 1),
     ];
     assert_eq!(
-        changes_of(1, all(ops)),
+        changes_of(1, txn_command(ops)),
         ["a: t new", "a: t", "a: Deleted", "c: 1 new", "c: 2"]
     );
     // The last operation is rejected, so the entire transaction is rolled back.
     assert_eq!(
-        changes_of(1, all(vec![txn_put("a", "t"), delete("c"), add("k", 1)])),
+        changes_of(1, txn_command(vec![txn_put("a", "t"), delete("c"), add("k", 1)])),
         none
     );
     // A retried write gets the cached response and is not applied again.
     assert_eq!(
-        changes_of(1, idempotent(&put("o", b"1"), "key")),
+        changes_of(1, idempotent_command(&put("o", b"1"), "key")),
         ["o: 1 new"]
     );
-    assert_eq!(changes_of(1, idempotent(&put("o", b"1"), "key")), none);
-    assert_eq!(changes_of(1, plain(&put_with_ttl("e2", 20))), ["e2: v new"]);
-    assert_eq!(changes_of(1, plain(&put_with_ttl("e1", 10))), ["e1: v new"]);
+    assert_eq!(changes_of(1, idempotent_command(&put("o", b"1"), "key")), none);
+    assert_eq!(changes_of(1, plain_command(&put_with_ttl("e2", 20))), ["e2: v new"]);
+    assert_eq!(changes_of(1, plain_command(&put_with_ttl("e1", 10))), ["e1: v new"]);
     // Keys are removed in order of expiry time.
     assert_eq!(
-        changes_of(100, plain(&Op::Expire { keys_max: 9 })),
+        changes_of(100, plain_command(&Op::Expire { keys_max: 9 })),
         ["e1: Expired", "e2: Expired"]
     );
     let prefix = |prefix: &str| Op::DeletePrefix {
         prefix: prefix.into(),
     };
-    assert_eq!(changes_of(100, plain(&put("c/1", b"1"))), ["c/1: 1 new"]);
+    assert_eq!(changes_of(100, plain_command(&put("c/1", b"1"))), ["c/1: 1 new"]);
     assert_eq!(
-        changes_of(100, plain(&prefix("c"))),
+        changes_of(100, plain_command(&prefix("c"))),
         ["c: Deleted", "c/1: Deleted"]
     );
-    assert_eq!(changes_of(100, plain(&prefix("c"))), none);
+    assert_eq!(changes_of(100, plain_command(&prefix("c"))), none);
     assert_eq!(
-        changes_of(100, plain(&Op::Delete { key: "k".into() })),
+        changes_of(100, plain_command(&Op::Delete { key: "k".into() })),
         ["k: Deleted"]
     );
 }
@@ -657,41 +657,41 @@ fn records_each_key_change_once() {
 fn tracks_next_expiry_time() {
     let mut state = State::default();
     assert_eq!(state.next_expiry_ms(), u64::MAX);
-    apply_at(&mut state, 1, 1000, plain(&put_with_ttl("later", 500)));
-    apply_at(&mut state, 2, 1000, plain(&put_with_ttl("sooner", 200)));
+    apply_at(&mut state, 1, 1000, plain_command(&put_with_ttl("later", 500)));
+    apply_at(&mut state, 2, 1000, plain_command(&put_with_ttl("sooner", 200)));
     // Includes the extra millisecond that prevents early expiry.
     assert_eq!(state.next_expiry_ms(), 1201);
-    apply_at(&mut state, 3, 1201, plain(&Op::Expire { keys_max: 10 }));
+    apply_at(&mut state, 3, 1201, plain_command(&Op::Expire { keys_max: 10 }));
     assert_eq!(state.next_expiry_ms(), 1501);
     apply_at(
         &mut state,
         4,
         1300,
-        plain(&Op::Delete {
+        plain_command(&Op::Delete {
             key: "later".into(),
         }),
     );
     assert_eq!(state.next_expiry_ms(), u64::MAX);
     // The response is cached for one second.
-    apply_at(&mut state, 5, 2000, idempotent(&put_if(vec![]), "key"));
+    apply_at(&mut state, 5, 2000, idempotent_command(&put_if(vec![]), "key"));
     assert_eq!(state.next_expiry_ms(), 3000 + RESPONSE_EXPIRY_GRACE_MS);
     apply_at(
         &mut state,
         6,
         3000 + RESPONSE_EXPIRY_GRACE_MS,
-        plain(&Op::Expire { keys_max: 10 }),
+        plain_command(&Op::Expire { keys_max: 10 }),
     );
     assert_eq!(state.next_expiry_ms(), u64::MAX);
 }
 
 #[test]
-fn a_backlog_of_expired_keys_does_not_delay_a_later_key() {
+fn expiry_backlog_does_not_delay_later_key() {
     let mut state = state_after(
         (0..100)
             .map(|number| put_with_ttl(&number.to_string(), 1))
             .chain([put_with_ttl("later", 500)]),
     );
-    apply_at(&mut state, 102, 2000, plain(&Op::Expire { keys_max: 10 }));
+    apply_at(&mut state, 102, 2000, plain_command(&Op::Expire { keys_max: 10 }));
     assert!(
         state.keys.len() == 91
             && !state.keys.contains_key("later")
@@ -700,7 +700,7 @@ fn a_backlog_of_expired_keys_does_not_delay_a_later_key() {
 }
 
 #[test]
-fn no_command_grows_the_data_beyond_the_quota() {
+fn commands_cannot_exceed_quota() {
     let state = state_after([
         put("n", b"9"),
         put("old", b"0123456789"),
@@ -754,7 +754,7 @@ fn no_command_grows_the_data_beyond_the_quota() {
         // The second quota was lowered below the size of the data.
         for quota in [state.data_bytes, 1] {
             let mut after = state.clone();
-            let reply = apply_at(&mut after, 4, 0, idempotent(&op, "key").with_quota(quota)).reply;
+            let reply = apply_at(&mut after, 4, 0, idempotent_command(&op, "key").with_quota(quota)).reply;
             assert_eq!(
                 reply != Reply::Rejected(Rejection::QuotaExceeded(quota)),
                 fits,

@@ -1,8 +1,6 @@
 //! API tokens, and the authorization of commands.
 //!
-//! The node that receives a request verifies the secret, the role and the key prefixes, none of
-//! which change during a token's life. Revocation, expiry and session ownership depend on the log
-//! position, so they are checked here, when the command is applied.
+//! The node that receives a request verifies the secret, the role and the key prefixes, all of which are immutable. Revocation, expiry and session ownership depend on the log position, so they are checked here, when the command is applied.
 
 use std::num::NonZeroU64;
 
@@ -24,11 +22,11 @@ const EXPIRED_RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 pub struct StoredToken<'a> {
     /// The public part of the token.
     pub id: &'a str,
-    /// The name of its principal.
+    /// The name of the principal that the token authenticates.
     pub name: &'a str,
     /// Expiry time, measured by [`State::clock_ms`].
     pub expires_at_ms: Option<u64>,
-    /// The data of [`Op::CreateToken`].
+    /// The opaque payload supplied in [`Op::CreateToken`].
     pub data: &'a [u8],
 }
 
@@ -68,7 +66,7 @@ impl State {
 
     /// Returns all tokens, including recently expired ones.
     pub fn tokens(&self) -> impl Iterator<Item = StoredToken<'_>> {
-        self.with_prefix(TOKEN_PREFIX)
+        self.scan_prefix(TOKEN_PREFIX)
             .map(|(key, record)| StoredToken::decode(&key[TOKEN_PREFIX.len()..], record))
     }
 
@@ -84,12 +82,12 @@ impl State {
         }
     }
 
-    /// Checks that `principal` is still valid and may use the sessions that `op` names.
+    /// Checks that `principal` is still valid and may use the sessions that `op` refers to.
     pub(super) fn authorize(&self, principal: &Principal, op: &Op) -> Result<(), Rejection> {
         if let Some(id) = &principal.token_id {
             self.check_token(id, self.clock_ms)?;
         }
-        let mut sessions = op.sessions().into_iter().filter_map(|id| self.session(id));
+        let mut sessions = op.session_ids().into_iter().filter_map(|id| self.session(id));
         match sessions.find(|session| !principal.may_use_session_of(session.owner)) {
             Some(session) => Err(Rejection::ForeignSession(session.id)),
             None => Ok(()),
@@ -126,7 +124,7 @@ impl State {
             data,
         };
         let retain_until_ms = expires_at_ms.map(|at_ms| at_ms.saturating_add(EXPIRED_RETENTION_MS));
-        let created = self.put_until(
+        let created = self.put_with_expiry(
             changes,
             token_key(id).into(),
             &row.encode(),

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use super::*;
 use crate::command::Command;
 use crate::command::op::{Txn, TxnOp};
-use crate::state::tests::{apply, apply_at, context_of, create_token, put, state_after};
+use crate::state::tests::{apply, apply_at, principal_context, create_token, put, state_after};
 
-const OPEN: Op = Op::OpenSession {
+const OPEN_SESSION: Op = Op::OpenSession {
     ttl_ms: 1000,
     metadata: Bytes::new(),
 };
@@ -17,12 +17,12 @@ fn apply_as(state: &mut State, name: &str, op: &Op) -> Reply {
         state,
         state.revision() + 1,
         0,
-        Command::encode_with(&context_of(name), op).unwrap(),
+        Command::encode_with_context(&principal_context(name), op).unwrap(),
     )
     .reply
 }
 
-fn with_tokens() -> State {
+fn state_with_tokens() -> State {
     state_after([
         create_token("a", 0),
         create_token("b", 0),
@@ -41,7 +41,7 @@ fn acquire(session: u64) -> Op {
 }
 
 /// Revokes the token `b` and lets `short` expire.
-fn invalidate(state: &mut State) {
+fn invalidate_tokens(state: &mut State) {
     apply_as(
         state,
         "a",
@@ -59,11 +59,11 @@ fn invalidate(state: &mut State) {
 
 #[test]
 fn invalid_token_cannot_write_or_replay() {
-    let mut state = with_tokens();
+    let mut state = state_with_tokens();
     let write = |state: &mut State, name| {
         let (key, window) = ("shared".parse().unwrap(), Duration::from_secs(60));
         let command =
-            Command::encode_idempotent(&context_of(name), &put(name, b""), &key, window).unwrap();
+            Command::encode_idempotent(&principal_context(name), &put(name, b""), &key, window).unwrap();
         apply_at(state, state.revision() + 1, 0, command).reply
     };
     for name in ["a", "b", "short"] {
@@ -73,7 +73,7 @@ fn invalid_token_cannot_write_or_replay() {
             "keys are scoped to principals"
         );
     }
-    invalidate(&mut state);
+    invalidate_tokens(&mut state);
     let hash = state.hash;
     for (name, rejection) in [
         ("b", Rejection::TokenRevoked),
@@ -90,8 +90,8 @@ fn invalid_token_cannot_write_or_replay() {
 
 #[test]
 fn restricted_principal_can_use_only_own_sessions() {
-    let mut state = with_tokens();
-    apply_as(&mut state, "a", &OPEN);
+    let mut state = state_with_tokens();
+    apply_as(&mut state, "a", &OPEN_SESSION);
     let session = state.revision();
     let attach = TxnOp::Put {
         key: "k".into(),
@@ -135,9 +135,9 @@ fn restricted_principal_can_use_only_own_sessions() {
 
 #[test]
 fn revocation_drops_lock_waiters_but_keeps_holders() {
-    let mut state = with_tokens();
+    let mut state = state_with_tokens();
     let sessions = ["b", "b", "short", "a"].map(|name| {
-        apply_as(&mut state, name, &OPEN);
+        apply_as(&mut state, name, &OPEN_SESSION);
         let session = state.revision();
         apply_as(&mut state, name, &acquire(session));
         session
@@ -148,7 +148,7 @@ fn revocation_drops_lock_waiters_but_keeps_holders() {
             .map(|entry| (entry.request.session, entry.granted))
             .collect()
     };
-    invalidate(&mut state);
+    invalidate_tokens(&mut state);
     assert_eq!(queue(&state)[0], (sessions[0], true));
     apply(
         &mut state,
@@ -162,16 +162,16 @@ fn revocation_drops_lock_waiters_but_keeps_holders() {
 }
 
 #[test]
-fn one_principal_cannot_open_all_sessions() {
-    let mut state = with_tokens();
+fn one_principal_cannot_exhaust_session_limit() {
+    let mut state = state_with_tokens();
     for (name, already_open, limit) in [("a", 74_999, 75_000), ("b", 24_999, 100_000)] {
         state.session_usage.add(name, already_open);
         assert_eq!(
-            apply_as(&mut state, name, &OPEN),
+            apply_as(&mut state, name, &OPEN_SESSION),
             Reply::Written { created: true }
         );
         assert_eq!(
-            apply_as(&mut state, name, &OPEN),
+            apply_as(&mut state, name, &OPEN_SESSION),
             Reply::Rejected(Rejection::TooManySessions(limit))
         );
     }
@@ -184,7 +184,7 @@ fn one_principal_cannot_open_all_sessions() {
         },
     );
     assert_eq!(
-        apply_as(&mut state, "a", &OPEN),
+        apply_as(&mut state, "a", &OPEN_SESSION),
         Reply::Written { created: true }
     );
 }

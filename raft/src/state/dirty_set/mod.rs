@@ -9,7 +9,7 @@
 //! **Invariants.**
 //! - Every difference between the state and the checkpoint at `since` is recorded, unless tracking
 //!   was abandoned.
-//! - If a name is recorded several times, the first record describes its checkpointed list.
+//! - If an age list is recorded several times, the first record describes its checkpointed state.
 //! - A dirty set is valid only on top of the checkpoint at `since`. On top of any other, the full
 //!   state is written.
 
@@ -20,9 +20,7 @@ use crate::state::idempotency_table::IdempotencyEntry;
 use crate::state::record::Record;
 use crate::types::raft::LogId;
 
-/// Maximum number of dirty records, at 32 bytes each. If the state has more entries than this, the
-/// limit is the number of entries, which `storage.data_bytes_max` limits in turn. Beyond that,
-/// writing the full state is no more expensive.
+/// Maximum number of dirty records, at 32 bytes each. For a state with more items than this, the limit is the number of items instead, which `storage.data_bytes_max` bounds. Above the limit, writing the full state is no more expensive than writing the changes.
 const DIRTY_RECORDS_MAX: usize = 1 << 20;
 
 /// The items that have changed but are not yet checkpointed.
@@ -58,31 +56,31 @@ impl Clone for DirtySet {
 
 impl DirtySet {
     /// Creates an empty set that tracks changes after the entry `since`.
-    pub(crate) fn since(since: Option<LogId>) -> Self {
+    pub(crate) fn tracking_since(since: Option<LogId>) -> Self {
         Self {
             since,
             ..Self::default()
         }
     }
 
-    /// Returns whether an item last written at `revision` needs no further record.
-    fn is_covered(&self, revision: u64) -> bool {
+    /// Returns whether an item last written at `revision` is already dirty, or tracking was abandoned.
+    fn can_skip_marking(&self, revision: u64) -> bool {
         self.abandoned || revision > self.since.map_or(0, |id| id.index)
     }
 
     /// Marks `key` as changed. `old` is its previous record.
     pub(crate) fn mark_key(&mut self, key: &SmolStr, old: Option<&Record>) {
         match old {
-            Some(old) if self.is_covered(old.revision) => {}
+            Some(old) if self.can_skip_marking(old.revision) => {}
             None if self.abandoned => {}
             _ => self.keys.push(key.clone()),
         }
     }
 
     /// Marks the age list of `name` as changed. `old` is its previous value.
-    pub(crate) fn mark_ages(&mut self, name: &str, old: Option<&AgeList>) {
+    pub(crate) fn mark_age_list(&mut self, name: &str, old: Option<&AgeList>) {
         match old {
-            Some(old) if self.is_covered(old.revision()) => {}
+            Some(old) if self.can_skip_marking(old.revision()) => {}
             None if self.abandoned => {}
             _ => {
                 let checkpointed = old.map(|old| CheckpointedList {
@@ -103,14 +101,14 @@ impl DirtySet {
 
     /// Records the removal of a cached response.
     pub(crate) fn mark_response_removed(&mut self, entry: &IdempotencyEntry) {
-        if !self.is_covered(entry.revision()) {
+        if !self.can_skip_marking(entry.revision()) {
             self.cached_responses.push(entry.clone());
         }
     }
 
-    /// Abandons tracking if the set has outgrown the limit for a state with `entries` entries.
-    pub(crate) fn enforce_limit(&mut self, entries: usize) {
-        if self.len() > DIRTY_RECORDS_MAX.max(entries) {
+    /// Abandons tracking if the set exceeds the limit for a state with `item_count` items.
+    pub(crate) fn enforce_limit(&mut self, item_count: usize) {
+        if self.len() > DIRTY_RECORDS_MAX.max(item_count) {
             *self = Self {
                 since: self.since,
                 abandoned: true,

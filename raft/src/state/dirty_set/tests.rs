@@ -11,7 +11,7 @@ use crate::command::op::Op;
 use crate::consensus::state_machine::apply_entry;
 use crate::state::contents::{State, View};
 use crate::state::event::Changes;
-use crate::state::tests::{age, apply, content, put, sample_state, state_after};
+use crate::state::tests::{age, apply, dump_state, put, sample_state, state_after};
 use crate::storage::checkpoint::Checkpoints;
 use crate::testing::seed::seed;
 use crate::types::raft::Entry;
@@ -74,7 +74,7 @@ fn checkpoint_captures_all_changes() {
         }
         let frozen = state.freeze();
         assert!(
-            frozen.has_changes_since(checkpoints.last().last_applied),
+            frozen.tracks_all_changes_since(checkpoints.last_position().last_applied),
             "round {round}"
         );
         checkpoints.write_blocking(frozen).unwrap();
@@ -83,7 +83,7 @@ fn checkpoint_captures_all_changes() {
         }
         drop(checkpoints);
         let (reopened, loaded) = open(dir.path());
-        assert_eq!(content(&loaded), content(&state), "round {round}");
+        assert_eq!(dump_state(&loaded), dump_state(&state), "round {round}");
         checkpoints = reopened;
         if round % 4 == 0 {
             state = State::from_checkpointed(&loaded);
@@ -127,26 +127,26 @@ fn writes_full_state_without_valid_dirty_set() {
     apply(&mut state, 9, put("b", b"2"));
     checkpoints.write_blocking(state.freeze()).unwrap();
     let (checkpoints, loaded) = reopen(checkpoints);
-    assert_eq!(content(&loaded), content(&state));
+    assert_eq!(dump_state(&loaded), dump_state(&state));
 
     apply(&mut state, 10, Op::Delete { key: "a".into() });
     state.dirty.abandoned = true;
     apply(&mut state, 11, put("c", b"3"));
     checkpoints.write_blocking(state.freeze()).unwrap();
     let (checkpoints, loaded) = reopen(checkpoints);
-    assert_eq!(content(&loaded), content(&state));
+    assert_eq!(dump_state(&loaded), dump_state(&state));
 
     // The next checkpoint is incremental again.
     apply(&mut state, 12, put("d", b"4"));
     let frozen = state.freeze();
-    assert!(frozen.has_changes_since(checkpoints.last().last_applied));
+    assert!(frozen.tracks_all_changes_since(checkpoints.last_position().last_applied));
     checkpoints.write_blocking(frozen).unwrap();
-    assert_eq!(content(&reopen(checkpoints).1), content(&state));
+    assert_eq!(dump_state(&reopen(checkpoints).1), dump_state(&state));
 }
 
 #[test]
 fn abandons_tracking_on_overflow() {
-    let mut dirty = DirtySet::since(None);
+    let mut dirty = DirtySet::tracking_since(None);
     for number in 0..=DIRTY_RECORDS_MAX {
         dirty.mark_key(&format!("{number}").into(), None);
         dirty.enforce_limit(0);
@@ -154,10 +154,10 @@ fn abandons_tracking_on_overflow() {
     }
     assert_eq!(dirty.len(), 0);
     dirty.mark_key(&"k".into(), None);
-    dirty.mark_ages("n", None);
+    dirty.mark_age_list("n", None);
     assert_eq!(dirty.len(), 0);
     // A larger state has a higher limit.
-    let mut dirty = DirtySet::since(None);
+    let mut dirty = DirtySet::tracking_since(None);
     (0..=DIRTY_RECORDS_MAX).for_each(|number| dirty.mark_key(&format!("{number}").into(), None));
     dirty.enforce_limit(2 * DIRTY_RECORDS_MAX);
     assert!(!dirty.abandoned);

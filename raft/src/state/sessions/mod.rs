@@ -11,8 +11,7 @@
 //! - A key can be attached only to an existing session, and is removed by the same entry that
 //!   removes the session.
 //!
-//! This module does not decide when sessions expire. The leader, not the cluster clock, determines
-//! that a client has gone silent ([`crate::store::sessions`]).
+//! This module does not decide when sessions expire. The leader tracks keepalives and expires sessions independently of the cluster clock ([`crate::store::sessions`]).
 
 use std::num::NonZeroU64;
 use std::ops::Bound;
@@ -90,8 +89,8 @@ fn decode_session(record: &Record) -> Session<'_> {
     }
 }
 
-/// Returns the owner if `key` holds a session.
-pub(super) fn owner_of<'a>(key: &str, record: &'a Record) -> Option<&'a str> {
+/// Returns the session's owner if `key` is the internal key of a session.
+pub(super) fn session_owner<'a>(key: &str, record: &'a Record) -> Option<&'a str> {
     key.starts_with(SESSION_PREFIX)
         .then(|| decode_session(record).owner)
 }
@@ -133,7 +132,7 @@ impl State {
             .expiries
             .range((session_expiry(session), SmolStr::from(start))..);
         range
-            .take_while(move |(at, _)| *at == session_expiry(session))
+            .take_while(move |(expiry, _)| *expiry == session_expiry(session))
             .map(|(_, key)| key)
     }
 
@@ -151,9 +150,9 @@ impl State {
             .get(&key)
             .is_none_or(|record| record.session() != Some(session))
         {
-            self.check_capacity(session)?;
+            self.check_session_capacity(session)?;
         }
-        Ok(self.put_until(
+        Ok(self.put_with_expiry(
             changes,
             key,
             value,
@@ -163,7 +162,7 @@ impl State {
     }
 
     /// Checks that one more key can be attached to a session.
-    pub(super) fn check_capacity(&self, session: u64) -> Result<(), SessionError> {
+    pub(super) fn check_session_capacity(&self, session: u64) -> Result<(), SessionError> {
         if !self.keys.contains_key(&session_key(session)) {
             return Err(SessionError::NoSession);
         }
@@ -192,7 +191,7 @@ impl State {
         }
         .encode();
         Reply::Written {
-            created: self.put_until(changes, session_key(changes.revision()), &value, "", None),
+            created: self.put_with_expiry(changes, session_key(changes.revision()), &value, "", None),
         }
     }
 
@@ -212,7 +211,7 @@ impl State {
         let existed = self.remove(changes, &session_key(session), change());
         let keys: Vec<SmolStr> = self.attached_keys(session).cloned().collect();
         for key in &keys {
-            self.remove_attached(changes, key, change());
+            self.remove_attached_key(changes, key, change());
         }
         debug_assert!(self.session(session).is_none());
         Reply::Deleted { existed }

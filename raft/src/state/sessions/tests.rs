@@ -5,7 +5,7 @@ use crate::command::op::{Condition, Op, Precondition, Predicate, Txn, TxnOp};
 use crate::state::event::KeyChange;
 use crate::state::tests::{apply, put};
 
-fn open(state: &mut State, index: u64) -> u64 {
+fn open_session(state: &mut State, index: u64) -> u64 {
     let metadata = Bytes::from_static(b"{}");
     assert_eq!(
         apply(
@@ -22,10 +22,10 @@ fn open(state: &mut State, index: u64) -> u64 {
 }
 
 /// Returns a state with sessions 1 to `last`.
-fn with_sessions(last: u64) -> State {
+fn state_with_sessions(last: u64) -> State {
     let mut state = State::default();
     for index in 1..=last {
-        open(&mut state, index);
+        open_session(&mut state, index);
     }
     state
 }
@@ -69,7 +69,7 @@ fn attached_keys_are_removed_with_session() {
         apply(&mut state, 1, attach("a", 1)),
         rejected(SessionError::NoSession)
     );
-    let (first, second) = (open(&mut state, 2), open(&mut state, 3));
+    let (first, second) = (open_session(&mut state, 2), open_session(&mut state, 3));
     for (index, key, session) in [
         (4, "a", first),
         (5, "b", first),
@@ -108,7 +108,7 @@ fn attached_keys_are_removed_with_session() {
     );
 
     let mut changes = Changes::default();
-    changes.begin(9);
+    changes.begin_revision(9);
     state.apply_op(&mut changes, expire_session(first), &Default::default());
     let removed: Vec<&str> = changes
         .list
@@ -150,7 +150,7 @@ fn attached_keys_are_removed_with_session() {
 #[test]
 fn limits_keys_per_session() {
     let mut state = State::default();
-    let session = open(&mut state, 1);
+    let session = open_session(&mut state, 1);
     for number in 0..SESSION_KEYS_MAX as u64 {
         assert_eq!(
             apply(&mut state, number + 2, attach(&number.to_string(), session)),
@@ -169,7 +169,7 @@ fn limits_keys_per_session() {
 #[test]
 fn grants_lock_in_fifo_order() {
     let mut state = State::default();
-    let sessions: Vec<u64> = (1..=4).map(|index| open(&mut state, index)).collect();
+    let sessions: Vec<u64> = (1..=4).map(|index| open_session(&mut state, index)).collect();
     let queued = |token, ahead| Reply::Lock {
         token,
         granted: ahead == 0,
@@ -232,7 +232,7 @@ fn grants_lock_in_fifo_order() {
 
 #[test]
 fn semaphore_allows_several_holders() {
-    let mut state = with_sessions(4);
+    let mut state = state_with_sessions(4);
     for session in 1..=3 {
         apply(&mut state, 10 + session, acquire("s", session, 2));
     }
@@ -267,7 +267,7 @@ fn semaphore_allows_several_holders() {
 #[test]
 fn holder_can_update_value() {
     let mut state = State::default();
-    let session = open(&mut state, 1);
+    let session = open_session(&mut state, 1);
     let announce = |value: &'static [u8]| Op::AcquireLock {
         lock: "leader".into(),
         session,
@@ -300,14 +300,14 @@ fn holder_can_update_value() {
 
 #[test]
 fn rejects_write_with_stale_fencing_token() {
-    let mut state = with_sessions(2);
+    let mut state = state_with_sessions(2);
     apply(&mut state, 3, acquire("l", 1, 1));
     apply(&mut state, 4, acquire("l", 2, 1));
-    let held = |token| Precondition::Held {
+    let held = |token| Precondition::LockHeld {
         lock: "l".into(),
         token,
     };
-    let fenced = |token| Op::PutWith {
+    let fenced = |token| Op::PutWithOptions {
         key: "k".into(),
         value: Bytes::new(),
         content_type: String::new(),
@@ -335,7 +335,7 @@ fn rejects_write_with_stale_fencing_token() {
     let txn = |token| {
         let conditions = vec![Condition {
             key: "l".into(),
-            test: Predicate::Expect(held(token)),
+            predicate: Predicate::Precondition(held(token)),
         }];
         Op::Txn(Txn {
             conditions,
@@ -349,14 +349,14 @@ fn rejects_write_with_stale_fencing_token() {
 
 #[test]
 fn locks_are_listed_by_name() {
-    let mut state = with_sessions(3);
+    let mut state = state_with_sessions(3);
     let names = ["a", "a/1", "a/2", "a\u{1}", "b"];
     for (index, (lock, session)) in (10..).zip(names.iter().flat_map(|lock| [(lock, 1), (lock, 2)]))
     {
         apply(&mut state, index, acquire(lock, session, 1));
     }
     let listed = |prefix: &str, after: Option<&str>| -> Vec<String> {
-        state.locks(prefix, after).map(str::to_owned).collect()
+        state.lock_names(prefix, after).map(str::to_owned).collect()
     };
     assert_eq!(listed("", None), ["a", "a\u{1}", "a/1", "a/2", "b"]);
     assert_eq!(listed("a/", None), ["a/1", "a/2"]);
@@ -368,7 +368,7 @@ fn locks_are_listed_by_name() {
 
 #[test]
 fn cancellation_never_releases_granted_lock() {
-    let mut state = with_sessions(2);
+    let mut state = state_with_sessions(2);
     apply(&mut state, 3, acquire("l", 1, 1));
     apply(&mut state, 4, acquire("l", 2, 1));
     apply(

@@ -50,7 +50,7 @@ pub(crate) fn apply_at(
 
 /// Returns the context of a restricted principal whose token has `name` as both its name and its
 /// ID.
-pub(crate) fn context_of(name: &str) -> WriteContext {
+pub(crate) fn principal_context(name: &str) -> WriteContext {
     let principal = Principal {
         name: name.into(),
         token_id: Some(name.into()),
@@ -62,7 +62,7 @@ pub(crate) fn context_of(name: &str) -> WriteContext {
     }
 }
 
-/// Creates the token of [`context_of`]. A `ttl_ms` of 0 never expires.
+/// Returns an operation that creates the token used by [`principal_context`]. If `ttl_ms` is 0, the token never expires.
 pub(crate) fn create_token(name: &str, ttl_ms: u64) -> Op {
     Op::CreateToken {
         id: name.into(),
@@ -112,10 +112,10 @@ pub(crate) fn sample_state() -> State {
 }
 
 /// Dumps `state` for comparison, one line per item. Values are represented by length and checksum.
-pub(crate) fn content(state: &State) -> Vec<String> {
+pub(crate) fn dump_state(state: &State) -> Vec<String> {
     let mut lines = vec![format!(
         "{:?} clock {} bytes {} hash {:x}",
-        state.meta(),
+        state.snapshot_meta(),
         state.clock_ms,
         state.data_bytes,
         state.hash
@@ -128,9 +128,9 @@ pub(crate) fn content(state: &State) -> Vec<String> {
             expires_at_ms,
             hash: _,
         } = &**record;
-        let (len, sum) = (record.value().len(), crc32fast::hash(record.value()));
+        let (len, checksum) = (record.value().len(), crc32fast::hash(record.value()));
         lines.push(format!(
-            "{key}: {len} bytes {sum:08x} {content_type} {revision} {created_revision} \
+            "{key}: {len} bytes {checksum:08x} {content_type} {revision} {created_revision} \
              {expires_at_ms:?}"
         ));
     }
@@ -293,11 +293,11 @@ fn full_txn() -> Txn {
     let (key, value) = ("a".to_owned(), Bytes::from_static(b"v"));
     let test = |test| Condition {
         key: "a".into(),
-        test,
+        predicate: test,
     };
     Txn {
         conditions: vec![
-            test(Predicate::Expect(Precondition::Exists)),
+            test(Predicate::Precondition(Precondition::Exists)),
             test(Predicate::Value(value.clone())),
         ],
         then: vec![
@@ -342,7 +342,7 @@ fn golden_bytes_on_disk() {
 
     let state = sample_state();
     let mut written: Vec<(String, Vec<u8>)> = Vec::new();
-    let mut line = |name: &str, bytes: Vec<u8>| written.push((name.to_owned(), bytes));
+    let mut add_case = |name: &str, bytes: Vec<u8>| written.push((name.to_owned(), bytes));
     let ops = [
         ("put", put("a/b", b"\0\xff")),
         ("delete", Op::Delete { key: "a".into() }),
@@ -350,7 +350,7 @@ fn golden_bytes_on_disk() {
         ("age delete", Op::AgeDelete { name: "n".into() }),
         (
             "put with",
-            Op::PutWith {
+            Op::PutWithOptions {
                 key: "a".into(),
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
@@ -382,7 +382,7 @@ fn golden_bytes_on_disk() {
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
                 session: 258,
-                only_if: vec![Precondition::Held {
+                only_if: vec![Precondition::LockHeld {
                     lock: "l".into(),
                     token: 258,
                 }],
@@ -449,12 +449,12 @@ fn golden_bytes_on_disk() {
             lock: "l".into(),
             token: 258,
         }],
-        ..context_of("t")
+        ..principal_context("t")
     };
     let idempotent =
         Command::encode_idempotent(&context, &put("a", b"v"), &key, Duration::from_millis(258))
             .unwrap();
-    line(
+    add_case(
         "command idempotent",
         idempotent.with_clock(258).bytes().to_vec(),
     );
@@ -463,13 +463,13 @@ fn golden_bytes_on_disk() {
         // list above.
         match op {
             Op::Put { .. } | Op::Delete { .. } | Op::AgeAppend { .. } | Op::AgeDelete { .. } => {}
-            Op::PutWith { .. } | Op::DeleteIf { .. } | Op::DeletePrefix { .. } => {}
+            Op::PutWithOptions { .. } | Op::DeleteIf { .. } | Op::DeletePrefix { .. } => {}
             Op::Txn(_) | Op::Expire { .. } | Op::AgeDeleteIf { .. } => {}
             Op::PutInSession { .. } | Op::OpenSession { .. } | Op::EndSession { .. } => {}
             Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
             Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
         }
-        line(
+        add_case(
             &format!("command {name}"),
             Command::encode(&op)
                 .unwrap()
@@ -480,11 +480,11 @@ fn golden_bytes_on_disk() {
     }
     let mut later = state.clone();
     later.membership = Arc::new(StoredMembership::new(state.last_applied, full_membership()));
-    line(
+    add_case(
         "membership",
         membership_codec::encode(later.membership.membership()).unwrap(),
     );
-    line(
+    add_case(
         "meta row",
         encode_v2("meta row", &MetaV2::from(&later)).unwrap(),
     );
@@ -495,18 +495,18 @@ fn golden_bytes_on_disk() {
         expires_at_ms: 3,
         reply,
     };
-    line(
+    add_case(
         "cached response row",
         encode_v2("cached response row", &CachedResponseV1::from(&response)).unwrap(),
     );
     let mut stream = Vec::new();
     let small = state_after([put("a", b"1"), age("n", 9)]);
     transfer::write(&small, &mut stream).unwrap();
-    line("snapshot", stream);
+    add_case("snapshot", stream);
     golden::check(golden::ON_DISK, "", &written);
-    let frozen = golden::expected_bytes(golden::ON_DISK, "snapshot").unwrap();
+    let golden_snapshot = golden::expected_bytes(golden::ON_DISK, "snapshot").unwrap();
     assert_eq!(
-        content(&transfer::read(&frozen[..], |_| NullSink).unwrap().0),
-        content(&small)
+        dump_state(&transfer::read(&golden_snapshot[..], |_| NullSink).unwrap().0),
+        dump_state(&small)
     );
 }

@@ -31,8 +31,8 @@ struct Value {
     bytes: Vec<u8>,
     content_type: String,
     revision: u64,
-    created: u64,
-    expires: Option<u64>,
+    created_revision: u64,
+    expires_at_ms: Option<u64>,
     /// The session that the key is attached to.
     session: Option<u64>,
 }
@@ -48,17 +48,17 @@ struct QueueEntry {
 
 #[derive(Debug, Clone)]
 struct CachedReply {
-    key: String,
+    idempotency_key: String,
     op: Op,
     revision: u64,
-    expires: u64,
+    expires_at_ms: u64,
     reply: Reply,
 }
 
 /// A naive reference implementation of the store.
 #[derive(Debug, Clone, Default)]
 struct Model {
-    clock: u64,
+    clock_ms: u64,
     keys: BTreeMap<String, Value>,
     ages: BTreeMap<String, Vec<u8>>,
     /// The revision of the last append to each list.
@@ -72,15 +72,15 @@ struct Model {
 }
 
 impl Model {
-    fn apply(&mut self, revision: u64, clock: u64, key: Option<&str>, op: &Op) -> ApplyResult {
-        self.clock = self.clock.max(clock);
-        let Some(key) = key else {
-            return self.op(revision, op, 4 << 20).into();
+    fn apply(&mut self, revision: u64, clock: u64, idempotency_key: Option<&str>, op: &Op) -> ApplyResult {
+        self.clock_ms = self.clock_ms.max(clock);
+        let Some(idempotency_key) = idempotency_key else {
+            return self.apply_op(revision, op, 4 << 20).into();
         };
         if let Some(cached) = self
             .cached_replies
             .iter()
-            .find(|cached| cached.key == key && cached.expires > self.clock)
+            .find(|cached| cached.idempotency_key == idempotency_key && cached.expires_at_ms > self.clock_ms)
         {
             return match cached.op == *op {
                 true => ApplyResult {
@@ -90,14 +90,14 @@ impl Model {
                 false => Reply::KeyReused.into(),
             };
         }
-        let reply = self.op(revision, op, 16 << 10);
-        self.cached_replies.retain(|entry| entry.key != key);
-        let expires = self.clock + WINDOW_MS;
+        let reply = self.apply_op(revision, op, 16 << 10);
+        self.cached_replies.retain(|entry| entry.idempotency_key != idempotency_key);
+        let expires = self.clock_ms + WINDOW_MS;
         self.cached_replies.push(CachedReply {
-            key: key.into(),
+            idempotency_key: idempotency_key.into(),
             op: op.clone(),
             revision,
-            expires,
+            expires_at_ms: expires,
             reply: reply.clone(),
         });
         self.evict_expired();
@@ -106,10 +106,10 @@ impl Model {
 
     fn evict_expired(&mut self) {
         self.cached_replies
-            .retain(|entry| entry.expires > self.clock);
+            .retain(|entry| entry.expires_at_ms > self.clock_ms);
     }
 
-    fn op(&mut self, revision: u64, op: &Op, bytes_max: u64) -> Reply {
+    fn apply_op(&mut self, revision: u64, op: &Op, bytes_max: u64) -> Reply {
         match op {
             Op::Put {
                 key,
@@ -118,7 +118,7 @@ impl Model {
             } => Reply::Written {
                 created: self.put(revision, key, value, content_type, None),
             },
-            Op::PutWith {
+            Op::PutWithOptions {
                 key,
                 value,
                 content_type,
@@ -172,15 +172,15 @@ impl Model {
                     existed: self.ages.remove(name).is_some(),
                 }
             }
-            Op::Txn(txn) => self.txn(revision, txn, bytes_max),
+            Op::Txn(txn) => self.apply_txn(revision, txn, bytes_max),
             Op::Expire { keys_max } => {
                 let mut expired: Vec<(u64, String)> = self
                     .keys
                     .iter()
                     .filter_map(|(key, v)| {
-                        v.expires
-                            .filter(|index| *index <= self.clock)
-                            .map(|index| (index, key.clone()))
+                        v.expires_at_ms
+                            .filter(|expires_at| *expires_at <= self.clock_ms)
+                            .map(|expires_at| (expires_at, key.clone()))
                     })
                     .collect();
                 expired.sort();
@@ -260,7 +260,7 @@ impl Model {
                     key: key.clone(),
                     by: *by,
                 }];
-                match self.txn(
+                match self.apply_txn(
                     revision,
                     &Txn {
                         then,
@@ -285,14 +285,14 @@ impl Model {
     fn failed_precondition(&self, only_if: &[Precondition], current: Option<u64>) -> Option<Reply> {
         only_if
             .iter()
-            .find(|precondition| !self.holds(precondition, current))
+            .find(|precondition| !self.precondition_holds(precondition, current))
             .map(|failed| match failed {
-                Precondition::Held { .. } => Reply::SessionFailed(SessionError::NotHeld),
+                Precondition::LockHeld { .. } => Reply::SessionFailed(SessionError::NotHeld),
                 _ => Reply::PreconditionFailed { current },
             })
     }
 
-    fn holds(&self, precondition: &Precondition, current: Option<u64>) -> bool {
+    fn precondition_holds(&self, precondition: &Precondition, current: Option<u64>) -> bool {
         match (precondition, current) {
             (Precondition::Exists, current) => current.is_some(),
             (Precondition::Absent, current) => current.is_none(),
@@ -302,7 +302,7 @@ impl Model {
             (Precondition::NotRevisions(revisions), Some(revision)) => {
                 !revisions.contains(&revision)
             }
-            (Precondition::Held { lock, token }, _) => {
+            (Precondition::LockHeld { lock, token }, _) => {
                 let queue = self.locks.get(lock).map_or(&[][..], Vec::as_slice);
                 let holders = queue
                     .iter()
@@ -367,30 +367,30 @@ impl Model {
         content_type: &str,
         ttl: Option<NonZeroU64>,
     ) -> bool {
-        let created = self.keys.get(key).map_or(revision, |v| v.created);
+        let created = self.keys.get(key).map_or(revision, |v| v.created_revision);
         let value = Value {
             bytes: value.to_vec(),
             content_type: content_type.to_owned(),
             revision,
-            created,
-            expires: ttl.map(|ttl| self.clock + ttl.get() + 1),
+            created_revision: created,
+            expires_at_ms: ttl.map(|ttl| self.clock_ms + ttl.get() + 1),
             session: None,
         };
         self.keys.insert(key.to_owned(), value).is_none()
     }
 
-    fn txn(&mut self, revision: u64, txn: &Txn, bytes_max: u64) -> Reply {
-        let succeeded = txn.conditions.iter().all(|Condition { key, test }| {
+    fn apply_txn(&mut self, revision: u64, txn: &Txn, bytes_max: u64) -> Reply {
+        let succeeded = txn.conditions.iter().all(|Condition { key, predicate: test }| {
             let value = self.keys.get(key);
             match test {
-                Predicate::Expect(precondition) => {
-                    self.holds(precondition, value.map(|v| v.revision))
+                Predicate::Precondition(precondition) => {
+                    self.precondition_holds(precondition, value.map(|v| v.revision))
                 }
                 Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
             }
         });
         let before = self.clone();
-        let mut read = 0;
+        let mut read_bytes = 0;
         let mut results = Vec::new();
         for (index, op) in (0..).zip(if succeeded { &txn.then } else { &txn.or_else }) {
             let result = match op {
@@ -422,8 +422,8 @@ impl Model {
                     value: v.bytes.clone().into(),
                     content_type: v.content_type.clone(),
                     revision: v.revision,
-                    created_revision: v.created,
-                    expires_in_ms: v.expires.map(|index| index.saturating_sub(self.clock)),
+                    created_revision: v.created_revision,
+                    expires_in_ms: v.expires_at_ms.map(|expires_at| expires_at.saturating_sub(self.clock_ms)),
                 })),
                 TxnOp::Add { key, by } => {
                     let old = self.keys.get(key).cloned();
@@ -446,8 +446,8 @@ impl Model {
                                 None,
                             );
                             let new = self.keys.get_mut(key).unwrap();
-                            (new.expires, new.session) =
-                                old.map_or((None, None), |v| (v.expires, v.session));
+                            (new.expires_at_ms, new.session) =
+                                old.map_or((None, None), |v| (v.expires_at_ms, v.session));
                             TxnResult::Added(sum)
                         }
                         Err(reason) => {
@@ -462,8 +462,8 @@ impl Model {
                 }
             };
             if let TxnResult::Get(Some(txn_value)) = &result {
-                read += txn_value.value.len() as u64;
-                if read > bytes_max {
+                read_bytes += txn_value.value.len() as u64;
+                if read_bytes > bytes_max {
                     *self = before;
                     let reason = TxnError::ResultTooLarge { bytes_max };
                     return Reply::TxnFailed {
@@ -488,8 +488,8 @@ impl Model {
                     bytes: r.value().to_vec(),
                     content_type: r.content_type.to_string(),
                     revision: r.revision,
-                    created: r.created_revision,
-                    expires: r.expires_at_ms(),
+                    created_revision: r.created_revision,
+                    expires_at_ms: r.expires_at_ms(),
                     session: r.session(),
                 };
                 (key.to_string(), value)
@@ -538,7 +538,7 @@ impl Model {
             });
             assert_eq!(&queue.collect::<Vec<_>>(), expected, "{lock}");
         }
-        assert_eq!(state.clock_ms, self.clock);
+        assert_eq!(state.clock_ms, self.clock_ms);
         let mut cached: Vec<(&str, u64)> = state
             .cached_responses
             .iter()
@@ -548,7 +548,7 @@ impl Model {
         let expected: Vec<(&str, u64)> = self
             .cached_replies
             .iter()
-            .map(|reply| (reply.key.as_str(), reply.revision))
+            .map(|reply| (reply.idempotency_key.as_str(), reply.revision))
             .collect();
         assert_eq!(cached, expected);
     }
@@ -573,7 +573,7 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
         } => {
             pick_session(session);
             for precondition in only_if {
-                if let Precondition::Held { lock, token } = precondition
+                if let Precondition::LockHeld { lock, token } = precondition
                     && let Some(entry) = model
                         .locks
                         .get(lock)
@@ -624,7 +624,7 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
 enum Step {
     Apply {
         op: Op,
-        key: Option<String>,
+        idempotency_key: Option<String>,
         clock_ms: i64,
     },
     Snapshot,
@@ -636,9 +636,9 @@ fn key() -> impl Strategy<Value = String> {
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
-    let some =
+    let small_values =
         ["", "1", "-7", "9223372036854775807", "x"].map(|text| Bytes::from_static(text.as_bytes()));
-    prop_oneof![8 => prop::sample::select(some.to_vec()), 1 => Just(Bytes::from(vec![b'y'; 5000]))]
+    prop_oneof![8 => prop::sample::select(small_values.to_vec()), 1 => Just(Bytes::from(vec![b'y'; 5000]))]
 }
 
 fn content_type() -> impl Strategy<Value = String> {
@@ -656,7 +656,7 @@ fn precondition() -> impl Strategy<Value = Precondition> {
         Just(Precondition::Absent),
         vec(1..40u64, 0..20).prop_map(Precondition::Revisions),
         vec(1..40u64, 0..20).prop_map(Precondition::NotRevisions),
-        (lock(), 1..40u64).prop_map(|(lock, token)| Precondition::Held { lock, token }),
+        (lock(), 1..40u64).prop_map(|(lock, token)| Precondition::LockHeld { lock, token }),
     ]
 }
 
@@ -688,10 +688,10 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
 
 fn condition() -> impl Strategy<Value = Condition> {
     let test = prop_oneof![
-        precondition().prop_map(Predicate::Expect),
+        precondition().prop_map(Predicate::Precondition),
         value().prop_map(Predicate::Value)
     ];
-    (key(), test).prop_map(|(key, test)| Condition { key, test })
+    (key(), test).prop_map(|(key, test)| Condition { key, predicate: test })
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -701,7 +701,7 @@ fn op() -> impl Strategy<Value = Op> {
             .prop_map(|(key, value, content_type)|
                 Op::Put { key: key.into(), value, content_type }),
         4 => (key(), value(), content_type(), ttl(), vec(precondition(), 0..2)).prop_map(
-            |(key, value, content_type, ttl_ms, only_if)| Op::PutWith {
+            |(key, value, content_type, ttl_ms, only_if)| Op::PutWithOptions {
                 key: key.into(), value, content_type, ttl_ms, only_if
             }
         ),
@@ -745,13 +745,13 @@ fn session_op() -> impl Strategy<Value = Op> {
 }
 
 fn apply_step() -> impl Strategy<Value = Step> {
-    let key = prop::option::weighted(
+    let idempotency_key = prop::option::weighted(
         0.4,
         prop::sample::select(vec!["k1", "k2", "k3", "k4", "k5"]),
     );
-    (op(), key, -200..500i64).prop_map(|(op, key, clock_ms)| Step::Apply {
+    (op(), idempotency_key, -200..500i64).prop_map(|(op, idempotency_key, clock_ms)| Step::Apply {
         op,
-        key: key.map(String::from),
+        idempotency_key: idempotency_key.map(String::from),
         clock_ms,
     })
 }
@@ -770,7 +770,7 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
         match step {
             Step::Apply {
                 op,
-                key,
+                idempotency_key: key,
                 clock_ms: clock_offset_ms,
             } => {
                 revision += 1;
@@ -809,7 +809,7 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                 let restored = transfer::read(&bytes[..], |_| crate::state::tests::NullSink)
                     .unwrap()
                     .0;
-                assert_eq!(content(&restored), content(&state));
+                assert_eq!(dump_state(&restored), dump_state(&state));
                 // The checkpoint is unchanged, so keep the dirty set.
                 state = State {
                     dirty: std::mem::take(&mut state.dirty),
@@ -817,9 +817,9 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                 };
             }
             Step::Checkpoint => {
-                let expected = content(&state);
+                let expected = dump_state(&state);
                 state = checkpoint(state);
-                assert_eq!(content(&state), expected);
+                assert_eq!(dump_state(&state), expected);
             }
         }
     }
@@ -864,13 +864,13 @@ proptest! {
                 unreachable!("every path restores the handle")
             };
             // There is nothing to write.
-            if state.last_applied == current.last().last_applied {
+            if state.last_applied == current.last_position().last_applied {
                 checkpoints = Some(current);
                 return state;
             }
             // Every checkpoint is incremental.
             let frozen = state.freeze();
-            assert!(frozen.has_changes_since(current.last().last_applied));
+            assert!(frozen.tracks_all_changes_since(current.last_position().last_applied));
             number += 1;
             current.write_blocking(frozen).unwrap();
             if number % 3 == 0 {

@@ -44,8 +44,8 @@ pub(crate) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
 /// `input`.
 pub(crate) fn check(input: impl Read) -> io::Result<()> {
     let mut reader = ItemReader::new(input, StreamKind::Backup)?;
-    reader.meta()?;
-    while reader.next()?.is_some() {}
+    reader.read_meta()?;
+    while reader.next_item()?.is_some() {}
     Ok(())
 }
 
@@ -55,9 +55,9 @@ pub(crate) fn check(input: impl Read) -> io::Result<()> {
 /// See [`check`].
 pub(crate) fn read(input: impl Read) -> io::Result<State> {
     let mut reader = ItemReader::new(input, StreamKind::Backup)?;
-    let meta = reader.meta()?;
+    let meta = reader.read_meta()?;
     let mut builder = StateBuilder::default();
-    while let Some(item) = reader.next()? {
+    while let Some(item) = reader.next_item()? {
         builder.add(item)?;
     }
     builder.finish(&meta)

@@ -1,8 +1,6 @@
 //! Backups: a copy of the entire store in one file.
 //!
-//! **Design.** A view of the state is frozen, which is free, and written item by item on a
-//! low-priority thread that is throttled to a 50 % duty cycle. A backup needs extra memory only for
-//! data that is overwritten in the meantime, and it blocks no request.
+//! **Design.** A backup takes a view of the state, which copies nothing, and writes it item by item on a low-priority thread that is throttled to a 50 % duty cycle. It needs extra memory only for data that is overwritten in the meantime, and it blocks no request.
 //!
 //! **Layout.** Two lines of text, so that `head -2` identifies the file, followed by the items of
 //! the state (see `contents`) and a checksum line.
@@ -66,7 +64,7 @@ pub struct BackupHeader {
     pub names: u64,
     /// Number of cached responses for idempotency keys.
     pub answers: u64,
-    /// Total size of keys, values, content types, names and ages, in bytes.
+    /// Total size of keys, values, content types and age lists, in bytes.
     pub data_bytes: u64,
     /// State hash in hexadecimal. It is the same on every node at this revision.
     pub state_hash: String,
@@ -183,7 +181,7 @@ impl Backup {
             file.sync_all()
         });
         written.map_err(io_error_for(temp_path))?;
-        BackupReader::open(temp_path)?.check()?;
+        BackupReader::open(temp_path)?.verify()?;
         let renamed = fs::rename(temp_path, path).and_then(|()| match path.parent() {
             Some(dir) if !dir.as_os_str().is_empty() => File::open(dir)?.sync_all(),
             _ => File::open(".")?.sync_all(),
@@ -230,7 +228,7 @@ impl<R: Read> BackupReader<R> {
     /// Reads the header from `input`. `source` identifies the backup in errors.
     ///
     /// # Errors
-    /// The input fails, is not a backup, or has a newer format.
+    /// Fails if the input cannot be read, is not a backup, or has a newer format.
     pub fn new(input: R, source: String) -> Result<Self, BackupError> {
         let mut input = ChecksumStream::new(BufReader::with_capacity(1 << 18, input));
         let first_line = input
@@ -263,13 +261,13 @@ impl<R: Read> BackupReader<R> {
     /// Verifies the rest of the backup, holding one item in memory at a time.
     ///
     /// # Errors
-    /// The input fails, or the backup is truncated or corrupt.
-    pub fn check(self) -> Result<(), BackupError> {
+    /// Fails if the input cannot be read, or if the backup is truncated or corrupt.
+    pub fn verify(self) -> Result<(), BackupError> {
         self.read_with(|input| contents::check(input))
     }
 
-    /// Returns the state, without members. Errors are those of [`BackupReader::check`].
-    pub(crate) fn read(self) -> Result<State, BackupError> {
+    /// Reads the state, which has an empty membership. Fails in the same cases as [`BackupReader::verify`].
+    pub(crate) fn read_state(self) -> Result<State, BackupError> {
         self.read_with(|input| contents::read(input))
     }
 
@@ -402,7 +400,7 @@ mod tests {
         fs::write(path, bytes).unwrap();
         let reader = BackupReader::open(path)?;
         let header = reader.header.clone();
-        Ok((reader.read()?, header))
+        Ok((reader.read_state()?, header))
     }
 
     #[test]
@@ -421,7 +419,7 @@ mod tests {
             state.cached_responses.len(),
             original.cached_responses.len()
         );
-        BackupReader::open(&path).unwrap().check().unwrap();
+        BackupReader::open(&path).unwrap().verify().unwrap();
     }
 
     #[test]
@@ -446,7 +444,7 @@ mod tests {
             );
             assert!(
                 BackupReader::open(&path)
-                    .and_then(BackupReader::check)
+                    .and_then(BackupReader::verify)
                     .is_err(),
                 "bit flip at {offset} was not detected by check"
             );

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::storage::checkpoint::files::{RemoveOnDrop, corrupt, missing};
+use crate::storage::checkpoint::files::{RemoveOnDrop, corrupt_file_error, missing_file_error};
 use crate::storage::checkpoint::manifest::FileV1;
 use crate::storage::disk::lock::retry_while_locked;
 use crate::storage::snapshot::frames;
@@ -36,9 +36,9 @@ const SEGMENT_BYTES: usize = 512 << 10;
 const LEAF_ROWS_MAX: usize = 17;
 const _: () = assert!(LEAF_ROWS_MAX * (ROW_BYTES + 32) < SEGMENT_BYTES / 8);
 /// Number of empty rows inserted ahead of the current one. This is more than two leaves hold.
-const PLACEHOLDERS: u64 = 40;
+const PLACEHOLDER_ROWS: u64 = 40;
 /// Number of rows between throttling points.
-const THROTTLE_ROWS: u64 = 16;
+const ROWS_PER_THROTTLE: u64 = 16;
 /// Number of rows between syncs. A single large sync at the end would delay syncs of the log, which
 /// shares the disk.
 const SYNC_ROWS: u64 = 1024;
@@ -84,7 +84,7 @@ impl<'a> BaseWriter<'a> {
     }
 
     /// Returns the number of bytes written so far.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn bytes_written(&self) -> u64 {
         self.items.get_ref().filled * ROW_BYTES as u64
     }
 
@@ -93,8 +93,8 @@ impl<'a> BaseWriter<'a> {
     pub(super) fn finish(self) -> io::Result<(RemoveOnDrop, Vec<FileV1>)> {
         let Self { items, directory } = self;
         items.finish()?.finish()?;
-        let mut reader = read(directory.path())?;
-        while reader.next()?.is_some() {}
+        let mut reader = open_unverified(directory.path())?;
+        while reader.next_item()?.is_some() {}
         drop(reader);
         drop(open_sled(directory.path())?);
         let files = sync_files(directory.path())?;
@@ -123,7 +123,7 @@ struct RowWriter<'a> {
 
 impl RowWriter<'_> {
     fn fill_row(&mut self) -> io::Result<()> {
-        while self.inserted <= self.filled + PLACEHOLDERS {
+        while self.inserted <= self.filled + PLACEHOLDER_ROWS {
             self.db
                 .insert(self.inserted.to_be_bytes(), sled::IVec::default())
                 .map_err(sled_error)?;
@@ -137,7 +137,7 @@ impl RowWriter<'_> {
         if self.filled.is_multiple_of(SYNC_ROWS) {
             File::open(&self.path)?.sync_data()?;
         }
-        if self.filled.is_multiple_of(THROTTLE_ROWS) {
+        if self.filled.is_multiple_of(ROWS_PER_THROTTLE) {
             self.throttle.pause();
         }
         Ok(())
@@ -221,11 +221,11 @@ pub(super) fn open(path: &Path, files: &[FileV1]) -> io::Result<ItemReader<RowRe
     for file in files {
         let path = path.join(&file.name);
         let (bytes, hash) = match hash_file(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing(&path)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing_file_error(&path)),
             other => other?,
         };
         if (bytes, hash) != (file.bytes, file.hash) {
-            return Err(corrupt(
+            return Err(corrupt_file_error(
                 &path,
                 "the size or checksum does not match the manifest",
             ));
@@ -239,10 +239,10 @@ pub(super) fn open(path: &Path, files: &[FileV1]) -> io::Result<ItemReader<RowRe
             fs::remove_file(entry.path())?;
         }
     }
-    read(path)
+    open_unverified(path)
 }
 
-fn read(path: &Path) -> io::Result<ItemReader<RowReader>> {
+fn open_unverified(path: &Path) -> io::Result<ItemReader<RowReader>> {
     let db = open_sled(path)?;
     let rows = RowReader {
         rows: db.iter(),
@@ -315,7 +315,7 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
     // that opens the first one.
     let opened = background::with_low_priority(|| retry_while_locked(open));
     opened.map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => corrupt(path, error),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => corrupt_file_error(path, error),
         kind => io::Error::new(kind, format!("{}: {error}", path.display())),
     })
 }

@@ -24,7 +24,7 @@ const BASE_BYTES_MAX: u64 = 64 << 20;
 pub(super) struct DirectoryAllocator<'a> {
     pub(super) dir: &'a Path,
     /// The next base number. Numbers are never reused.
-    pub(super) next: &'a AtomicU32,
+    pub(super) next_number: &'a AtomicU32,
 }
 
 /// Writes a sorted stream of items to a sequence of bases.
@@ -35,14 +35,14 @@ pub(super) struct BaseBuilder<'a> {
     base_bytes: u64,
     writer: Option<(u32, BaseWriter<'a>)>,
     /// Start of the range of the current base.
-    from: (ItemKindV1, String),
+    range_start: (ItemKindV1, String),
     /// The position of the last item.
-    last: (ItemKindV1, String),
+    last_position: (ItemKindV1, String),
     staged: StagedBases,
 }
 
 /// Returns the target size of a base for a state of `data_bytes`.
-pub(super) fn base_bytes(data_bytes: u64) -> u64 {
+pub(super) fn target_base_bytes(data_bytes: u64) -> u64 {
     (data_bytes / BASE_COUNT_MIN).clamp(BASE_BYTES_MIN, BASE_BYTES_MAX)
 }
 
@@ -55,15 +55,15 @@ impl<'a> BaseBuilder<'a> {
         data_bytes: u64,
     ) -> Self {
         let from = (from.0, from.1.to_owned());
-        let base_bytes = base_bytes(data_bytes);
+        let base_bytes = target_base_bytes(data_bytes);
         let (last, staged) = (from.clone(), StagedBases::default());
         Self {
             directories,
             throttle_control,
             base_bytes,
             writer: None,
-            from,
-            last,
+            range_start: from,
+            last_position: last,
             staged,
         }
     }
@@ -73,7 +73,7 @@ impl<'a> BaseBuilder<'a> {
     pub(super) fn is_full(&self) -> bool {
         self.writer
             .as_ref()
-            .is_some_and(|(_, writer)| writer.bytes() >= self.base_bytes)
+            .is_some_and(|(_, writer)| writer.bytes_written() >= self.base_bytes)
     }
 
     /// Finishes the last base and makes it durable.
@@ -92,7 +92,7 @@ impl<'a> BaseBuilder<'a> {
             }
             None => (0, Vec::new()),
         };
-        let from = std::mem::replace(&mut self.from, self.last.clone());
+        let from = std::mem::replace(&mut self.range_start, self.last_position.clone());
         self.staged.bases.push(BaseV1 {
             from,
             journal: 0,
@@ -105,7 +105,7 @@ impl<'a> BaseBuilder<'a> {
 
 impl ItemSink for BaseBuilder<'_> {
     fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
-        let last = (self.last.0, &*self.last.1);
+        let last = (self.last_position.0, &*self.last_position.1);
         let position = item.position().filter(|position| *position >= last);
         let position = position.ok_or_else(|| {
             io::Error::new(
@@ -115,9 +115,9 @@ impl ItemSink for BaseBuilder<'_> {
         })?;
         if position > last {
             let is_full = self.is_full();
-            self.last.0 = position.0;
-            self.last.1.clear();
-            self.last.1.push_str(position.1);
+            self.last_position.0 = position.0;
+            self.last_position.1.clear();
+            self.last_position.1.push_str(position.1);
             if is_full {
                 self.finish_base()?;
             }
@@ -125,7 +125,7 @@ impl ItemSink for BaseBuilder<'_> {
         let (_, writer) = match &mut self.writer {
             Some(writer) => writer,
             None => {
-                let number = self.directories.next.fetch_add(1, Ordering::Relaxed);
+                let number = self.directories.next_number.fetch_add(1, Ordering::Relaxed);
                 let path = base::path(self.directories.dir, number);
                 self.writer
                     .insert((number, BaseWriter::create(path, self.throttle_control)?))
@@ -162,7 +162,7 @@ impl StagedBases {
     }
 
     /// Returns the manifest entries of the bases, marked as including `journal`.
-    pub(super) fn bases(&self, journal: u64) -> Vec<BaseV1> {
+    pub(super) fn manifest_entries(&self, journal: u64) -> Vec<BaseV1> {
         self.bases
             .iter()
             .map(|base| BaseV1 {
@@ -173,7 +173,7 @@ impl StagedBases {
     }
 
     /// Keeps the directories, now that the manifest references them.
-    pub(super) fn keep(self) {
-        self.directories.into_iter().for_each(RemoveOnDrop::keep);
+    pub(super) fn persist(self) {
+        self.directories.into_iter().for_each(RemoveOnDrop::persist);
     }
 }

@@ -1,4 +1,4 @@
-//! Compaction: rewrites bases so that journals can be deleted.
+//! Compaction: writes new bases so that journals can be deleted.
 //!
 //! **Trigger.** The *lag* of a base is the size of the journals that it does not include.
 //! Compaction is due when the journals total more than half the size of the data, or when the
@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 use smol_str::SmolStr;
 
 use crate::state::contents::{State, View};
-use crate::storage::checkpoint::base_builder::{BaseBuilder, base_bytes};
+use crate::storage::checkpoint::base_builder::{BaseBuilder, target_base_bytes};
 use crate::storage::checkpoint::manifest::ManifestV2;
 use crate::storage::checkpoint::{Checkpoints, LiveFiles, is_out_of_space, lock};
 use crate::storage::snapshot::items;
@@ -46,7 +46,7 @@ const BATCH_ITEMS: usize = 512;
 pub(super) struct CompactionSource {
     /// A checkpoint's view, minus the items already compacted. Only the ranges whose bases are
     /// older than `journal` are complete.
-    remaining: State,
+    remaining_state: State,
     /// Data size of the complete view.
     data_bytes: u64,
     /// Journal number of that checkpoint.
@@ -58,7 +58,7 @@ impl CompactionSource {
         let remaining = Arc::unwrap_or_clone(view);
         Self {
             data_bytes: remaining.data_bytes,
-            remaining,
+            remaining_state: remaining,
             journal,
         }
     }
@@ -66,9 +66,9 @@ impl CompactionSource {
     fn remove_written(&mut self, written: &mut Vec<(ItemKindV1, SmolStr)>) {
         for (kind, name) in written.drain(..) {
             match kind {
-                ItemKindV1::Key => self.remaining.discard_key(&name),
-                ItemKindV1::Ages => self.remaining.remove_ages(&name),
-                ItemKindV1::CachedResponse => self.remaining.remove_cached_response(&name),
+                ItemKindV1::Key => self.remaining_state.discard_key(&name),
+                ItemKindV1::Ages => self.remaining_state.remove_age_list(&name),
+                ItemKindV1::CachedResponse => self.remaining_state.remove_cached_response(&name),
             }
         }
     }
@@ -87,12 +87,12 @@ impl LiveFiles {
         };
         let bases = &self.manifest.bases;
         let bytes: u128 = bases.iter().map(|base| u128::from(base.bytes())).sum();
-        let sum: u128 = bases
+        let weighted_lag: u128 = bases
             .iter()
             .map(|base| u128::from(base.bytes()) * lag(base.journal))
             .sum();
         let data_bytes = u128::from(data_bytes);
-        lag(0) > data_bytes / 2 || sum > data_bytes / 4 * bytes
+        lag(0) > data_bytes / 2 || weighted_lag > data_bytes / 4 * bytes
     }
 }
 
@@ -126,7 +126,7 @@ impl Checkpoints {
             let Some(source) = &mut newest else {
                 return Ok(());
             };
-            if !lock(&self.live)
+            if !lock(&self.live_files)
                 .as_ref()
                 .is_some_and(|live| self.needs_compaction(live))
             {
@@ -165,11 +165,11 @@ impl Checkpoints {
             ..
         } = *source;
         let (from, mut until) = {
-            let live = lock(&self.live);
+            let live = lock(&self.live_files);
             let Some(manifest) = live.as_ref().map(|live| &live.manifest) else {
                 return Ok(false);
             };
-            let Some(oldest) = manifest.oldest().filter(|base| base.journal < journal) else {
+            let Some(oldest) = manifest.oldest_base().filter(|base| base.journal < journal) else {
                 return Ok(false);
             };
             // Stop before any range already compacted from `source`, which no longer has those
@@ -180,14 +180,14 @@ impl Checkpoints {
         };
         let from = (from.0, &*from.1);
         // Fail early rather than take the remaining space from the log only to give up.
-        if self.free_bytes()? < 2 * base_bytes(data_bytes) {
+        if self.free_bytes()? < 2 * target_base_bytes(data_bytes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let mut builder =
             BaseBuilder::new(self.directories(), &self.throttle_control, from, data_bytes);
         let mut written = Vec::with_capacity(BATCH_ITEMS);
         loop {
-            for entry in items::entries(&source.remaining, from).take(BATCH_ITEMS) {
+            for entry in items::entries(&source.remaining_state, from).take(BATCH_ITEMS) {
                 let (kind, name) = entry.position();
                 if until
                     .as_ref()
@@ -212,7 +212,7 @@ impl Checkpoints {
         }
         let staged = builder.finish()?;
         let obsolete = {
-            let mut live = lock(&self.live);
+            let mut live = lock(&self.live_files);
             let Some(live) = live.as_mut() else {
                 return Ok(false);
             };
@@ -225,8 +225,8 @@ impl Checkpoints {
                 return Ok(false);
             }
             let mut bases = live.manifest.clone();
-            for base in staged.bases(journal) {
-                bases.replace(base, until.take());
+            for base in staged.manifest_entries(journal) {
+                bases.replace_range(base, until.take());
             }
             let next = ManifestV2 {
                 journal: live.newest_journal(),
@@ -235,7 +235,7 @@ impl Checkpoints {
             };
             self.replace_manifest(live, next)?
         };
-        staged.keep();
+        staged.persist();
         drop(obsolete);
         Ok(true)
     }

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-pub(crate) fn missing(path: &Path) -> io::Error {
-    corrupt(path, "the file is missing")
+pub(crate) fn missing_file_error(path: &Path) -> io::Error {
+    corrupt_file_error(path, "the file is missing")
 }
 
-pub(crate) fn corrupt(path: &Path, reason: impl std::fmt::Display) -> io::Error {
+pub(crate) fn corrupt_file_error(path: &Path, reason: impl std::fmt::Display) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         format!("{}: {reason}", path.display()),
@@ -42,7 +42,8 @@ impl RemoveOnDrop {
         self.0.as_deref().unwrap_or(Path::new(""))
     }
 
-    pub(crate) fn keep(mut self) {
+    /// Disarms the guard, so that the file or directory is not removed.
+    pub(crate) fn persist(mut self) {
         self.0 = None;
     }
 }

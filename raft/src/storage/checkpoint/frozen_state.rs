@@ -13,7 +13,7 @@ impl State {
     /// Returns a view for a checkpoint together with the current dirty set, and starts a new dirty
     /// set for the next checkpoint.
     pub(crate) fn freeze(&mut self) -> FrozenState {
-        let dirty = std::mem::replace(&mut self.dirty, DirtySet::since(self.last_applied));
+        let dirty = std::mem::replace(&mut self.dirty, DirtySet::tracking_since(self.last_applied));
         FrozenState::new(Arc::new(self.clone()), dirty)
     }
 }
@@ -32,7 +32,7 @@ impl FrozenState {
     }
 
     /// Returns whether the dirty set covers all changes since the checkpoint at `last`.
-    pub(crate) fn has_changes_since(&self, last: Option<LogId>) -> bool {
+    pub(crate) fn tracks_all_changes_since(&self, last: Option<LogId>) -> bool {
         !self.dirty.abandoned && self.dirty.since == last
     }
 
@@ -40,7 +40,7 @@ impl FrozenState {
     ///
     /// # Errors
     /// Propagates errors from `sink`.
-    pub(crate) fn write(&mut self, sink: &mut impl ItemSink) -> io::Result<()> {
+    pub(crate) fn write_changes(&mut self, sink: &mut impl ItemSink) -> io::Result<()> {
         let Self {
             view,
             dirty:

@@ -62,7 +62,7 @@ pub(super) fn write(
     };
     let mut writer = ItemWriter::new(chunks, StreamKind::Journal)?;
     writer.put(&ItemV1::meta(&frozen.view))?;
-    frozen.write(&mut writer)?;
+    frozen.write_changes(&mut writer)?;
     let mut chunks = writer.finish()?;
     chunks.flush()?;
     chunks.file.sync_all()?;

@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::{fs, io, thread};
 
 use crate::state::contents::State;
-use crate::storage::checkpoint::files::{missing, with_path};
+use crate::storage::checkpoint::files::{missing_file_error, with_path};
 use crate::storage::checkpoint::journal::Journal;
 use crate::storage::checkpoint::manifest::{BaseV1, ManifestV2};
 use crate::storage::checkpoint::{base, journal};
@@ -91,9 +91,9 @@ fn load_base(dir: &Path, base: &BaseV1, until: Option<&BaseV1>) -> io::Result<Re
         return Ok(range);
     }
     let mut reader = base::open(&base::path(dir, base.number), &base.files)?;
-    while let Some(item) = reader.next()? {
+    while let Some(item) = reader.next_item()? {
         let in_range = item.position().is_some_and(|position| {
-            position >= base.from() && until.is_none_or(|until| position < until.from())
+            position >= base.range_start() && until.is_none_or(|until| position < until.range_start())
         });
         if in_range {
             range.add(item)?;
@@ -110,8 +110,8 @@ fn replay_journal(
     builder: &mut StateBuilder,
 ) -> io::Result<MetaV2> {
     let mut reader = journal::open(dir, journal.number)?;
-    let meta = reader.meta()?;
-    while let Some(item) = reader.next()? {
+    let meta = reader.read_meta()?;
+    while let Some(item) = reader.next_item()? {
         let base = item
             .position()
             .and_then(|position| manifest.base_containing(position));
@@ -132,7 +132,7 @@ fn list_journals(dir: &Path, manifest: &ManifestV2) -> io::Result<Vec<Journal>> 
         let number = entry?.file_name().to_str().and_then(journal::parse_number);
         newest = newest.max(number.unwrap_or(0));
     }
-    let oldest = manifest.oldest().map_or(0, |base| base.journal);
+    let oldest = manifest.oldest_base().map_or(0, |base| base.journal);
     (oldest + 1..=newest)
         .map(|number| {
             let path = journal::path(dir, number);
@@ -141,7 +141,7 @@ fn list_journals(dir: &Path, manifest: &ManifestV2) -> io::Result<Vec<Journal>> 
                     number,
                     bytes: file.len(),
                 }),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing(&path)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing_file_error(&path)),
                 Err(error) => Err(error),
             }
         })

@@ -9,7 +9,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::storage::checkpoint::files::missing;
+use crate::storage::checkpoint::files::missing_file_error;
 use crate::storage::disk::marker;
 use crate::storage::snapshot::frames;
 use crate::storage::snapshot::items::{ItemKindV1, MetaV2, Position};
@@ -56,7 +56,7 @@ pub(super) struct FileV1 {
 }
 
 impl BaseV1 {
-    pub(super) fn from(&self) -> Position<'_> {
+    pub(super) fn range_start(&self) -> Position<'_> {
         (self.from.0, &self.from.1)
     }
 
@@ -75,7 +75,7 @@ impl ManifestV2 {
     pub(super) fn read(dir: &Path) -> io::Result<Self> {
         let path = path(dir);
         let bytes = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing(&path)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing_file_error(&path)),
             other => other?,
         };
         Self::parse(&bytes)
@@ -112,18 +112,18 @@ impl ManifestV2 {
 
     /// Returns the base whose range contains `position`.
     pub(super) fn base_containing(&self, position: Position<'_>) -> Option<&BaseV1> {
-        let next = self.bases.partition_point(|base| base.from() <= position);
+        let next = self.bases.partition_point(|base| base.range_start() <= position);
         self.bases.get(next.checked_sub(1)?)
     }
 
     /// Returns the base that includes the fewest journals, or the first such base in a tie.
-    pub(super) fn oldest(&self) -> Option<&BaseV1> {
+    pub(super) fn oldest_base(&self) -> Option<&BaseV1> {
         self.bases.iter().min_by_key(|base| base.journal)
     }
 
     /// Replaces the range from the start of `new` to `until` (or to the end, if `None`) with `new`.
     /// `new` must start where an existing base starts.
-    pub(super) fn replace(&mut self, new: BaseV1, until: Option<(ItemKindV1, String)>) {
+    pub(super) fn replace_range(&mut self, new: BaseV1, until: Option<(ItemKindV1, String)>) {
         let first = self.bases.partition_point(|base| base.from < new.from);
         let next = match &until {
             Some(until) => self.bases.partition_point(|base| base.from < *until),

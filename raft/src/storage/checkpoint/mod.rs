@@ -1,4 +1,4 @@
-//! Checkpoints, the on-disk state: write-once bases, plus journals of the changes since.
+//! Checkpoints, the on-disk state: write-once bases, plus journals of incremental changes.
 //!
 //! | Entry in `state/` | Contents |
 //! |---|---|
@@ -111,20 +111,20 @@ pub(crate) struct Checkpoints {
     dir: PathBuf,
     /// Position of the last durable checkpoint. Readable without waiting for a checkpoint in
     /// progress.
-    last: ArcSwap<CheckpointPosition>,
+    last_position: ArcSwap<CheckpointPosition>,
     /// Held for the entire time that a checkpoint is written.
     write_lock: Mutex<()>,
     /// Held during compaction.
     compaction_lock: Mutex<()>,
     /// Held only briefly, so that a snapshot can be installed while a checkpoint is written. `None`
     /// once closed.
-    live: Mutex<Option<LiveFiles>>,
+    live_files: Mutex<Option<LiveFiles>>,
     /// View and journal number of the last checkpoint, kept while compaction needs them.
     compaction_input: Mutex<Option<(View, u64)>>,
     /// Compaction error, which the next checkpoint reports.
     compaction_error: Mutex<Option<io::Error>>,
     throttle_control: ThrottleControl,
-    receiving: AtomicBool,
+    is_receiving: AtomicBool,
     /// Whether the last write failed because the disk was full.
     is_disk_full: AtomicBool,
     /// Whether free disk space is below the configured minimum; see [`Checkpoints::set_disk_low`].
@@ -230,10 +230,10 @@ impl Checkpoints {
         let next_base = remove_leftovers(dir, &manifest, &journals)?;
         let checkpoints = Self {
             dir: dir.to_owned(),
-            last: ArcSwap::from_pointee(CheckpointPosition::from(&state)),
+            last_position: ArcSwap::from_pointee(CheckpointPosition::from(&state)),
             write_lock: Mutex::default(),
             compaction_lock: Mutex::default(),
-            live: Mutex::new(Some(LiveFiles {
+            live_files: Mutex::new(Some(LiveFiles {
                 manifest,
                 journals,
                 meta: (&state).into(),
@@ -241,7 +241,7 @@ impl Checkpoints {
             compaction_input: Mutex::default(),
             compaction_error: Mutex::default(),
             throttle_control: ThrottleControl::default(),
-            receiving: AtomicBool::new(false),
+            is_receiving: AtomicBool::new(false),
             is_disk_full: AtomicBool::new(false),
             is_disk_low: AtomicBool::new(false),
             next_base: AtomicU32::new(next_base),
@@ -254,8 +254,8 @@ impl Checkpoints {
     }
 
     /// Returns the position of the last durable checkpoint. Never blocks.
-    pub(crate) fn last(&self) -> Arc<CheckpointPosition> {
-        self.last.load_full()
+    pub(crate) fn last_position(&self) -> Arc<CheckpointPosition> {
+        self.last_position.load_full()
     }
 
     /// Runs [`Checkpoints::write_blocking`] on a low-priority thread, then starts compaction if it
@@ -297,11 +297,11 @@ impl Checkpoints {
         let started = Instant::now();
         loop {
             drop(self.lock_live()?);
-            let last = self.last();
+            let last = self.last_position();
             if frozen.view.last_applied <= last.last_applied {
                 return Ok(last);
             }
-            let (written, bytes) = if frozen.has_changes_since(last.last_applied) {
+            let (written, bytes) = if frozen.tracks_all_changes_since(last.last_applied) {
                 let temp_file = RemoveOnDrop::new(journal::temp_path(&self.dir));
                 let written = self.write_journal(&mut frozen);
                 (
@@ -314,7 +314,7 @@ impl Checkpoints {
                      full checkpoint"
                 );
                 (
-                    self.replace(Arc::clone(&frozen.view)),
+                    self.write_full(Arc::clone(&frozen.view)),
                     frozen.view.data_bytes,
                 )
             };
@@ -337,21 +337,21 @@ impl Checkpoints {
         let bytes = journal::write(&self.dir, frozen, &self.throttle_control)?;
         let mut live = self.lock_live()?;
         let Some(live) = live.as_mut() else {
-            return Err(closed());
+            return Err(closed_error());
         };
-        if !frozen.has_changes_since(self.last().last_applied) {
+        if !frozen.tracks_all_changes_since(self.last_position().last_applied) {
             // A snapshot was installed in the meantime.
             return Ok(());
         }
         assert!(
-            frozen.view.last_applied > self.last().last_applied,
+            frozen.view.last_applied > self.last_position().last_applied,
             "a journal must advance the checkpoint"
         );
         let number = live.newest_journal() + 1;
         journal::commit(&self.dir, number)?;
         live.journals.push(Journal { number, bytes });
         live.meta = (&*frozen.view).into();
-        self.last
+        self.last_position
             .store(Arc::new(CheckpointPosition::from(&*frozen.view)));
         self.record_written();
         // Always drop the previous view, because it keeps overwritten values in memory.
@@ -378,7 +378,7 @@ impl Checkpoints {
 
     /// Returns whether a snapshot is being received, which will replace the on-disk state.
     pub(crate) fn is_receiving(&self) -> bool {
-        self.receiving.load(Ordering::Relaxed)
+        self.is_receiving.load(Ordering::Relaxed)
     }
 
     /// Reads a snapshot stream into bases that become live only with [`Checkpoints::install`].
@@ -388,7 +388,7 @@ impl Checkpoints {
     /// Returns `InvalidData`, naming the offset, if the stream is corrupt or incomplete. No files
     /// are left behind.
     pub(crate) fn receive(&self, input: impl Read) -> io::Result<ReceivedSnapshot> {
-        let _receiving = FlagGuard::set(&self.receiving);
+        let _receiving = FlagGuard::set(&self.is_receiving);
         // Installing the previous snapshot may have left throttling disabled.
         self.throttle_control.resume();
         let (state, builder) = transfer::read(input, |meta| {
@@ -418,7 +418,7 @@ impl Checkpoints {
     ///
     /// # Errors
     /// Returns any sled or file system error.
-    pub(crate) fn replace(&self, view: View) -> io::Result<()> {
+    pub(crate) fn write_full(&self, view: View) -> io::Result<()> {
         self.commit(
             StagedBases::from_state(self.directories(), &self.throttle_control, &view)?,
             &view,
@@ -428,7 +428,7 @@ impl Checkpoints {
     fn directories(&self) -> DirectoryAllocator<'_> {
         DirectoryAllocator {
             dir: &self.dir,
-            next: &self.next_base,
+            next_number: &self.next_base,
         }
     }
 
@@ -437,16 +437,16 @@ impl Checkpoints {
     fn commit(&self, staged: StagedBases, view: &State) -> io::Result<()> {
         let mut live = self.lock_live()?;
         let Some(live) = live.as_mut() else {
-            return Err(closed());
+            return Err(closed_error());
         };
-        if view.last_applied < self.last().last_applied {
+        if view.last_applied < self.last_position().last_applied {
             return Ok(());
         }
         // Use a number that no journal has: a journal being written now does not belong to these
         // bases.
         let journal = live.newest_journal() + 1;
         let meta = MetaV2::from(view);
-        let bases = staged.bases(journal);
+        let bases = staged.manifest_entries(journal);
         let old = self.replace_manifest(
             live,
             ManifestV2 {
@@ -456,10 +456,10 @@ impl Checkpoints {
             },
         )?;
         live.meta = meta;
-        staged.keep();
+        staged.persist();
         // Any write still in progress is obsolete, so let it finish quickly.
         self.throttle_control.suspend();
-        self.last.store(Arc::new(CheckpointPosition::from(view)));
+        self.last_position.store(Arc::new(CheckpointPosition::from(view)));
         self.record_written();
         let mut threads = lock(&self.cleanup_threads);
         threads.retain(|thread| !thread.is_finished());
@@ -493,7 +493,7 @@ impl Checkpoints {
         let mut obsolete: Vec<RemoveOnDrop> = bases
             .map(|base| RemoveOnDrop::new(base::path(&self.dir, base.number)))
             .collect();
-        let oldest = manifest.oldest().map_or(0, |base| base.journal);
+        let oldest = manifest.oldest_base().map_or(0, |base| base.journal);
         let first = live
             .journals
             .partition_point(|journal| journal.number <= oldest);
@@ -539,7 +539,7 @@ impl Checkpoints {
         let _write_guard = lock(&self.write_lock);
         let _compaction_guard = lock(&self.compaction_lock);
         *lock(&self.compaction_input) = None;
-        *lock(&self.live) = None;
+        *lock(&self.live_files) = None;
         let threads = std::mem::take(&mut *lock(&self.cleanup_threads));
         for thread in threads {
             if thread.join().is_err() {
@@ -561,11 +561,11 @@ impl Checkpoints {
 
     /// Locks the live files. Fails if the store is closed.
     fn lock_live(&self) -> io::Result<MutexGuard<'_, Option<LiveFiles>>> {
-        let live = lock(&self.live);
+        let live = lock(&self.live_files);
         if live.is_some() {
             Ok(live)
         } else {
-            Err(closed())
+            Err(closed_error())
         }
     }
 }
@@ -584,7 +584,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
     let directories = DirectoryAllocator {
         dir,
-        next: &AtomicU32::new(1),
+        next_number: &AtomicU32::new(1),
     };
     // Nothing else is running in this process yet, so do not throttle.
     let throttle_control = ThrottleControl::default();
@@ -593,10 +593,10 @@ pub(crate) fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
     ManifestV2 {
         journal: 0,
         meta: state.into(),
-        bases: staged.bases(0),
+        bases: staged.manifest_entries(0),
     }
     .write(dir)?;
-    staged.keep();
+    staged.persist();
     Ok(())
 }
 
@@ -629,7 +629,7 @@ fn is_out_of_space(error: &io::Error) -> bool {
     )
 }
 
-fn closed() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::other("the store is closed")
 }
 

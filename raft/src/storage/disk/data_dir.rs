@@ -56,15 +56,14 @@ pub struct Identity {
     /// [`crate::membership::bootstrap`].
     pub(crate) pending_members: Vec<u64>,
     /// Initial feature level of the cluster. See [`crate::membership`].
-    pub(crate) level: u16,
+    pub(crate) feature_level: u16,
 }
 
 /// The contents of `identity.json`, which is JSON so that it can be read without tools.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct IdentityFile {
-    /// Initial feature level of the cluster. A release that does not support it reports that and
-    /// refuses to start.
+    /// Initial feature level of the cluster. A release that does not support this level refuses to start.
     format: u16,
     cluster_id: String,
     node_id: u64,
@@ -107,7 +106,7 @@ pub enum DataDirError {
         "data_dir {path} belongs to node {found}, not to {configured}. Check the settings name \
          and data_dir"
     )]
-    OtherNode {
+    NameMismatch {
         /// Path of the directory.
         path: String,
         /// Node name stored in the directory.
@@ -131,7 +130,7 @@ pub enum DataDirError {
         "data_dir {path} has format {found}, but this version requires at least format \
          {LEVEL_OLDEST}; it was left untouched. {MIGRATION_ADVICE}"
     )]
-    Outdated {
+    FormatTooOld {
         /// Path of the directory.
         path: String,
         /// The format in its identity file.
@@ -142,7 +141,7 @@ pub enum DataDirError {
         "data_dir {path} already belongs to cluster {cluster_id:032x}. Start the node without \
          bootstrapping"
     )]
-    Bootstrapped {
+    AlreadyBootstrapped {
         /// Path of the directory.
         path: String,
         /// The cluster in its identity file.
@@ -173,7 +172,7 @@ pub enum DataDirError {
         "{path}: {reason}. The node cannot determine its identity. To recover, start it once with \
          --rejoin, which moves the existing data aside and joins the node as its own replacement"
     )]
-    Damaged {
+    IdentityCorrupt {
         /// Path of the file.
         path: String,
         /// Description of the problem.
@@ -185,7 +184,7 @@ pub enum DataDirError {
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
-    /// The locked `LOCK` file.
+    /// The locked `LOCK_FILE` file.
     lock: File,
 }
 
@@ -216,13 +215,13 @@ impl DataDir {
         if let Some(Identity { name: found, .. }) = &identity
             && found != name
         {
-            return Err(DataDirError::OtherNode {
+            return Err(DataDirError::NameMismatch {
                 path: path.display().to_string(),
                 found: found.clone(),
                 configured: name.to_owned(),
             });
         }
-        if identity.is_some() || path.join(LOCK).exists() {
+        if identity.is_some() || path.join(LOCK_FILE).exists() {
             return Ok(identity);
         }
         for entry in entries {
@@ -231,7 +230,7 @@ impl DataDir {
                 .file_name()
                 .to_string_lossy()
                 .into_owned();
-            if !is_system_entry(&name) && name != BOOTSTRAP {
+            if !is_system_entry(&name) && name != BOOTSTRAP_FILE {
                 return Err(DataDirError::NotEmpty {
                     path: path.display().to_string(),
                     found: name,
@@ -271,7 +270,7 @@ impl DataDir {
             let path = path.display().to_string();
             move |source| DataDirError::Io { path, source }
         };
-        let lock_path = path.join(LOCK);
+        let lock_path = path.join(LOCK_FILE);
         let lock = OpenOptions::new()
             .read(true)
             .write(true)
@@ -301,7 +300,7 @@ impl DataDir {
 
     /// Writes `identity`, durably and atomically.
     pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
-        let path = self.path.join(IDENTITY);
+        let path = self.path.join(IDENTITY_FILE);
         let json = identity.to_json();
         Ballast::new(&self.path)
             .retry_if_full(|| marker::write_atomically(&path, json.as_bytes()))
@@ -351,7 +350,7 @@ impl DataDir {
 pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
     let path_text = || path.display().to_string();
     if let Some(Identity { cluster_id, .. }) = read_identity(path)? {
-        return Err(DataDirError::Bootstrapped {
+        return Err(DataDirError::AlreadyBootstrapped {
             path: path_text(),
             cluster_id,
         });
@@ -361,7 +360,7 @@ pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .and_then(|()| File::create(path.join(BOOTSTRAP)).map(drop))
+        .and_then(|()| File::create(path.join(BOOTSTRAP_FILE)).map(drop))
         .map_err(|source| DataDirError::Io {
             path: path_text(),
             source,
@@ -377,7 +376,7 @@ pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
 pub async fn wait_for_data_dir(path: &Path, timeout: Duration) {
     // Without a lock file, the directory has never been used. `DataDir::open` reports any other
     // error.
-    let Ok(lock) = File::open(path.join(LOCK)) else {
+    let Ok(lock) = File::open(path.join(LOCK_FILE)) else {
         return;
     };
     let started = Instant::now();
@@ -398,23 +397,23 @@ pub async fn wait_for_data_dir(path: &Path, timeout: Duration) {
     }
 }
 
-pub(crate) const LOCK: &str = "LOCK";
+pub(crate) const LOCK_FILE: &str = "LOCK";
 /// Subdirectory that holds the Raft log.
-pub(crate) const LOG: &str = "log";
+pub(crate) const LOG_DIR: &str = "log";
 /// Subdirectory that holds the checkpoint.
-pub(crate) const STATE: &str = "state";
+pub(crate) const STATE_DIR: &str = "state";
 /// File that anchors the cluster clock to the wall clock.
-pub(crate) const CLOCK: &str = "clock";
+pub(crate) const CLOCK_FILE: &str = "clock";
 
 /// File that records why this node is out of service. See [`crate::storage::quarantine`].
-pub(crate) const QUARANTINE: &str = "quarantine";
+pub(crate) const QUARANTINE_FILE: &str = "quarantine";
 /// File that records a log regression, with the ID of the member that detected it.
-pub(crate) const LOG_REGRESSION: &str = "shortened";
-/// Marks a cluster that was bootstrapped by mistake; see [`crate::store::background::superseded`].
-pub(crate) const SUPERSEDED: &str = "superseded";
+pub(crate) const LOG_REGRESSION_FILE: &str = "shortened";
+/// Marks a cluster that was bootstrapped by mistake; see [`crate::store::background::wait_until_superseded`].
+pub(crate) const SUPERSEDED_FILE: &str = "superseded";
 /// An empty file that permits one bootstrap; see [`request_bootstrap`].
-pub(crate) const BOOTSTRAP: &str = "bootstrap";
-pub(crate) const IDENTITY: &str = "identity.json";
+pub(crate) const BOOTSTRAP_FILE: &str = "bootstrap";
+pub(crate) const IDENTITY_FILE: &str = "identity.json";
 
 /// Returns whether an entry with this name is created by the file system or desktop environment, as
 /// opposed to being user data.
@@ -460,18 +459,17 @@ impl Identity {
 
     /// Returns whether this node joined an existing cluster or is a reserved member of one.
     pub(crate) fn joined_after_bootstrap(&self) -> bool {
-        self.node_id >= ID_MIN
+        self.node_id >= ADDED_MEMBER_ID_MIN
     }
 
-    /// Returns whether this node created its cluster by a restore or recovery. A node that joined
-    /// knows other members.
+    /// Returns whether this node created its cluster by a restore or recovery. Unlike a node that joined, such a node is the only initial member.
     pub(crate) fn is_restored(&self) -> bool {
         self.joined_after_bootstrap() && self.initial_members.len() == 1
     }
 
     pub(crate) fn to_json(&self) -> String {
         let file = IdentityFile {
-            format: self.level,
+            format: self.feature_level,
             cluster_id: format!("{:032x}", self.cluster_id),
             node_id: self.node_id,
             name: self.name.clone(),
@@ -509,7 +507,7 @@ impl Identity {
             name: file.name,
             initial_members: file.initial_members.into_iter().map(member).collect(),
             pending_members: file.to_found,
-            level: file.format,
+            feature_level: file.format,
         })
     }
 }
@@ -543,18 +541,18 @@ pub fn stored_name(dir: &Path) -> Result<Option<String>, DataDirError> {
 }
 
 pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError> {
-    let path = dir.join(IDENTITY);
-    let damaged = |reason| DataDirError::Damaged {
+    let path = dir.join(IDENTITY_FILE);
+    let damaged = |reason| DataDirError::IdentityCorrupt {
         path: path.display().to_string(),
         reason,
     };
     match fs::read_to_string(&path) {
         Ok(json) => match Identity::from_json(&json).map_err(damaged)? {
-            // Distinct from damage, which `--rejoin` would move aside.
+            // Reported separately from corruption, because `--rejoin` would move corrupt data aside.
             Identity {
-                level: found @ ..LEVEL_OLDEST,
+                feature_level: found @ ..LEVEL_OLDEST,
                 ..
-            } => Err(DataDirError::Outdated {
+            } => Err(DataDirError::FormatTooOld {
                 path: dir.display().to_string(),
                 found,
             }),
@@ -572,7 +570,7 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError
 
 /// Lowest ID of a member added after bootstrap. The initial members are numbered by the sort order
 /// of their names.
-pub(crate) const ID_MIN: u64 = 101;
+pub(crate) const ADDED_MEMBER_ID_MIN: u64 = 101;
 
 #[cfg(test)]
 mod tests {
@@ -589,7 +587,7 @@ mod tests {
             name: "n1".into(),
             initial_members: vec![(1, Member::new("n1", "h:1"))],
             pending_members: vec![],
-            level: LEVEL_OLDEST,
+            feature_level: LEVEL_OLDEST,
         }
     }
 
@@ -615,7 +613,7 @@ mod tests {
         );
         assert_eq!(Identity::from_json(&json).unwrap(), identity());
         let newer = Identity {
-            level: LEVEL_LATEST + 1,
+            feature_level: LEVEL_LATEST + 1,
             ..identity()
         };
         assert!(
@@ -714,10 +712,10 @@ mod tests {
         ];
         for content in cases {
             let dir = TempDir::new().unwrap();
-            fs::write(dir.path().join(IDENTITY), content).unwrap();
+            fs::write(dir.path().join(IDENTITY_FILE), content).unwrap();
             let error = DataDir::open(dir.path(), "n1").unwrap_err().to_string();
             assert!(error.contains("cannot determine its identity"), "{error}");
-            assert_eq!(fs::read(dir.path().join(IDENTITY)).unwrap(), content);
+            assert_eq!(fs::read(dir.path().join(IDENTITY_FILE)).unwrap(), content);
         }
     }
 }

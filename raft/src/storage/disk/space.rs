@@ -24,7 +24,7 @@ use crate::threads::blocking::blocking;
 const BALLAST_BYTES: u64 = 16 << 20;
 
 /// Returns whether an error indicates that the disk or quota is full.
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_disk_full_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
@@ -66,7 +66,7 @@ impl Ballast {
         mut write: impl FnMut() -> io::Result<T>,
     ) -> io::Result<T> {
         match write() {
-            Err(error) if is_full(&error) && self.release()? => write(),
+            Err(error) if is_disk_full_error(&error) && self.release()? => write(),
             result => result,
         }
     }
@@ -140,7 +140,7 @@ impl DiskMonitor {
 
     /// Checks the free space periodically until the future is dropped. A hung disk blocks only this
     /// task.
-    pub(crate) async fn watch(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {

@@ -19,20 +19,20 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use crate::storage::disk::data_dir::{
-    CLOCK, DataDir, DataDirError, IDENTITY, LOG, LOG_REGRESSION, QUARANTINE, STATE, SUPERSEDED,
+    CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR, LOG_REGRESSION_FILE, QUARANTINE_FILE, STATE_DIR, SUPERSEDED_FILE,
     read_identity,
 };
 
-/// The files that make up a node. The identity is moved out first and moved in last.
+/// The files that hold a node's data. The identity file is moved out first and moved in last.
 const NODE_FILES: [&str; 8] = [
-    IDENTITY,
-    LOG,
+    IDENTITY_FILE,
+    LOG_DIR,
     "log-newest",
-    STATE,
-    CLOCK,
-    QUARANTINE,
-    LOG_REGRESSION,
-    SUPERSEDED,
+    STATE_DIR,
+    CLOCK_FILE,
+    QUARANTINE_FILE,
+    LOG_REGRESSION_FILE,
+    SUPERSEDED_FILE,
 ];
 pub(crate) const STAGING_DIR: &str = "new.part";
 const NEW_PREFIX: &str = "new-";
@@ -53,7 +53,7 @@ impl StagingDir {
     /// Fails on I/O errors.
     pub(crate) fn create(dir: Arc<DataDir>) -> io::Result<Self> {
         let path = dir.path().join(STAGING_DIR);
-        remove(&path)?;
+        remove_dir_if_exists(&path)?;
         fs::create_dir(&path)?;
         Ok(Self { dir, path })
     }
@@ -73,12 +73,12 @@ impl StagingDir {
         let time = humantime::format_rfc3339_seconds(SystemTime::now())
             .to_string()
             .replace(['-', ':'], "");
-        sync(&self.path)?;
+        sync_dir(&self.path)?;
         fs::rename(
             &self.path,
             self.dir.path().join(format!("{NEW_PREFIX}{time}")),
         )?;
-        sync(self.dir.path())?;
+        sync_dir(self.dir.path())?;
         complete_pending(self.dir.path())?;
         let aside = self.dir.path().join(format!("{ASIDE_PREFIX}{time}"));
         Ok(aside.exists().then_some(aside))
@@ -87,7 +87,7 @@ impl StagingDir {
 
 impl Drop for StagingDir {
     fn drop(&mut self) {
-        if let Err(error) = remove(&self.path) {
+        if let Err(error) = remove_dir_if_exists(&self.path) {
             // The next attempt removes it.
             tracing::warn!(
                 %error,
@@ -104,27 +104,26 @@ impl Drop for StagingDir {
 /// # Errors
 /// Returns [`DataDirError::IncompleteRestore`] if the directory contains only uncommitted staged
 /// data, because the node would otherwise start empty.
-pub(crate) fn finish_interrupted(dir: &Path) -> Result<(), DataDirError> {
+pub(crate) fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirError> {
     let io_error = |source| DataDirError::Io {
         path: dir.display().to_string(),
         source,
     };
-    let unfinished = dir.join(STAGING_DIR);
+    let staging_path = dir.join(STAGING_DIR);
     let pending = find_pending(dir).map_err(io_error)?.map(|(path, _)| path);
-    if pending.is_none() && !unfinished.exists() {
+    if pending.is_none() && !staging_path.exists() {
         return Ok(());
     }
-    // An outdated directory must stay untouched. Other errors may be the corruption that the
-    // replacement repairs.
+    // A directory in an outdated format must not be modified. Other errors are ignored, because they may be the corruption that the replacement repairs.
     for path in std::iter::once(dir).chain(pending.as_deref()) {
-        if let Err(outdated @ DataDirError::Outdated { .. }) = read_identity(path) {
+        if let Err(outdated @ DataDirError::FormatTooOld { .. }) = read_identity(path) {
             return Err(outdated);
         }
     }
     let _lock = DataDir::lock(dir)?;
     complete_pending(dir).map_err(io_error)?;
     match NODE_FILES.iter().any(|file| dir.join(file).exists()) {
-        true => remove(&unfinished).map_err(io_error),
+        true => remove_dir_if_exists(&staging_path).map_err(io_error),
         false => Err(DataDirError::IncompleteRestore {
             path: dir.display().to_string(),
         }),
@@ -163,11 +162,11 @@ fn complete_pending(dir: &Path) -> io::Result<()> {
             fs::rename(dir.join(file), aside.join(file))?;
         }
         if aside.exists() {
-            sync(&aside)?;
+            sync_dir(&aside)?;
         }
-        sync(dir)?;
+        sync_dir(dir)?;
         fs::rename(&new, &placing)?;
-        sync(dir)?;
+        sync_dir(dir)?;
     }
     for file in NODE_FILES
         .iter()
@@ -177,17 +176,17 @@ fn complete_pending(dir: &Path) -> io::Result<()> {
         fs::rename(placing.join(file), dir.join(file))?;
         // Sync after each rename, so that the identity appears only once all other files are in
         // place.
-        sync(dir)?;
+        sync_dir(dir)?;
     }
     fs::remove_dir_all(&placing)?;
-    sync(dir)
+    sync_dir(dir)
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-fn remove(dir: &Path) -> io::Result<()> {
+fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
@@ -200,13 +199,13 @@ mod tests {
 
     use super::*;
 
-    fn fill(dir: &Path, content: &str) {
+    fn write_node_files(dir: &Path, content: &str) {
         for file in NODE_FILES {
             fs::write(dir.join(file), content).unwrap();
         }
     }
 
-    fn content(dir: &Path) -> Vec<String> {
+    fn read_node_files(dir: &Path) -> Vec<String> {
         NODE_FILES
             .iter()
             .map(|file| fs::read_to_string(dir.join(file)).unwrap_or_default())
@@ -215,7 +214,7 @@ mod tests {
 
     /// Returns the expected contents after a replacement: the new files, and the old files that
     /// were moved aside.
-    fn all_new() -> (Vec<String>, Vec<String>) {
+    fn expected_after_replacement() -> (Vec<String>, Vec<String>) {
         (
             vec!["new".into(); NODE_FILES.len()],
             vec!["old".into(); NODE_FILES.len()],
@@ -225,19 +224,19 @@ mod tests {
     #[test]
     fn commit_replaces_data_and_keeps_old_copy() {
         let dir = TempDir::new().unwrap();
-        fill(dir.path(), "old");
+        write_node_files(dir.path(), "old");
         fs::write(dir.path().join("backup"), "not a part").unwrap();
         let lock = Arc::new(DataDir::lock(dir.path()).unwrap());
         drop(StagingDir::create(Arc::clone(&lock)).unwrap());
         assert_eq!(
-            content(dir.path()),
+            read_node_files(dir.path()),
             ["old"; NODE_FILES.len()],
             "an abandoned replacement changed the data"
         );
         let staging = StagingDir::create(lock).unwrap();
-        fill(staging.path(), "new");
+        write_node_files(staging.path(), "new");
         let aside = staging.commit().unwrap().unwrap();
-        assert_eq!((content(dir.path()), content(&aside)), all_new());
+        assert_eq!((read_node_files(dir.path()), read_node_files(&aside)), expected_after_replacement());
         let mut remaining: Vec<_> = fs::read_dir(dir.path())
             .unwrap()
             .map(|e| e.unwrap().file_name())
@@ -254,45 +253,44 @@ mod tests {
         );
     }
 
-    /// A crash after any rename is completed on restart. A crash before the commit point leaves the
-    /// old data.
+    /// A replacement that crashes after any rename is completed on restart. A crash before the commit point leaves the old data.
     #[test]
     fn crash_at_any_point_leaves_old_or_new_data() {
-        for done in 0..=2 * NODE_FILES.len() {
+        for renames_done in 0..=2 * NODE_FILES.len() {
             let dir = TempDir::new().unwrap();
             let (dir, aside) = (dir.path(), dir.path().join("aside-T"));
-            let new = if done < NODE_FILES.len() {
+            let new = if renames_done < NODE_FILES.len() {
                 dir.join("new-T")
             } else {
                 dir.join("placing-T")
             };
             fs::create_dir_all(&new).unwrap();
             fs::create_dir_all(&aside).unwrap();
-            fill(dir, "old");
-            fill(&new, "new");
-            for file in NODE_FILES.iter().take(done) {
+            write_node_files(dir, "old");
+            write_node_files(&new, "new");
+            for file in NODE_FILES.iter().take(renames_done) {
                 fs::rename(dir.join(file), aside.join(file)).unwrap();
             }
             for file in NODE_FILES
                 .iter()
                 .rev()
-                .take(done.saturating_sub(NODE_FILES.len()))
+                .take(renames_done.saturating_sub(NODE_FILES.len()))
             {
                 fs::rename(new.join(file), dir.join(file)).unwrap();
             }
-            finish_interrupted(dir).unwrap();
-            assert_eq!((content(dir), content(&aside)), all_new());
+            recover_interrupted_replacement(dir).unwrap();
+            assert_eq!((read_node_files(dir), read_node_files(&aside)), expected_after_replacement());
             assert!(!new.exists() && find_pending(dir).unwrap().is_none());
         }
 
         let dir = TempDir::new().unwrap();
-        let unfinished = dir.path().join(STAGING_DIR);
-        fs::create_dir(&unfinished).unwrap();
-        let error = finish_interrupted(dir.path()).unwrap_err().to_string();
+        let staging_path = dir.path().join(STAGING_DIR);
+        fs::create_dir(&staging_path).unwrap();
+        let error = recover_interrupted_replacement(dir.path()).unwrap_err().to_string();
         assert!(error.contains("was not completed"), "{error}");
-        fill(dir.path(), "old");
-        finish_interrupted(dir.path()).unwrap();
-        assert!(!unfinished.exists() && content(dir.path()) == ["old"; NODE_FILES.len()]);
-        finish_interrupted(&dir.path().join("nowhere")).unwrap();
+        write_node_files(dir.path(), "old");
+        recover_interrupted_replacement(dir.path()).unwrap();
+        assert!(!staging_path.exists() && read_node_files(dir.path()) == ["old"; NODE_FILES.len()]);
+        recover_interrupted_replacement(&dir.path().join("nowhere")).unwrap();
     }
 }

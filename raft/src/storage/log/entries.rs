@@ -8,7 +8,7 @@ use crate::storage::log::records::Record;
 use crate::storage::log::segment::Segment;
 use crate::storage::log::{frame, records};
 use crate::types::id_codec::LogIdV1;
-use crate::types::payload_codec::payload_bytes;
+use crate::types::payload_codec::payload_size_bytes;
 use crate::types::raft::Entry;
 
 /// A position in the log files. Positions are ordered by write order.
@@ -33,7 +33,7 @@ struct Slot {
 
 impl Slot {
     fn end(self) -> u64 {
-        frame::end_of(u64::from(self.offset), u64::from(self.len))
+        frame::end_offset(u64::from(self.offset), u64::from(self.len))
     }
 
     fn position(self) -> Position {
@@ -50,30 +50,29 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of entries for which a lookup preallocates memory.
 const PREALLOCATED_ENTRIES_MAX: usize = 512;
 
-/// The unpurged log entries, with contiguous indexes. The most recent ones are cached in memory:
-/// all that have not been written to a file yet, and as many earlier ones as fit in `memory_bytes`.
+/// The unpurged log entries, with contiguous indexes. The most recent entries are cached in memory: all that have not been written to a file yet, and as many earlier ones as fit in `cache_bytes_max`.
 #[derive(Debug)]
 pub(super) struct EntryIndex {
     /// Index of the first slot.
-    first: u64,
+    first_index: u64,
     slots: VecDeque<Slot>,
     /// Cached entries, which correspond to the last slots.
-    recent: VecDeque<Entry>,
-    recent_bytes: u64,
-    memory_bytes: u64,
+    cache: VecDeque<Entry>,
+    cache_bytes: u64,
+    cache_bytes_max: u64,
     /// Position up to which the log has been written to files.
-    written: Position,
+    written_end: Position,
 }
 
 impl EntryIndex {
-    pub(super) fn new(memory_bytes: u64) -> Self {
+    pub(super) fn new(cache_bytes_max: u64) -> Self {
         Self {
-            first: 0,
+            first_index: 0,
             slots: VecDeque::new(),
-            recent: VecDeque::new(),
-            recent_bytes: 0,
-            memory_bytes,
-            written: Position {
+            cache: VecDeque::new(),
+            cache_bytes: 0,
+            cache_bytes_max,
+            written_end: Position {
                 segment: 0,
                 offset: 0,
             },
@@ -81,26 +80,26 @@ impl EntryIndex {
     }
 
     /// Returns the index of the first entry or, if there is none, of the next one.
-    pub(super) fn first(&self) -> u64 {
-        self.first
+    pub(super) fn first_index(&self) -> u64 {
+        self.first_index
     }
 
     /// Returns the index that follows the last entry.
-    pub(super) fn next(&self) -> u64 {
-        self.first + self.slots.len() as u64
+    pub(super) fn next_index(&self) -> u64 {
+        self.first_index + self.slots.len() as u64
     }
 
-    pub(super) fn last(&self) -> Option<LogIdV1> {
+    pub(super) fn last_log_id(&self) -> Option<LogIdV1> {
         self.slots.back().map(|slot| LogIdV1 {
             term: slot.term,
-            index: self.next() - 1,
+            index: self.next_index() - 1,
         })
     }
 
     /// Removes all entries. The next entry will have the index `first`.
     pub(super) fn reset(&mut self, first: u64) {
-        self.truncate(self.first);
-        self.first = first;
+        self.truncate(self.first_index);
+        self.first_index = first;
     }
 
     /// Appends an entry whose record starts at `position` and is `len` bytes long, excluding sector
@@ -110,14 +109,14 @@ impl EntryIndex {
     /// Returns `InvalidInput` if its index does not follow the last one. The very first entry may
     /// have any index, because openraft's test suite starts at 1.
     pub(super) fn push(&mut self, entry: Entry, position: Position, len: u32) -> io::Result<()> {
-        if self.next() == 0 {
-            self.first = entry.log_id.index;
+        if self.next_index() == 0 {
+            self.first_index = entry.log_id.index;
         }
-        if entry.log_id.index != self.next() {
+        if entry.log_id.index != self.next_index() {
             let reason = format!(
                 "cannot append entry {}: the next index is {}",
                 entry.log_id.index,
-                self.next()
+                self.next_index()
             );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
@@ -129,8 +128,8 @@ impl EntryIndex {
             offset,
             len,
         });
-        self.recent_bytes += payload_bytes(&entry.payload);
-        self.recent.push_back(entry);
+        self.cache_bytes += payload_size_bytes(&entry.payload);
+        self.cache.push_back(entry);
         self.evict_over_budget();
         self.check_invariants();
         Ok(())
@@ -138,109 +137,109 @@ impl EntryIndex {
 
     /// Removes the entry at `index` and all later entries.
     pub(super) fn truncate(&mut self, index: u64) {
-        let keep = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        self.slots.truncate(keep);
+        let retained_count = usize::try_from(index.saturating_sub(self.first_index)).unwrap_or(usize::MAX);
+        self.slots.truncate(retained_count);
         while self
-            .recent
+            .cache
             .back()
             .is_some_and(|entry| entry.log_id.index >= index)
         {
             self.evict_one(VecDeque::pop_back);
         }
-        self.first = self.first.min(index);
-        debug_assert!(self.next() <= index, "truncation left entries behind");
+        self.first_index = self.first_index.min(index);
+        debug_assert!(self.next_index() <= index, "truncation left entries behind");
         self.check_invariants();
     }
 
     /// Removes the entries up to and including `index`.
     pub(super) fn purge(&mut self, index: u64) {
-        let purged = usize::try_from((index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
+        let purged = usize::try_from((index + 1).saturating_sub(self.first_index)).unwrap_or(usize::MAX);
         self.slots.drain(..purged.min(self.slots.len()));
         while self
-            .recent
+            .cache
             .front()
             .is_some_and(|entry| entry.log_id.index <= index)
         {
             self.evict_one(VecDeque::pop_front);
         }
-        self.first = self.first.max(index + 1);
+        self.first_index = self.first_index.max(index + 1);
         self.check_invariants();
         // Release the excess capacity (24 bytes per entry) left by a burst or a long catch-up.
         if self.slots.capacity() > 4 * self.slots.len().max(1024) {
             self.slots.shrink_to(2 * self.slots.len());
         }
-        if self.recent.capacity() > 4 * self.recent.len().max(1024) {
-            self.recent.shrink_to(2 * self.recent.len());
+        if self.cache.capacity() > 4 * self.cache.len().max(1024) {
+            self.cache.shrink_to(2 * self.cache.len());
         }
     }
 
     /// Records that the log has been written to files up to `end`.
     pub(super) fn set_written(&mut self, end: Position) {
-        self.written = end;
+        self.written_end = end;
         self.evict_over_budget();
     }
 
     fn evict_over_budget(&mut self) {
-        while self.recent_bytes > self.memory_bytes {
-            let oldest = self.slots.len() - self.recent.len();
+        while self.cache_bytes > self.cache_bytes_max {
+            let oldest = self.slots.len() - self.cache.len();
             match self.slots.get(oldest) {
-                Some(slot) if slot.position() < self.written => self.evict_one(VecDeque::pop_front),
+                Some(slot) if slot.position() < self.written_end => self.evict_one(VecDeque::pop_front),
                 _ => return,
             }
         }
     }
 
     fn evict_one(&mut self, pop: impl FnOnce(&mut VecDeque<Entry>) -> Option<Entry>) {
-        if let Some(entry) = pop(&mut self.recent) {
-            self.recent_bytes -= payload_bytes(&entry.payload);
+        if let Some(entry) = pop(&mut self.cache) {
+            self.cache_bytes -= payload_size_bytes(&entry.payload);
         }
     }
 
     /// Checks that the cached entries are a suffix of the log.
     fn check_invariants(&self) {
-        debug_assert!(self.recent.len() <= self.slots.len());
-        debug_assert!(!self.recent.is_empty() || self.recent_bytes == 0);
-        if let (Some(oldest), Some(newest)) = (self.recent.front(), self.recent.back()) {
-            debug_assert_eq!(oldest.log_id.index, self.next() - self.recent.len() as u64);
-            debug_assert_eq!(newest.log_id.index, self.next() - 1);
+        debug_assert!(self.cache.len() <= self.slots.len());
+        debug_assert!(!self.cache.is_empty() || self.cache_bytes == 0);
+        if let (Some(oldest), Some(newest)) = (self.cache.front(), self.cache.back()) {
+            debug_assert_eq!(oldest.log_id.index, self.next_index() - self.cache.len() as u64);
+            debug_assert_eq!(newest.log_id.index, self.next_index() - 1);
         }
     }
 
     /// Looks up the existing entries with `from <= index < to`, up to a total of `bytes_max` but at
     /// least one.
-    pub(super) fn find(
+    pub(super) fn lookup(
         &self,
         from: u64,
         to: u64,
         bytes_max: u64,
         segments: &VecDeque<Segment>,
     ) -> EntryLookup {
-        let from = from.max(self.first);
-        let to = to.min(self.next());
-        let recent = self.next() - self.recent.len() as u64;
+        let from = from.max(self.first_index);
+        let to = to.min(self.next_index());
+        let first_cached_index = self.next_index() - self.cache.len() as u64;
         let cached_count =
-            usize::try_from(to.saturating_sub(from.max(recent))).unwrap_or(usize::MAX);
+            usize::try_from(to.saturating_sub(from.max(first_cached_index))).unwrap_or(usize::MAX);
         let mut found = EntryLookup {
             on_disk: Vec::new(),
-            recent: Vec::with_capacity(cached_count.min(PREALLOCATED_ENTRIES_MAX)),
+            cached: Vec::with_capacity(cached_count.min(PREALLOCATED_ENTRIES_MAX)),
         };
-        let (mut bytes, mut any) = (0, false);
+        let (mut bytes, mut has_entry) = (0, false);
         let mut exceeds_limit = |entry_bytes: u64| {
             bytes += entry_bytes;
-            std::mem::replace(&mut any, true) && bytes > bytes_max
+            std::mem::replace(&mut has_entry, true) && bytes > bytes_max
         };
         for index in from..to {
-            let slot_index = usize::try_from(index - self.first).unwrap_or(usize::MAX);
-            if index >= recent {
-                let slot_index = slot_index - (self.slots.len() - self.recent.len());
-                let Some(entry) = self.recent.get(slot_index) else {
+            let slot_index = usize::try_from(index - self.first_index).unwrap_or(usize::MAX);
+            if index >= first_cached_index {
+                let slot_index = slot_index - (self.slots.len() - self.cache.len());
+                let Some(entry) = self.cache.get(slot_index) else {
                     break;
                 };
-                if exceeds_limit(payload_bytes(&entry.payload)) {
+                if exceeds_limit(payload_size_bytes(&entry.payload)) {
                     break;
                 }
                 assert_eq!(entry.log_id.index, index, "the entry cache is misaligned");
-                found.recent.push(entry.clone());
+                found.cached.push(entry.clone());
             } else {
                 let Some(slot) = self.slots.get(slot_index) else {
                     break;
@@ -257,33 +256,33 @@ impl EntryIndex {
 
 /// The result of a lookup: entries that must be read from disk, followed by cached entries.
 pub(super) struct EntryLookup {
-    on_disk: Vec<Run>,
-    recent: Vec<Entry>,
+    on_disk: Vec<ReadBatch>,
+    cached: Vec<Entry>,
 }
 
 /// Consecutive entries in one segment that are fetched with a single read.
-struct Run {
-    file: Option<Segment>,
-    first: u64,
+struct ReadBatch {
+    segment: Option<Segment>,
+    first_index: u64,
     slots: Vec<Slot>,
 }
 
 impl EntryLookup {
     fn add_on_disk(&mut self, index: u64, slot: Slot, segments: &VecDeque<Segment>) {
-        if let Some(run) = self.on_disk.last_mut()
-            && let Some(first) = run.slots.first()
+        if let Some(batch) = self.on_disk.last_mut()
+            && let Some(first) = batch.slots.first()
             && first.segment == slot.segment
             && slot.end() - u64::from(first.offset) <= READ_BYTES_MAX
         {
-            run.slots.push(slot);
+            batch.slots.push(slot);
         } else {
             let file = segments
                 .iter()
                 .find(|segment| segment.number == slot.segment)
                 .cloned();
-            self.on_disk.push(Run {
-                file,
-                first: index,
+            self.on_disk.push(ReadBatch {
+                segment: file,
+                first_index: index,
                 slots: vec![slot],
             });
         }
@@ -297,36 +296,36 @@ impl EntryLookup {
     /// offset.
     pub(super) fn read(self) -> io::Result<Vec<Entry>> {
         if self.on_disk.is_empty() {
-            return Ok(self.recent);
+            return Ok(self.cached);
         }
         let mut entries = Vec::new();
-        for run in self.on_disk {
-            run.read(&mut entries)?;
+        for batch in self.on_disk {
+            batch.read(&mut entries)?;
         }
-        entries.extend(self.recent);
+        entries.extend(self.cached);
         Ok(entries)
     }
 }
 
-impl Run {
+impl ReadBatch {
     fn read(self, entries: &mut Vec<Entry>) -> io::Result<()> {
         let (Some(first), Some(last)) = (self.slots.first(), self.slots.last()) else {
             return Ok(());
         };
-        let Some(file) = &self.file else {
+        let Some(segment) = &self.segment else {
             let reason = format!(
                 "log: entry {} is in segment {}, which no longer exists",
-                self.first, first.segment
+                self.first_index, first.segment
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         };
         let start = u64::from(first.offset);
         let mut bytes = vec![0; usize::try_from(last.end() - start).map_err(io::Error::other)?];
-        file.file
+        segment.file
             .read_exact_at(&mut bytes, start)
-            .map_err(|error| file.annotate_error(start, &error))?;
+            .map_err(|error| segment.annotate_error(start, &error))?;
         let mut record = Vec::new();
-        for (slot, index) in self.slots.iter().zip(self.first..) {
+        for (slot, index) in self.slots.iter().zip(self.first_index..) {
             let offset = u64::from(slot.offset);
             let buffer_index = |at: u64| usize::try_from(at - start).unwrap_or(usize::MAX);
             record.clear();
@@ -335,10 +334,10 @@ impl Run {
                 &bytes[buffer_index(offset)..buffer_index(slot.end())],
                 &mut record,
             )
-            .map_err(|at| file.corruption_error(at, "invalid sector tag"))?;
-            match records::read(&record).map_err(|error| file.annotate_error(offset, &error))? {
+            .map_err(|at| segment.corruption_error(at, "invalid sector tag"))?;
+            match records::read(&record).map_err(|error| segment.annotate_error(offset, &error))? {
                 (Record::Entry(entry), _) if entry.log_id.index == index => entries.push(entry),
-                _ => return Err(file.corruption_error(offset, &format!("expected entry {index}"))),
+                _ => return Err(segment.corruption_error(offset, &format!("expected entry {index}"))),
             }
         }
         Ok(())

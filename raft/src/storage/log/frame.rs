@@ -1,5 +1,4 @@
-//! The on-disk layout of log records: frames whose sectors are tagged to show that they were
-//! written.
+//! The on-disk layout of log records. Records are grouped into frames, and each sector of a frame is tagged to show that it was written.
 //!
 //! A *frame* is the unit of one write and one fdatasync. At most one frame is in flight to the
 //! disk, so a crash can leave only the last frame incomplete. A disk writes 512-byte sectors
@@ -37,7 +36,7 @@ pub(super) const TAG: u8 = 0xa7;
 const ALIGN_BYTES: u64 = 16;
 
 /// Returns the first offset at or after `offset` at which a frame may start.
-pub(super) fn aligned(offset: u64) -> u64 {
+pub(super) fn align_up(offset: u64) -> u64 {
     offset.next_multiple_of(ALIGN_BYTES)
 }
 
@@ -48,7 +47,7 @@ fn sector_remaining(offset: u64) -> u64 {
 
 /// Returns the end offset of `len` bytes of record data that start at `offset`, accounting for
 /// sector tags.
-pub(super) fn end_of(offset: u64, len: u64) -> u64 {
+pub(super) fn end_offset(offset: u64, len: u64) -> u64 {
     let skip_tag = |offset: u64| {
         if offset.is_multiple_of(SECTOR_BYTES) {
             offset + 1
@@ -179,7 +178,7 @@ impl Frame {
     }
 
     /// Appends part of a record, inserting sector tags as needed.
-    pub(super) fn put(&mut self, mut data: &[u8]) {
+    pub(super) fn append(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
             let end = self.end();
             if end.is_multiple_of(SECTOR_BYTES) {
@@ -189,9 +188,9 @@ impl Frame {
             let len = data
                 .len()
                 .min(usize::try_from(sector_remaining(end)).unwrap_or(usize::MAX));
-            let (now, later) = data.split_at(len);
-            self.bytes.extend_from_slice(now);
-            data = later;
+            let (chunk, rest) = data.split_at(len);
+            self.bytes.extend_from_slice(chunk);
+            data = rest;
         }
     }
 
@@ -241,10 +240,10 @@ mod tests {
             extent_bytes: 4096,
         }
         .encode(1);
-        for at in 0..HEADER_BYTES * 8 {
+        for bit in 0..HEADER_BYTES * 8 {
             let mut bytes = good;
-            bytes[at / 8] ^= 1 << (at % 8);
-            assert_eq!(Header::decode(&bytes, 1), None, "bit {at}");
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Header::decode(&bytes, 1), None, "bit {bit}");
         }
     }
 
@@ -252,23 +251,23 @@ mod tests {
     #[test]
     fn round_trips_data_and_tags_each_sector() {
         let data: Vec<u8> = (0..3000u32)
-            .map(|at| u8::try_from(at % 251).unwrap())
+            .map(|offset| u8::try_from(offset % 251).unwrap())
             .collect();
         for start in (0..SECTOR_BYTES).step_by(16) {
             for len in [
                 0, 1, 15, 16, 480, 495, 496, 497, 511, 512, 513, 1022, 1023, 1024, 3000,
             ] {
                 let mut frame = Frame::new(start, &[], Vec::new());
-                let at = frame.end();
+                let offset = frame.end();
                 for chunk in data[..len].chunks(97) {
-                    frame.put(chunk);
+                    frame.append(chunk);
                 }
                 let end = frame.end();
-                assert_eq!(end, end_of(at, len as u64), "{len} bytes at {at}");
+                assert_eq!(end, end_offset(offset, len as u64), "{len} bytes at {offset}");
                 let mut out = Vec::new();
-                strip_tags(at, &frame.bytes[HEADER_BYTES..], &mut out).unwrap();
+                strip_tags(offset, &frame.bytes[HEADER_BYTES..], &mut out).unwrap();
                 assert_eq!(out, data[..len]);
-                for sector in (at.next_multiple_of(SECTOR_BYTES)..end).step_by(512) {
+                for sector in (offset.next_multiple_of(SECTOR_BYTES)..end).step_by(512) {
                     assert_eq!(frame.bytes[usize::try_from(sector - start).unwrap()], TAG);
                 }
             }

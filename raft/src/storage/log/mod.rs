@@ -13,7 +13,7 @@
 //! | `records` | record types and their encoding |
 //! | `segment`, `segment_marker` | segment files, and the marker that identifies the newest one |
 //! | `entries` | entry positions and the cache of recent entries |
-//! | `wal` | in-memory log state and the groups waiting to be written |
+//! | `state` | in-memory log state and the groups waiting to be written |
 //! | `writer` | the thread that writes the groups |
 //! | `recovery` | validation and replay of the segments at startup |
 //!
@@ -29,15 +29,13 @@
 //!   clean.
 //! - A full disk is not a failure. Segments are preallocated with zeros. If the disk is full,
 //!   appends block until space is available.
-//! - Startup only discards a last frame that was torn by a crash. Any other corruption is an error
-//!   that reports the file and offset (invariant 7). Except through the marker, a disk that loses
-//!   the entire last frame is indistinguishable from one that never received it.
+//! - Startup discards only a last frame that was torn by a crash. Any other corruption is an error that reports the file and offset (invariant 7). Unless the marker covers the last frame, a disk that loses that entire frame is indistinguishable from one that never received it.
 //! - A missing segment is detected. Frames are numbered consecutively across segments. A log
 //!   without its newest segment would merely look shorter, so the `log-newest` marker next to the
 //!   directory records a segment and its durable length. The marker is written before anything in
 //!   the next segment is reported durable.
 //! - The log is purged only as far as openraft requests, and openraft only purges entries covered
-//!   by a durable checkpoint (invariant 4, see [`crate::storage::checkpoint`]). A segment is
+//!   by a durable checkpoint (invariant 4, see [`crate::storage::measure_checkpoint`]). A segment is
 //!   deleted only after the purge record is durable.
 //!
 //! **Deliberate omissions.** `save_committed` does not trigger a write. Its record is included in
@@ -97,7 +95,7 @@ pub struct LogOptions {
     pub segment_bytes: u64,
     /// Maximum size of the cache of recent entries, not counting entries that have not been written
     /// yet.
-    pub memory_bytes: u64,
+    pub cache_bytes_max: u64,
     /// Maximum size of one read for replication. A single larger entry is still returned.
     pub read_bytes_max: u64,
 }
@@ -106,7 +104,7 @@ impl Default for LogOptions {
     fn default() -> Self {
         Self {
             segment_bytes: 32 << 20,
-            memory_bytes: 8 << 20,
+            cache_bytes_max: 8 << 20,
             read_bytes_max: 1 << 20,
         }
     }
@@ -140,7 +138,7 @@ impl Deref for LogStoreInner {
 impl Drop for LogStoreInner {
     fn drop(&mut self) {
         self.shared.lock().closing = true;
-        self.shared.work.notify_one();
+        self.shared.work_available.notify_one();
         if let Some(writer) = self.writer.take()
             && writer.join().is_err()
         {
@@ -155,29 +153,29 @@ impl LogStore {
     /// # Errors
     /// Returns any file system error.
     pub fn create(dir: &Path) -> io::Result<()> {
-        let newest_path = segment_marker::path(dir);
-        if SegmentMarker::read(&newest_path)?.is_some() {
+        let marker_path = segment_marker::path(dir);
+        if SegmentMarker::read(&marker_path)?.is_some() {
             return Ok(());
         }
-        let _lock = lock(dir)?;
+        let _lock = lock_dir(dir)?;
         // Existing segments belong either to a log that lost its marker, or to an attempt that
         // crashed before writing the marker. The latter leaves only an empty first segment. `open`
         // distinguishes the two cases.
-        let files = segment::files(dir)?;
+        let files = segment::list_files(dir)?;
         let newest = files.keys().next_back().copied().unwrap_or(1);
-        let unfinished = files.values().try_fold(true, |all, path| {
+        let is_uninitialized = files.values().try_fold(true, |all, path| {
             Ok::<_, io::Error>(all && is_all_zeros(path)?)
         })?;
-        if unfinished {
+        if is_uninitialized {
             let segment = Segment::create(dir, 1)?;
             write_exact(&segment.file, &state::initial_frame()?.bytes, 0)?;
         }
-        segment::sync(dir)?;
+        segment::sync_all(dir)?;
         SegmentMarker {
             segment: newest,
             durable_end: 0,
         }
-        .write(&newest_path)
+        .write(&marker_path)
     }
 
     /// Opens the log in `dir`, discarding a torn last write.
@@ -185,7 +183,7 @@ impl LogStore {
     /// # Errors
     /// Returns `InvalidData` if a record is corrupt or a file is missing, or any file system error.
     pub fn open(dir: &Path, options: &LogOptions, registry: &Registry) -> io::Result<Self> {
-        let lock = match lock(dir) {
+        let lock = match lock_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
@@ -194,19 +192,19 @@ impl LogStore {
             }
             lock => lock?,
         };
-        let newest_path = segment_marker::path(dir);
-        let recovered = recovery::recover(dir, &newest_path, options.memory_bytes)?;
+        let marker_path = segment_marker::path(dir);
+        let recovered = recovery::recover(dir, &marker_path, options.cache_bytes_max)?;
         // A killed process may have left unsynced writes, and openraft treats everything it reads
         // now as durable. The removal of a torn frame must also be durable before its space is
         // reused.
-        segment::sync(dir)?;
-        let segment = recovered.newest.clone();
+        segment::sync_all(dir)?;
+        let segment = recovered.newest_segment.clone();
         // The marker may still point to the previous segment, and its offset is stale.
         SegmentMarker {
             segment: segment.number,
             durable_end: segment.end,
         }
-        .write(&newest_path)?;
+        .write(&marker_path)?;
 
         let fsync_seconds = Histogram::with_opts(
             HistogramOpts::new(
@@ -223,7 +221,7 @@ impl LogStore {
         let current_vote = Arc::new(CurrentVote::new(recovered.hard_state.vote));
         let shared = Arc::new(SharedLog {
             wal: Mutex::new(Wal::new(recovered, options.segment_bytes)?),
-            work: Condvar::new(),
+            work_available: Condvar::new(),
             read_bytes_max: options.read_bytes_max,
             fsync_seconds,
             in_flight_sync: Arc::default(),
@@ -233,7 +231,7 @@ impl LogStore {
         let ballast = Ballast::new(dir.parent().unwrap_or(dir));
         let writer = Writer {
             dir: dir.to_owned(),
-            newest_path,
+            marker_path,
             segment,
             ballast,
         };
@@ -250,11 +248,11 @@ impl LogStore {
     /// Returns whether nothing has ever been written to the log.
     pub fn is_empty(&self) -> bool {
         let wal = self.shared.lock();
-        wal.hard_state.vote.is_none() && wal.last().is_none()
+        wal.hard_state.vote.is_none() && wal.last_log_id().is_none()
     }
 
     /// Returns the ID of the last purged entry.
-    pub fn purged(&self) -> Option<LogId> {
+    pub fn last_purged_log_id(&self) -> Option<LogId> {
         self.shared.lock().hard_state.purged.map(LogId::from)
     }
 
@@ -264,7 +262,7 @@ impl LogStore {
             .lock()
             .segments
             .iter()
-            .map(|segment| segment.bytes)
+            .map(|segment| segment.file_len)
             .sum()
     }
 
@@ -272,20 +270,20 @@ impl LogStore {
     /// `bytes_max`, or 0 if they already fit.
     pub(crate) fn purge_index_for_size(&self, bytes_max: u64) -> u64 {
         let wal = self.shared.lock();
-        let mut bytes: u64 = wal.segments.iter().map(|segment| segment.bytes).sum();
+        let mut bytes: u64 = wal.segments.iter().map(|segment| segment.file_len).sum();
         let mut last = 0;
         for segment in &wal.segments {
             if bytes <= bytes_max {
                 break;
             }
-            bytes -= segment.bytes;
+            bytes -= segment.file_len;
             last = segment.last_index.unwrap_or(last);
         }
         last
     }
 
     /// Enables reporting of each fdatasync to `stages`.
-    pub(crate) fn enable_tracing(&self, stages: Arc<StageTracker>) {
+    pub(crate) fn set_stage_tracker(&self, stages: Arc<StageTracker>) {
         // A second call would pass the same value, so it can be ignored.
         drop(self.shared.stages.set(stages));
     }
@@ -294,7 +292,7 @@ impl LogStore {
     pub(crate) fn failure(&self) -> Option<String> {
         self.shared
             .lock()
-            .check()
+            .check_not_failed()
             .err()
             .map(|error| error.to_string())
     }
@@ -330,14 +328,14 @@ impl LogStore {
     fn read(&self, from: u64, to: u64, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let found = {
             let wal = self.shared.lock();
-            wal.entries.find(from, to, bytes_max, &wal.segments)
+            wal.entries.lookup(from, to, bytes_max, &wal.segments)
         };
         found.read()
     }
 }
 
 /// Locks the directory, waiting for a previous owner that is still shutting down.
-fn lock(dir: &Path) -> io::Result<File> {
+fn lock_dir(dir: &Path) -> io::Result<File> {
     let lock = File::open(dir)?;
     retry_while_locked(|| Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?))?;
     Ok(lock)
@@ -388,7 +386,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let wal = self.shared.lock();
         Ok(LogState {
             last_purged_log_id: wal.hard_state.purged.map(LogId::from),
-            last_log_id: wal.last().map(LogId::from),
+            last_log_id: wal.last_log_id().map(LogId::from),
         })
     }
 
@@ -408,11 +406,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut wal = self.shared.lock();
-        wal.check()?;
+        wal.check_not_failed()?;
         // After installing a snapshot, openraft may commit past the end of the local log. In that
         // case the state machine itself records the progress.
         if let Some(committed) = committed.map(LogIdV1::from)
-            && wal.last() >= Some(committed)
+            && wal.last_log_id() >= Some(committed)
         {
             wal.save_committed(committed);
         }
@@ -442,7 +440,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// the snapshot on disk while the log still holds conflicting entries.
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let next = last_log_id.map_or(0, |id| id.index + 1);
-        let nothing_to_truncate = self.shared.lock().entries.next() <= next;
+        let nothing_to_truncate = self.shared.lock().entries.next_index() <= next;
         if nothing_to_truncate {
             return Ok(());
         }

@@ -64,19 +64,19 @@ const ENTRY_HEADER_BYTES: usize = 1 + 1 + 8 + 8;
 /// full command size limit.
 const BODY_BYTES_MAX: u64 = RECORD_BYTES_MAX + ENTRY_HEADER_BYTES as u64;
 
-fn put(frame: &mut Frame, kind: u8, body: [&[u8]; 2]) -> io::Result<u32> {
+fn put_record(frame: &mut Frame, kind: u8, body: [&[u8]; 2]) -> io::Result<u32> {
     let bytes = body[0].len() + body[1].len();
     let len = u32::try_from(bytes)
         .ok()
         .filter(|len| u64::from(*len) <= BODY_BYTES_MAX)
-        .ok_or_else(|| too_long(bytes))?;
+        .ok_or_else(|| record_too_large(bytes))?;
     let mut header = [0; HEADER_BYTES];
     header[0] = kind;
     header[1..5].copy_from_slice(&len.to_le_bytes());
     let checksum = checksum(&header[..5], body);
     header[5..].copy_from_slice(&checksum.to_le_bytes());
-    frame.put(&header);
-    body.iter().for_each(|chunk| frame.put(chunk));
+    frame.append(&header);
+    body.iter().for_each(|chunk| frame.append(chunk));
     Ok(HEADER_BYTES_U32 + len)
 }
 
@@ -87,33 +87,33 @@ fn checksum(header: &[u8], body: [&[u8]; 2]) -> u32 {
     hasher.finalize()
 }
 
-fn put_small<T: Serialize>(
+fn put_serialized<T: Serialize>(
     frame: &mut Frame,
     kind: u8,
     record_name: &'static str,
     record: &T,
 ) -> io::Result<()> {
-    put(frame, kind, [&codec::encode(record_name, record)?, &[]]).map(drop)
+    put_record(frame, kind, [&codec::encode(record_name, record)?, &[]]).map(drop)
 }
 
 pub(super) fn put_prior_state(frame: &mut Frame, prior_state: &PriorStateV1) -> io::Result<()> {
-    put_small(frame, PRIOR_STATE, "prior log state", prior_state)
+    put_serialized(frame, PRIOR_STATE, "prior log state", prior_state)
 }
 
 pub(super) fn put_vote(frame: &mut Frame, vote: &VoteV1) -> io::Result<()> {
-    put_small(frame, VOTE, "vote", vote)
+    put_serialized(frame, VOTE, "vote", vote)
 }
 
 pub(super) fn put_committed(frame: &mut Frame, committed: &LogIdV1) -> io::Result<()> {
-    put_small(frame, COMMITTED, "committed log ID", committed)
+    put_serialized(frame, COMMITTED, "committed log ID", committed)
 }
 
 pub(super) fn put_truncated(frame: &mut Frame, from: u64) -> io::Result<()> {
-    put_small(frame, TRUNCATED, "truncation", &from)
+    put_serialized(frame, TRUNCATED, "truncation", &from)
 }
 
 pub(super) fn put_purged(frame: &mut Frame, purged: &LogIdV1) -> io::Result<()> {
-    put_small(frame, PURGED, "purged log ID", purged)
+    put_serialized(frame, PURGED, "purged log ID", purged)
 }
 
 /// Appends `entry` to `frame` and returns the record length in bytes, excluding sector tags.
@@ -125,7 +125,7 @@ pub(super) fn put_entry(frame: &mut Frame, entry: &Entry) -> io::Result<u32> {
     header[1] = kind;
     header[2..10].copy_from_slice(&id.term.to_le_bytes());
     header[10..].copy_from_slice(&id.index.to_le_bytes());
-    put(frame, ENTRY, [&header, &payload])
+    put_record(frame, ENTRY, [&header, &payload])
 }
 
 /// Decodes the first record in `bytes` and returns it with its encoded length. Ignores any bytes
@@ -136,17 +136,17 @@ pub(super) fn put_entry(frame: &mut Frame, entry: &Entry) -> io::Result<u32> {
 pub(crate) fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
     let (header, rest) = bytes
         .split_first_chunk::<HEADER_BYTES>()
-        .ok_or_else(|| invalid("truncated record header"))?;
+        .ok_or_else(|| invalid_data("truncated record header"))?;
     let [kind, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
     let len = u32::from_le_bytes([l0, l1, l2, l3]);
     if u64::from(len) > BODY_BYTES_MAX {
-        return Err(too_long(len as usize));
+        return Err(record_too_large(len as usize));
     }
     let body = rest
         .get(..len as usize)
-        .ok_or_else(|| invalid("truncated record body"))?;
+        .ok_or_else(|| invalid_data("truncated record body"))?;
     if u32::from_le_bytes([c0, c1, c2, c3]) != checksum(&header[..5], [body, &[]]) {
-        return Err(invalid("record checksum mismatch"));
+        return Err(invalid_data("record checksum mismatch"));
     }
     let record = match kind {
         PRIOR_STATE => Record::PriorState(codec::decode("prior log state", body)?),
@@ -156,7 +156,7 @@ pub(crate) fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
         TRUNCATED => Record::Truncated(codec::decode("truncation", body)?),
         PURGED => Record::Purged(codec::decode("purged log ID", body)?),
         other => {
-            return Err(invalid(format!(
+            return Err(invalid_data(format!(
                 "record kind {other} is not supported; a newer Hearth wrote it"
             )));
         }
@@ -167,7 +167,7 @@ pub(crate) fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
 fn decode_entry(body: &[u8]) -> io::Result<Entry> {
     let (header, payload) = body
         .split_first_chunk::<ENTRY_HEADER_BYTES>()
-        .ok_or_else(|| invalid("truncated entry header"))?;
+        .ok_or_else(|| invalid_data("truncated entry header"))?;
     let [format, kind, numbers @ ..] = header;
     if *format != FORMAT_V1 {
         return Err(codec::CodecError::UnknownFormat {
@@ -177,14 +177,14 @@ fn decode_entry(body: &[u8]) -> io::Result<Entry> {
         }
         .into());
     }
-    let number = |at: usize| {
+    let read_u64 = |at: usize| {
         let mut bytes = [0; 8];
         bytes.copy_from_slice(&numbers[at..at + 8]);
         u64::from_le_bytes(bytes)
     };
     let id = LogIdV1 {
-        term: number(0),
-        index: number(8),
+        term: read_u64(0),
+        index: read_u64(8),
     };
     Ok(Entry {
         log_id: id.into(),
@@ -192,13 +192,13 @@ fn decode_entry(body: &[u8]) -> io::Result<Entry> {
     })
 }
 
-fn too_long(bytes: usize) -> io::Error {
-    invalid(format!(
+fn record_too_large(bytes: usize) -> io::Error {
+    invalid_data(format!(
         "record size of {bytes} bytes exceeds the maximum of {BODY_BYTES_MAX} bytes"
     ))
 }
 
-fn invalid(message: impl Into<String>) -> io::Error {
+fn invalid_data(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
@@ -213,7 +213,7 @@ mod tests {
     use crate::types::raft::{LogId, Membership};
 
     /// Returns the bytes that `put` appends to a frame.
-    fn bytes(put: impl FnOnce(&mut Frame) -> io::Result<()>) -> Vec<u8> {
+    fn encoded_bytes(put: impl FnOnce(&mut Frame) -> io::Result<()>) -> Vec<u8> {
         let mut frame = Frame::new(0, &[], Vec::new());
         put(&mut frame).unwrap();
         frame
@@ -221,7 +221,7 @@ mod tests {
             .split_off(crate::storage::log::frame::HEADER_BYTES)
     }
 
-    fn command() -> Entry {
+    fn command_entry() -> Entry {
         let command = Command::encode(&Op::AgeAppend {
             name: "n".into(),
             age: 9,
@@ -233,7 +233,7 @@ mod tests {
         }
     }
 
-    fn membership() -> Entry {
+    fn membership_entry() -> Entry {
         let member = crate::types::member::Member::new("a", "b");
         let members = std::collections::BTreeMap::from([(1, member)]);
         let membership =
@@ -264,12 +264,12 @@ mod tests {
             log_id: LogId::new_term_index(2, 255),
             payload: EntryPayload::Blank,
         };
-        let entry = |entry: &Entry| bytes(|frame| put_entry(frame, entry).map(drop));
+        let entry = |entry: &Entry| encoded_bytes(|frame| put_entry(frame, entry).map(drop));
         vec![
             (
                 "log record prior state",
                 Record::PriorState(prior_state.clone()),
-                bytes(|frame| put_prior_state(frame, &prior_state)),
+                encoded_bytes(|frame| put_prior_state(frame, &prior_state)),
             ),
             (
                 "log record entry blank",
@@ -278,33 +278,33 @@ mod tests {
             ),
             (
                 "log record entry command",
-                Record::Entry(command()),
-                entry(&command()),
+                Record::Entry(command_entry()),
+                entry(&command_entry()),
             ),
             (
                 "log record entry membership",
-                Record::Entry(membership()),
-                entry(&membership()),
+                Record::Entry(membership_entry()),
+                entry(&membership_entry()),
             ),
             (
                 "log record vote",
                 Record::Vote(vote),
-                bytes(|frame| put_vote(frame, &vote)),
+                encoded_bytes(|frame| put_vote(frame, &vote)),
             ),
             (
                 "log record committed",
                 Record::Committed(id),
-                bytes(|frame| put_committed(frame, &id)),
+                encoded_bytes(|frame| put_committed(frame, &id)),
             ),
             (
                 "log record truncated",
                 Record::Truncated(7),
-                bytes(|frame| put_truncated(frame, 7)),
+                encoded_bytes(|frame| put_truncated(frame, 7)),
             ),
             (
                 "log record purged",
                 Record::Purged(id),
-                bytes(|frame| put_purged(frame, &id)),
+                encoded_bytes(|frame| put_purged(frame, &id)),
             ),
         ]
     }
@@ -328,9 +328,9 @@ mod tests {
             for at in 0..good.len() {
                 assert!(read(&good[..at]).is_err(), "{name} truncated at {at}");
                 for bit in 0..8 {
-                    let mut damaged = good.clone();
-                    damaged[at] ^= 1 << bit;
-                    assert!(read(&damaged).is_err(), "{name}, bit {bit} of byte {at}");
+                    let mut corrupt = good.clone();
+                    corrupt[at] ^= 1 << bit;
+                    assert!(read(&corrupt).is_err(), "{name}, bit {bit} of byte {at}");
                 }
             }
         }
@@ -339,11 +339,11 @@ mod tests {
     #[test]
     fn reports_records_written_by_newer_version() {
         let mut unknown = Frame::new(0, &[], Vec::new());
-        put(&mut unknown, 99, [&[1], &[]]).unwrap();
+        put_record(&mut unknown, 99, [&[1], &[]]).unwrap();
         let mut format = Frame::new(0, &[], Vec::new());
-        put(&mut format, VOTE, [&[9], &[]]).unwrap();
+        put_record(&mut format, VOTE, [&[9], &[]]).unwrap();
         let mut entry = Frame::new(0, &[], Vec::new());
-        put(&mut entry, ENTRY, [&[9; ENTRY_HEADER_BYTES], &[]]).unwrap();
+        put_record(&mut entry, ENTRY, [&[9; ENTRY_HEADER_BYTES], &[]]).unwrap();
         for (frame, message) in [
             (unknown, "kind 99"),
             (format, "vote: format 9"),

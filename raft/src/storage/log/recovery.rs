@@ -27,7 +27,7 @@ pub(super) struct RecoveredLog {
     /// Consecutive segments, oldest first.
     pub(super) segments: VecDeque<Segment>,
     /// The last of `segments`.
-    pub(super) newest: Segment,
+    pub(super) newest_segment: Segment,
     pub(super) salt: u32,
     /// Sequence number of the last frame.
     pub(super) last_frame_number: u64,
@@ -40,25 +40,25 @@ pub(super) struct RecoveredLog {
 /// Returns `InvalidData` if a file is missing or corrupt, or any file system error.
 pub(super) fn recover(
     dir: &Path,
-    newest_path: &Path,
-    memory_bytes: u64,
+    marker_path: &Path,
+    cache_bytes_max: u64,
 ) -> io::Result<RecoveredLog> {
-    let Some(newest) = SegmentMarker::read(newest_path)? else {
-        return Err(invalid(format!("{} is missing", newest_path.display())));
+    let Some(newest) = SegmentMarker::read(marker_path)? else {
+        return Err(invalid_data(format!("{} is missing", marker_path.display())));
     };
-    let files = match segment::files(dir) {
+    let files = match segment::list_files(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(invalid("the directory is missing".to_owned()));
+            return Err(invalid_data("the directory is missing".to_owned()));
         }
         files => files?,
     };
-    let Some(last) = files.keys().next_back().copied() else {
-        return Err(invalid(
+    let Some(last_segment_number) = files.keys().next_back().copied() else {
+        return Err(invalid_data(
             "the directory contains no segment files".to_owned(),
         ));
     };
-    if last < newest.segment {
-        return Err(invalid(format!(
+    if last_segment_number < newest.segment {
+        return Err(invalid_data(format!(
             "{} is missing",
             segment::path(dir, newest.segment).display()
         )));
@@ -68,13 +68,13 @@ pub(super) fn recover(
     let first = files
         .keys()
         .rev()
-        .zip((0..=last).rev())
+        .zip((0..=last_segment_number).rev())
         .take_while(|(file, number)| *file == number);
-    let first = first.last().map_or(last, |(file, _)| *file);
+    let first = first.last().map_or(last_segment_number, |(file, _)| *file);
 
     let mut replay = Replay {
         hard_state: HardState::default(),
-        entries: EntryIndex::new(memory_bytes),
+        entries: EntryIndex::new(cache_bytes_max),
         last_frame_number: None,
     };
     replay.entries.set_written(Position {
@@ -82,11 +82,11 @@ pub(super) fn recover(
         offset: u64::MAX,
     });
     let mut segments = VecDeque::new();
-    let mut unused = Vec::new();
-    let (mut salt, mut torn, mut last_frame) = (0, None, 0);
+    let mut obsolete_files = Vec::new();
+    let (mut salt, mut torn, mut last_frame_offset) = (0, None, 0);
     for (number, path) in &files {
         if *number < first {
-            unused.push(path.clone());
+            obsolete_files.push(path.clone());
             continue;
         }
         let mut segment = Segment::open(*number, path.clone())?;
@@ -95,8 +95,8 @@ pub(super) fn recover(
         } else {
             0
         };
-        if segment.bytes < durable_end {
-            let file_bytes = segment.bytes;
+        if segment.file_len < durable_end {
+            let file_bytes = segment.file_len;
             return Err(segment.corruption_error(
                 0,
                 &format!(
@@ -104,7 +104,7 @@ pub(super) fn recover(
                 ),
             ));
         }
-        let scan = replay.scan(&mut segment, *number == last)?;
+        let scan = replay.replay_segment(&mut segment, *number == last_segment_number)?;
         if scan.end < durable_end {
             let reason = format!("the log ends here, expected at least {durable_end} bytes");
             return Err(segment.corruption_error(scan.end, &reason));
@@ -112,7 +112,7 @@ pub(super) fn recover(
         // The process may have crashed before anything in a new segment was durable. In that case
         // the marker still points to the previous segment.
         if scan.is_empty && *number > newest.segment {
-            unused.push(path.clone());
+            obsolete_files.push(path.clone());
             continue;
         }
         if scan.is_empty {
@@ -122,13 +122,13 @@ pub(super) fn recover(
         }
         salt = scan.salt;
         segment.end = scan.end;
-        last_frame = scan.last_frame;
+        last_frame_offset = scan.last_frame_offset;
         torn = scan
             .torn_end
             .map(|torn_end| (segment.clone(), scan.end, torn_end));
         segments.push_back(segment);
     }
-    let first = replay.entries.first();
+    let first = replay.entries.first_index();
     if replay
         .hard_state
         .purged
@@ -136,14 +136,14 @@ pub(super) fn recover(
         < first
     {
         let purged = replay.hard_state.purged.map(|purged| purged.index);
-        return Err(invalid(format!(
+        return Err(invalid_data(format!(
             "a segment is missing: entries up to index {} were not found, but the last purged \
              index is {purged:?}",
             first - 1
         )));
     }
     let (Some(number), Some(newest)) = (replay.last_frame_number, segments.back().cloned()) else {
-        return Err(invalid("the log segments contain no frames".to_owned()));
+        return Err(invalid_data("the log segments contain no frames".to_owned()));
     };
 
     if let Some((segment, from, to)) = torn {
@@ -152,8 +152,8 @@ pub(super) fn recover(
         );
         write_zeros(&segment.file, from, to)?;
     }
-    rewrite_tail(&newest, last_frame)?;
-    for path in unused {
+    rewrite_tail(&newest, last_frame_offset)?;
+    for path in obsolete_files {
         fs::remove_file(path)?;
     }
     let mut entries = replay.entries;
@@ -165,7 +165,7 @@ pub(super) fn recover(
         hard_state: replay.hard_state,
         entries,
         segments,
-        newest,
+        newest_segment: newest,
         salt,
         last_frame_number: number,
     })
@@ -178,14 +178,14 @@ pub(super) fn recover(
 /// and the zeros after it can be affected.
 fn rewrite_tail(segment: &Segment, from: u64) -> io::Result<()> {
     let mut bytes = vec![0; BUFFER_BYTES];
-    let mut at = from;
-    while at < segment.bytes {
-        let read = segment.file.read_at(&mut bytes, at)?;
+    let mut offset = from;
+    while offset < segment.file_len {
+        let read = segment.file.read_at(&mut bytes, offset)?;
         if read == 0 {
             break;
         }
-        write_exact(&segment.file, &bytes[..read], at)?;
-        at += read as u64;
+        write_exact(&segment.file, &bytes[..read], offset)?;
+        offset += read as u64;
     }
     Ok(())
 }
@@ -194,11 +194,11 @@ fn rewrite_tail(segment: &Segment, from: u64) -> io::Result<()> {
 /// sync.
 fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
     const ZEROS: [u8; 4096] = [0; 4096];
-    let mut at = from;
-    while at < to {
-        let len = (to - at).min(ZEROS.len() as u64);
-        file.write_all_at(&ZEROS[..usize::try_from(len).unwrap_or(ZEROS.len())], at)?;
-        at += len;
+    let mut offset = from;
+    while offset < to {
+        let len = (to - offset).min(ZEROS.len() as u64);
+        file.write_all_at(&ZEROS[..usize::try_from(len).unwrap_or(ZEROS.len())], offset)?;
+        offset += len;
     }
     Ok(())
 }
@@ -215,29 +215,29 @@ struct Replay {
 struct SegmentScan {
     salt: u32,
     /// Start offset of the last frame.
-    last_frame: u64,
+    last_frame_offset: u64,
     /// End offset of the last frame.
     end: u64,
     /// Whether the segment contains no frames.
     is_empty: bool,
-    /// End offset of the remains of a torn frame, if any.
+    /// End offset of the written part of a torn frame, if any.
     torn_end: Option<u64>,
 }
 
 impl Replay {
     /// Replays `segment`. Only the newest segment may end in a torn frame.
-    fn scan(&mut self, segment: &mut Segment, newest: bool) -> io::Result<SegmentScan> {
+    fn replay_segment(&mut self, segment: &mut Segment, is_newest: bool) -> io::Result<SegmentScan> {
         let file = Arc::clone(&segment.file);
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, &*file);
         let mut preamble = [0; PREAMBLE_BYTES];
         read_or_zero_fill(&mut reader, &mut preamble)?;
         let Some(Preamble { number, salt }) = Preamble::decode(&preamble) else {
             // The first write to this segment was torn.
-            if newest && (preamble == [0; PREAMBLE_BYTES] || segment.bytes < PREAMBLE_BYTES as u64)
+            if is_newest && (preamble == [0; PREAMBLE_BYTES] || segment.file_len < PREAMBLE_BYTES as u64)
             {
                 return Ok(SegmentScan {
                     salt: 0,
-                    last_frame: 0,
+                    last_frame_offset: 0,
                     end: 0,
                     is_empty: true,
                     torn_end: None,
@@ -255,88 +255,88 @@ impl Replay {
         }
         // The first frame is written together with the preamble, so it counts as starting at offset
         // 0.
-        let mut last_frame = 0;
+        let mut last_frame_offset = 0;
         let mut end = PREAMBLE_BYTES as u64;
         let mut is_empty = true;
         let mut bytes = Vec::new();
         let torn_end = loop {
-            let at = frame::aligned(end);
+            let frame_offset = frame::align_up(end);
             let mut padding = [0; SECTOR_LEN];
-            let padding = &mut padding[..usize::try_from(at - end).unwrap_or(0)];
+            let padding = &mut padding[..usize::try_from(frame_offset - end).unwrap_or(0)];
             read_or_zero_fill(&mut reader, padding)?;
             if padding.iter().any(|byte| *byte != 0) {
                 return Err(segment.corruption_error(end, "nonzero padding after a frame"));
             }
             let mut header = [0; HEADER_BYTES];
             read_or_zero_fill(&mut reader, &mut header)?;
-            let next = ExpectedFrame {
+            let expected = ExpectedFrame {
                 number: self.last_frame_number.map_or(0, |number| number + 1),
                 salt,
             };
             let Some(frame_header) = Header::decode(&header, salt) else {
                 let torn =
-                    if header == [0; HEADER_BYTES] || segment.bytes < at + HEADER_BYTES as u64 {
-                        check_headerless_tail(segment, at, next)?
+                    if header == [0; HEADER_BYTES] || segment.file_len < frame_offset + HEADER_BYTES as u64 {
+                        check_headerless_tail(segment, frame_offset, expected)?
                     } else {
                         // A header never spans sectors, so a crash cannot leave it partially
                         // written.
-                        return Err(segment.corruption_error(at, "frame header checksum mismatch"));
+                        return Err(segment.corruption_error(frame_offset, "frame header checksum mismatch"));
                     };
-                if !newest && torn.is_some() {
-                    return Err(segment.corruption_error(at, "missing frame header"));
+                if !is_newest && torn.is_some() {
+                    return Err(segment.corruption_error(frame_offset, "missing frame header"));
                 }
                 break torn;
             };
             if let Some(previous) = self.last_frame_number
-                && frame_header.number != next.number
+                && frame_header.number != expected.number
             {
                 let reason = format!(
                     "missing frames: frame {} follows frame {previous}",
                     frame_header.number
                 );
-                return Err(segment.corruption_error(at, &reason));
+                return Err(segment.corruption_error(frame_offset, &reason));
             }
-            let body = usize::try_from(frame_header.extent_bytes)
+            let body_len = usize::try_from(frame_header.extent_bytes)
                 .unwrap_or(usize::MAX)
                 .saturating_sub(HEADER_BYTES);
             bytes.clear();
-            bytes.resize(body, 0);
+            bytes.resize(body_len, 0);
             read_or_zero_fill(&mut reader, &mut bytes)?;
             let position = Position {
                 segment: segment.number,
-                offset: at + HEADER_BYTES as u64,
+                offset: frame_offset + HEADER_BYTES as u64,
             };
-            let frame_end = position.offset + body as u64;
+            let frame_end = position.offset + body_len as u64;
             match decode_frame(segment, position, &bytes) {
                 Ok(records) => self.apply(segment, is_empty, records)?,
-                Err(corruption) if newest => {
-                    break Some(check_torn_frame(segment, at, frame_end, corruption)?);
+                Err(corruption) if is_newest => {
+                    break Some(check_torn_frame(segment, frame_offset, frame_end, corruption)?);
                 }
                 Err(corruption) => return Err(corruption),
             }
             self.last_frame_number = Some(frame_header.number);
             if !is_empty {
-                last_frame = at;
+                last_frame_offset = frame_offset;
             }
             (end, is_empty) = (frame_end, false);
         };
         Ok(SegmentScan {
             salt,
-            last_frame,
+            last_frame_offset,
             end,
             is_empty,
             torn_end,
         })
     }
 
-    /// Applies the records of one frame. `first` is true for the first frame of a segment.
+    /// Applies the records of one frame. `is_first_frame` is true for the first frame of a segment.
     fn apply(
         &mut self,
         segment: &mut Segment,
-        first: bool,
+        is_first_frame: bool,
         records: Vec<LocatedRecord>,
     ) -> io::Result<()> {
-        let mut at_segment_start = first;
+        let mut at_segment_start = is_first_frame;
         for LocatedRecord {
             record,
             position,
@@ -382,20 +382,20 @@ impl Replay {
             purged,
             last,
         } = prior_state;
-        let next = last.map_or(0, |last| last.index + 1);
+        let next_index = last.map_or(0, |last| last.index + 1);
         if self.last_frame_number.is_none() {
-            self.entries.reset(next);
+            self.entries.reset(next_index);
         } else if (
             self.hard_state.vote,
             self.hard_state.purged,
-            self.entries.next(),
-        ) != (vote, purged, next)
+            self.entries.next_index(),
+        ) != (vote, purged, next_index)
         {
             return Err(format!(
                 "segment state mismatch: the preceding segments end with {:?} and next index {}, \
                  but this segment starts with {prior_state:?}",
                 self.hard_state,
-                self.entries.next()
+                self.entries.next_index()
             ));
         }
         self.hard_state = HardState {
@@ -421,17 +421,17 @@ fn decode_frame(
     position: Position,
     bytes: &[u8],
 ) -> io::Result<Vec<LocatedRecord>> {
-    let mut flat = Vec::with_capacity(bytes.len());
-    frame::strip_tags(position.offset, bytes, &mut flat)
+    let mut untagged = Vec::with_capacity(bytes.len());
+    frame::strip_tags(position.offset, bytes, &mut untagged)
         .map_err(|at| segment.corruption_error(at, "invalid sector tag"))?;
     let mut located = Vec::new();
     let mut at = 0;
-    while at < flat.len() {
+    while at < untagged.len() {
         let position = Position {
-            offset: frame::end_of(position.offset, at as u64),
+            offset: frame::end_offset(position.offset, at as u64),
             ..position
         };
-        let (record, len) = records::read(&flat[at..])
+        let (record, len) = records::read(&untagged[at..])
             .map_err(|error| segment.annotate_error(position.offset, &error))?;
         located.push(LocatedRecord {
             record,
@@ -450,17 +450,17 @@ struct ExpectedFrame {
     salt: u32,
 }
 
-/// Reads the segment from offset `at` up to its last nonzero byte.
-fn read_tail(segment: &Segment, at: u64) -> io::Result<Vec<u8>> {
+/// Reads the segment from `offset` up to its last nonzero byte.
+fn read_tail(segment: &Segment, offset: u64) -> io::Result<Vec<u8>> {
     let mut file = &*segment.file;
-    file.seek(SeekFrom::Start(at))?;
+    file.seek(SeekFrom::Start(offset))?;
     let mut rest = Vec::new();
     file.read_to_end(&mut rest)?;
     rest.truncate(len_without_trailing_zeros(&rest));
     Ok(rest)
 }
 
-/// Compares whole sectors first, because a segment ends in up to megabytes of preallocated zeros.
+/// Returns the length of `bytes` without trailing zeros. Compares whole sectors first, because a segment can end in megabytes of preallocated zeros.
 pub(super) fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
     while let Some(shorter) = bytes.strip_suffix(&[0; SECTOR_LEN]) {
         bytes = shorter;
@@ -471,22 +471,20 @@ pub(super) fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
         .map_or(0, |last| last + 1)
 }
 
-/// Checks the data after the last frame when there is no header at `at`. It must be either all
-/// zeros or a torn frame whose first sector is missing. Returns the end offset of the torn frame,
-/// if any.
+/// Checks the data after the last frame when there is no header at `offset`. The data must be either all zeros or a torn frame whose first sector is missing. Returns the end offset of the torn frame, if any.
 fn check_headerless_tail(
     segment: &Segment,
-    at: u64,
-    next: ExpectedFrame,
+    offset: u64,
+    expected: ExpectedFrame,
 ) -> io::Result<Option<u64>> {
-    let rest = read_tail(segment, at)?;
+    let rest = read_tail(segment, offset)?;
     if rest.is_empty() {
         return Ok(None);
     }
-    let written_end = at + rest.len() as u64;
-    // Anything shorter ends inside the header.
+    let written_end = offset + rest.len() as u64;
+    // A shorter tail is only a partial header.
     if rest.len() >= HEADER_BYTES {
-        let first = usize::try_from(SECTOR_BYTES - at % SECTOR_BYTES)
+        let first = usize::try_from(SECTOR_BYTES - offset % SECTOR_BYTES)
             .unwrap_or(0)
             .min(rest.len());
         let (first_sector, sectors) = rest.split_at(first);
@@ -495,7 +493,7 @@ fn check_headerless_tail(
                 .chunks(SECTOR_LEN)
                 .all(|sector| sector[0] == TAG || sector.iter().all(|byte| *byte == 0));
         if !torn {
-            return Err(segment.corruption_error(at, "unexpected data after the end of the log"));
+            return Err(segment.corruption_error(offset, "unexpected data after the end of the log"));
         }
     }
     // A crash can only tear the last frame. If another frame follows, a durable frame was lost.
@@ -503,44 +501,43 @@ fn check_headerless_tail(
         let header = bytes
             .try_into()
             .ok()
-            .and_then(|bytes| Header::decode(bytes, next.salt));
-        header.is_some_and(|header| header.number >= next.number)
+            .and_then(|bytes| Header::decode(bytes, expected.salt));
+        header.is_some_and(|header| header.number >= expected.number)
     });
     if has_later_frame {
-        return Err(segment.corruption_error(at, "a frame is missing"));
+        return Err(segment.corruption_error(offset, "a frame is missing"));
     }
     Ok(Some(written_end))
 }
 
-/// Checks an undecodable frame that has a valid header and spans `at..end`. Returns the end offset
-/// of its remains if it is torn, and the error `corruption` otherwise.
+/// Checks an undecodable frame that has a valid header and spans `frame_start..end`. Returns the end offset of its written part if it is torn, and the error `corruption` otherwise.
 fn check_torn_frame(
     segment: &Segment,
-    at: u64,
+    frame_start: u64,
     end: u64,
     corruption: io::Error,
 ) -> io::Result<u64> {
-    let rest = read_tail(segment, at)?;
-    let written_end = at + rest.len() as u64;
-    let mut missing = false;
-    let mut start = at;
+    let rest = read_tail(segment, frame_start)?;
+    let written_end = frame_start + rest.len() as u64;
+    let mut has_missing_sector = false;
+    let mut start = frame_start;
     while start < end {
-        let next = ((start / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
-        let within = |offset: u64| {
-            usize::try_from(offset - at)
+        let sector_end = ((start / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
+        let tail_index = |offset: u64| {
+            usize::try_from(offset - frame_start)
                 .unwrap_or(usize::MAX)
                 .min(rest.len())
         };
-        let sector = &rest[within(start)..within(next)];
-        if sector.iter().all(|byte| *byte == 0) || segment.bytes < next {
-            missing = true;
-        } else if start != at && sector[0] != TAG {
+        let sector = &rest[tail_index(start)..tail_index(sector_end)];
+        if sector.iter().all(|byte| *byte == 0) || segment.file_len < sector_end {
+            has_missing_sector = true;
+        } else if start != frame_start && sector[0] != TAG {
             return Err(corruption);
         }
-        start = next;
+        start = sector_end;
     }
     // If no sector is missing, or if data follows the frame, it was durable and is now corrupt.
-    if missing && written_end <= end {
+    if has_missing_sector && written_end <= end {
         Ok(written_end)
     } else {
         Err(corruption)
@@ -549,19 +546,19 @@ fn check_torn_frame(
 
 /// Fills `bytes` from `reader`, padding with zeros past the end of the file.
 fn read_or_zero_fill(reader: &mut impl Read, bytes: &mut [u8]) -> io::Result<()> {
-    let mut at = 0;
-    while at < bytes.len() {
-        match reader.read(&mut bytes[at..]) {
+    let mut filled = 0;
+    while filled < bytes.len() {
+        match reader.read(&mut bytes[filled..]) {
             Ok(0) => break,
-            Ok(read) => at += read,
+            Ok(read) => filled += read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    bytes[at..].fill(0);
+    bytes[filled..].fill(0);
     Ok(())
 }
 
-fn invalid(reason: String) -> io::Error {
+fn invalid_data(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }

@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::storage::disk::space::is_full;
+use crate::storage::disk::space::is_disk_full_error;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 const MAGIC: &[u8; 8] = b"HEARTHW\x01";
@@ -61,7 +61,7 @@ pub(super) struct Segment {
     pub(super) path: Arc<PathBuf>,
     pub(super) file: Arc<File>,
     /// File size, including preallocated zeros.
-    pub(super) bytes: u64,
+    pub(super) file_len: u64,
     /// End offset of the last frame.
     pub(super) end: u64,
     /// Highest index of any entry in the segment.
@@ -87,7 +87,7 @@ impl Segment {
             number,
             path: path.into(),
             file: file.into(),
-            bytes: 0,
+            file_len: 0,
             end: 0,
             last_index: None,
         })
@@ -100,7 +100,7 @@ impl Segment {
             number,
             path: path.into(),
             file: file.into(),
-            bytes,
+            file_len: bytes,
             end: 0,
             last_index: None,
         })
@@ -114,13 +114,13 @@ impl Segment {
     /// space it obtained, and the call can be retried. Also returns any other file system error.
     pub(super) fn preallocate(&mut self, required: u64, target: u64) -> io::Result<()> {
         let target = target.next_multiple_of(ZEROS.len() as u64);
-        while self.bytes < target {
-            let len = (target - self.bytes).min(ZEROS.len() as u64);
+        while self.file_len < target {
+            let len = (target - self.file_len).min(ZEROS.len() as u64);
             let zeros = &ZEROS[..usize::try_from(len).unwrap_or(ZEROS.len())];
-            match self.file.write_at(zeros, self.bytes) {
+            match self.file.write_at(zeros, self.file_len) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => self.bytes += written as u64,
-                Err(error) if is_full(&error) && self.bytes >= required => break,
+                Ok(written) => self.file_len += written as u64,
+                Err(error) if is_disk_full_error(&error) && self.file_len >= required => break,
                 Err(error) => return Err(error),
             }
         }
@@ -145,7 +145,7 @@ pub(super) fn path(dir: &Path, number: u32) -> PathBuf {
 }
 
 /// Lists the segment files in `dir`, keyed by number.
-pub(super) fn files(dir: &Path) -> io::Result<BTreeMap<u32, PathBuf>> {
+pub(super) fn list_files(dir: &Path) -> io::Result<BTreeMap<u32, PathBuf>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
         let entry_path = entry?.path();
@@ -162,8 +162,8 @@ pub(super) fn files(dir: &Path) -> io::Result<BTreeMap<u32, PathBuf>> {
 }
 
 /// Syncs all segment files and their directory. Blocks on disk I/O.
-pub(super) fn sync(dir: &Path) -> io::Result<()> {
-    for path in files(dir)?.values() {
+pub(super) fn sync_all(dir: &Path) -> io::Result<()> {
+    for path in list_files(dir)?.values() {
         File::open(path)?.sync_all()?;
     }
     File::open(dir)?.sync_all()
@@ -219,7 +219,7 @@ mod tests {
         ] {
             fs::write(dir.path().join(name), "").unwrap();
         }
-        let numbers: Vec<u32> = files(dir.path()).unwrap().into_keys().collect();
+        let numbers: Vec<u32> = list_files(dir.path()).unwrap().into_keys().collect();
         assert_eq!(numbers, [2, 10, 100_000_000]);
     }
 }

@@ -13,7 +13,7 @@ use crate::telemetry::stages::StageTracker;
 pub(crate) struct SharedLog {
     pub(super) wal: Mutex<Wal>,
     /// Wakes the idle writer when there is work.
-    pub(super) work: Condvar,
+    pub(super) work_available: Condvar,
     pub(super) read_bytes_max: u64,
     pub(super) fsync_seconds: Histogram,
     pub(super) in_flight_sync: Arc<InFlightSync>,
@@ -38,14 +38,14 @@ impl SharedLog {
     /// fails permanently.
     pub(super) fn update(&self, change: impl FnOnce(&mut Wal) -> io::Result<()>) -> io::Result<()> {
         let mut wal = self.lock();
-        wal.check()?;
+        wal.check_not_failed()?;
         if let Err(error) = change(&mut wal) {
             wal.fail(&error);
             return Err(error);
         }
-        if std::mem::replace(&mut wal.idle, false) {
+        if std::mem::replace(&mut wal.is_writer_idle, false) {
             drop(wal);
-            self.work.notify_one();
+            self.work_available.notify_one();
         }
         Ok(())
     }

@@ -72,7 +72,7 @@ impl UnsyncedFrame {
     /// created or extended.
     fn new(writer: &Writer, group: &Group) -> Option<Self> {
         let segment = &writer.segment;
-        let fits = group.segment == segment.number && group.frame.end() <= segment.bytes;
+        let fits = group.segment == segment.number && group.frame.end() <= segment.file_len;
         fits.then(|| Self {
             file: Arc::clone(&segment.file),
             offset: group.frame.offset,
@@ -88,12 +88,12 @@ impl Drop for UnsyncedFrame {
             return;
         }
         // Persist no sectors, all of them, or a random subset.
-        let kept = rng::random_below(3);
+        let persist_mode = rng::random_below(3);
         let (mut offset, mut rest) = (self.offset, self.bytes.as_slice());
         while !rest.is_empty() {
             let sector_remaining = SECTOR_LEN - usize::try_from(offset).unwrap() % SECTOR_LEN;
             let (sector, remainder) = rest.split_at(sector_remaining.min(rest.len()));
-            if kept == 1 || kept == 2 && rng::random_below(2) == 0 {
+            if persist_mode == 1 || persist_mode == 2 && rng::random_below(2) == 0 {
                 self.file.write_all_at(sector, offset).unwrap();
             }
             (offset, rest) = (offset + sector.len() as u64, remainder);

@@ -19,7 +19,7 @@ use crate::types::raft::{Entry, TypeConfig};
 const FRAME_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum capacity of a frame buffer that is kept for reuse.
-const SPARE_BYTES_MAX: usize = 256 << 10;
+const SPARE_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 /// A callback or channel that is notified when a group is durable.
 pub(super) enum Waiter {
@@ -81,22 +81,22 @@ pub(super) struct Wal {
     /// Segments, oldest first. The last one receives writes.
     pub(super) segments: VecDeque<Segment>,
     /// Whether the committed log ID has yet to be written. It is included in the next group.
-    committed_unwritten: bool,
+    is_committed_dirty: bool,
     /// The group that accepts new records. The backlog is bounded by the proposals that a node
     /// admits and by the unacknowledged entries that a leader sends. A leader with a stalled disk
     /// rejects new proposals (`store::background::disk_stall`).
-    open: Group,
-    /// Closed groups, which are written before `open`.
-    closed: VecDeque<Group>,
+    open_group: Group,
+    /// Closed groups, which are written before `open_group`.
+    closed_groups: VecDeque<Group>,
     /// Sequence number of the last frame handed to the writer.
     last_frame_number: u64,
     segment_bytes: u64,
     spare_buffer: Vec<u8>,
     /// Whether the writer is asleep. This avoids a wakeup system call while it is running.
-    pub(super) idle: bool,
+    pub(super) is_writer_idle: bool,
     pub(super) closing: bool,
     /// The first write or fsync error. It is never cleared.
-    failed: Option<String>,
+    failure: Option<String>,
 }
 
 impl Wal {
@@ -108,7 +108,7 @@ impl Wal {
             hard_state,
             entries,
             segments,
-            newest,
+            newest_segment: newest,
             salt,
             last_frame_number,
         } = recovered;
@@ -122,100 +122,100 @@ impl Wal {
             hard_state,
             entries,
             segments,
-            committed_unwritten: false,
-            open,
-            closed: VecDeque::new(),
+            is_committed_dirty: false,
+            open_group: open,
+            closed_groups: VecDeque::new(),
             last_frame_number,
             segment_bytes,
             spare_buffer: Vec::new(),
-            idle: false,
+            is_writer_idle: false,
             closing: false,
-            failed: None,
+            failure: None,
         })
     }
 
     /// # Errors
     /// Returns the earlier failure, if the log has failed.
-    pub(super) fn check(&self) -> io::Result<()> {
-        match &self.failed {
+    pub(super) fn check_not_failed(&self) -> io::Result<()> {
+        match &self.failure {
             None => Ok(()),
             Some(reason) => Err(io::Error::other(reason.clone())),
         }
     }
 
     pub(super) fn fail(&mut self, reason: impl ToString) {
-        self.failed.get_or_insert_with(|| reason.to_string());
+        self.failure.get_or_insert_with(|| reason.to_string());
     }
 
     /// Returns the ID of the last entry, even if it was purged.
-    pub(super) fn last(&self) -> Option<LogIdV1> {
-        self.entries.last().or(self.hard_state.purged)
+    pub(super) fn last_log_id(&self) -> Option<LogIdV1> {
+        self.entries.last_log_id().or(self.hard_state.purged)
     }
 
     /// # Errors
     /// Returns `InvalidInput` if the entry does not directly follow the last one, or is too long.
     pub(super) fn append(&mut self, entry: Entry) -> io::Result<()> {
-        if self.open.frame.bytes.len() >= FRAME_BYTES_MAX {
+        if self.open_group.frame.bytes.len() >= FRAME_BYTES_MAX {
             self.close_group()?;
         }
-        let position = self.open.end();
+        let position = self.open_group.end();
         let index = entry.log_id.index;
-        let len = records::put_entry(&mut self.open.frame, &entry)?;
+        let len = records::put_entry(&mut self.open_group.frame, &entry)?;
         self.entries.push(entry, position, len)?;
-        self.open.last_index = self.open.last_index.max(Some(index));
+        self.open_group.last_index = self.open_group.last_index.max(Some(index));
         Ok(())
     }
 
     pub(super) fn save_vote(&mut self, vote: VoteV1) -> io::Result<()> {
-        records::put_vote(&mut self.open.frame, &vote)?;
+        records::put_vote(&mut self.open_group.frame, &vote)?;
         self.hard_state.vote = Some(vote);
         Ok(())
     }
 
     pub(super) fn save_committed(&mut self, committed: LogIdV1) {
         self.hard_state.committed = Some(committed);
-        self.committed_unwritten = true;
+        self.is_committed_dirty = true;
     }
 
     pub(super) fn truncate(&mut self, from: u64) -> io::Result<()> {
-        records::put_truncated(&mut self.open.frame, from)?;
+        records::put_truncated(&mut self.open_group.frame, from)?;
         self.entries.truncate(from);
         Ok(())
     }
 
     pub(super) fn purge(&mut self, purged: LogIdV1) -> io::Result<()> {
-        records::put_purged(&mut self.open.frame, &purged)?;
+        records::put_purged(&mut self.open_group.frame, &purged)?;
         self.entries.purge(purged.index);
         self.hard_state.purged = Some(purged);
-        self.open.purge_index = Some(purged.index);
+        self.open_group.purge_index = Some(purged.index);
         Ok(())
     }
 
     /// Registers `waiter` to be notified when all records so far are durable.
     pub(super) fn add_waiter(&mut self, waiter: Waiter) {
-        self.open.waiters.push(waiter);
+        self.open_group.waiters.push(waiter);
     }
 
     /// Removes and returns the next group to write, if any.
     pub(super) fn take_group(&mut self) -> io::Result<Option<Group>> {
-        if self.closed.is_empty() {
+        if self.closed_groups.is_empty() {
             let is_flush_requested =
-                !self.open.waiters.is_empty() || self.open.purge_index.is_some();
-            let is_final_flush = self.closing && self.committed_unwritten;
+                !self.open_group.waiters.is_empty() || self.open_group.purge_index.is_some();
+            let is_final_flush = self.closing && self.is_committed_dirty;
             if !is_flush_requested && !is_final_flush {
                 return Ok(None);
             }
             if let Some(committed) = self
                 .hard_state
                 .committed
-                .filter(|_| self.committed_unwritten)
+                .filter(|_| self.is_committed_dirty)
             {
-                records::put_committed(&mut self.open.frame, &committed)?;
-                self.committed_unwritten = false;
+                records::put_committed(&mut self.open_group.frame, &committed)?;
+                self.is_committed_dirty = false;
             }
             self.close_group()?;
         }
-        let Some(mut group) = self.closed.pop_front() else {
+        let Some(mut group) = self.closed_groups.pop_front() else {
             return Ok(None);
         };
         self.last_frame_number += 1;
@@ -225,7 +225,7 @@ impl Wal {
 
     /// Removes and returns the waiters of all groups that have not been handed to the writer.
     pub(super) fn take_waiters(&mut self) -> Vec<Waiter> {
-        let groups = self.closed.iter_mut().chain([&mut self.open]);
+        let groups = self.closed_groups.iter_mut().chain([&mut self.open_group]);
         groups
             .flat_map(|group| std::mem::take(&mut group.waiters))
             .collect()
@@ -233,7 +233,7 @@ impl Wal {
 
     /// Keeps a frame's buffer for reuse.
     pub(super) fn recycle_buffer(&mut self, buffer: Vec<u8>) {
-        if buffer.capacity() <= SPARE_BYTES_MAX {
+        if buffer.capacity() <= SPARE_BUFFER_BYTES_MAX {
             self.spare_buffer = buffer;
         }
     }
@@ -243,18 +243,18 @@ impl Wal {
         let prior = prior_state(&self.hard_state, &self.entries);
         let buffer = std::mem::take(&mut self.spare_buffer);
         let next = next_group(
-            self.open.end(),
-            self.open.salt,
+            self.open_group.end(),
+            self.open_group.salt,
             self.segment_bytes,
             &prior,
             buffer,
         )?;
         assert!(
-            (next.segment, next.frame.offset) >= (self.open.segment, self.open.frame.end()),
+            (next.segment, next.frame.offset) >= (self.open_group.segment, self.open_group.frame.end()),
             "log frames must not overlap"
         );
-        self.closed
-            .push_back(std::mem::replace(&mut self.open, next));
+        self.closed_groups
+            .push_back(std::mem::replace(&mut self.open_group, next));
         Ok(())
     }
 }
@@ -269,7 +269,7 @@ fn prior_state(hard_state: &HardState, entries: &EntryIndex) -> PriorStateV1 {
         vote,
         committed,
         purged,
-        last: entries.last().or(purged),
+        last: entries.last_log_id().or(purged),
     }
 }
 
@@ -281,7 +281,7 @@ fn next_group(
     prior: &PriorStateV1,
     buffer: Vec<u8>,
 ) -> io::Result<Group> {
-    let offset = frame::aligned(end.offset);
+    let offset = frame::align_up(end.offset);
     if offset >= segment_bytes {
         return first_group(end.segment + 1, prior, buffer);
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::storage::disk::space::{Ballast, is_full};
+use crate::storage::disk::space::{Ballast, is_disk_full_error};
 use crate::storage::log::segment::{Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
 use crate::storage::log::shared::SharedLog;
@@ -24,7 +24,7 @@ const PREALLOCATE_BYTES: u64 = 1 << 20;
 /// The writer's state, including the active segment.
 pub(super) struct Writer {
     pub(super) dir: PathBuf,
-    pub(super) newest_path: PathBuf,
+    pub(super) marker_path: PathBuf,
     pub(super) segment: Segment,
     pub(super) ballast: Ballast,
 }
@@ -62,12 +62,12 @@ impl Writer {
                     continue;
                 }
                 Ok(None) => {
-                    wal.idle = true;
+                    wal.is_writer_idle = true;
                     wal = shared
-                        .work
+                        .work_available
                         .wait(wal)
                         .unwrap_or_else(PoisonError::into_inner);
-                    wal.idle = false;
+                    wal.is_writer_idle = false;
                     continue;
                 }
                 Err(error) => return wal.fail(error),
@@ -106,7 +106,7 @@ impl Writer {
         if result.is_err() {
             return false;
         }
-        let mut unused = Vec::new();
+        let mut purged_segments = Vec::new();
         {
             let mut wal = shared.lock();
             debug_assert_eq!(
@@ -120,7 +120,7 @@ impl Writer {
                 previous => {
                     if let Some(previous) = previous {
                         debug_assert!(previous.number < self.segment.number);
-                        previous.bytes = previous.end;
+                        previous.file_len = previous.end;
                     }
                     wal.segments.push_back(self.segment.clone());
                 }
@@ -131,10 +131,10 @@ impl Writer {
                 && oldest.number != self.segment.number
                 && oldest.last_index <= Some(purged)
             {
-                unused.extend(wal.segments.pop_front());
+                purged_segments.extend(wal.segments.pop_front());
             }
         }
-        for segment in unused {
+        for segment in purged_segments {
             if let Err(error) = fs::remove_file(&*segment.path) {
                 tracing::warn!(
                     file = %segment.path.display(),
@@ -147,8 +147,8 @@ impl Writer {
     }
 
     fn write(&mut self, group: &Group, shared: &SharedLog) -> io::Result<()> {
-        let is_new = group.segment != self.segment.number;
-        if is_new {
+        let is_new_segment = group.segment != self.segment.number;
+        if is_new_segment {
             // Creating a segment truncates the file, and recovery requires consecutive numbers.
             assert_eq!(group.segment, self.segment.number + 1);
             let next = self.retry_while_disk_full(shared, |writer| {
@@ -166,17 +166,17 @@ impl Writer {
             }
         }
         let result = self.append(group, shared).and_then(|()| {
-            if !is_new {
+            if !is_new_segment {
                 return Ok(());
             }
             // Sync the directory entry and the marker before reporting anything in the new segment
             // as durable.
             File::open(&self.dir)?.sync_all()?;
-            let newest = SegmentMarker {
+            let marker = SegmentMarker {
                 segment: group.segment,
                 durable_end: group.frame.end(),
             };
-            self.retry_while_disk_full(shared, |writer| newest.write(&writer.newest_path))
+            self.retry_while_disk_full(shared, |writer| marker.write(&writer.marker_path))
         });
         result.map_err(|error| self.segment.annotate_error(group.frame.offset, &error))
     }
@@ -187,7 +187,7 @@ impl Writer {
             "a frame must not overwrite a durable one"
         );
         let end = group.frame.end();
-        if end > self.segment.bytes {
+        if end > self.segment.file_len {
             // Preallocate first so that the frame write cannot run out of space. A failed frame
             // write is never retried.
             self.retry_while_disk_full(shared, |writer| {
@@ -215,7 +215,7 @@ impl Writer {
         let mut is_blocked = false;
         loop {
             let error = match operation(self) {
-                Err(error) if is_full(&error) => error,
+                Err(error) if is_disk_full_error(&error) => error,
                 result => {
                     if is_blocked {
                         tracing::info!("disk space is available again; log writes resumed");
@@ -235,7 +235,7 @@ impl Writer {
             }
             drop(
                 shared
-                    .work
+                    .work_available
                     .wait_timeout(wal, DISK_FULL_RETRY_INTERVAL)
                     .unwrap_or_else(PoisonError::into_inner),
             );
@@ -253,7 +253,7 @@ impl Drop for WriterExitGuard<'_> {
             wal.fail("the log writer stopped");
         }
         let waiters = wal.take_waiters();
-        let result = wal.check();
+        let result = wal.check_not_failed();
         drop(wal);
         for waiter in waiters {
             waiter.notify(&result);

@@ -5,8 +5,7 @@
 //! which holds the item count and a checksum of all items, so that a truncated stream or a missing
 //! or duplicated frame is detected.
 //!
-//! The items of a full state are sorted by [`Position`]. In a journal, they are sorted only within
-//! each kind.
+//! The items of a full snapshot are sorted by [`Position`]. In a journal, they are sorted only within each kind.
 
 use std::cmp::Ordering;
 use std::io::{self, Read, Write};
@@ -26,7 +25,7 @@ use crate::types::id_codec::LogIdV1;
 use crate::types::membership_codec::StoredMembershipV2;
 
 /// Maximum number of ages in one item.
-const AGES_PER_ITEM: usize = 64 * 1024;
+const AGES_PER_ITEM_MAX: usize = 64 * 1024;
 
 /// Metadata that describes the entire state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,7 +146,7 @@ pub(crate) enum ItemKindV1 {
     CachedResponse,
 }
 
-/// The sort key of an item in a full state.
+/// The sort key of an item in a full snapshot.
 pub(crate) type Position<'a> = (ItemKindV1, &'a str);
 
 /// A position that sorts before every item, since keys are never empty.
@@ -254,7 +253,7 @@ pub(crate) fn write_ages(
     let (revision, created_revision) = (list.revision(), list.created_revision());
     let mut ages = list.iter_from(start);
     loop {
-        let chunk: Vec<u8> = ages.by_ref().take(AGES_PER_ITEM).collect();
+        let chunk: Vec<u8> = ages.by_ref().take(AGES_PER_ITEM_MAX).collect();
         if chunk.is_empty() {
             return Ok(());
         }
@@ -270,13 +269,13 @@ pub(crate) fn write_ages(
 /// The kind of an item stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StreamKind {
-    /// A full state sent to another node.
+    /// A full snapshot sent to another node.
     Snapshot,
-    /// A file of changes to the state.
+    /// A file of incremental changes to the state.
     Journal,
-    /// A file that holds one range of the state.
+    /// A file that holds one range of a full snapshot.
     Base,
-    /// A file that holds a full state and is readable by other versions of Hearth.
+    /// A file that holds a full snapshot and is readable by other versions of Hearth.
     Backup,
 }
 
@@ -294,7 +293,7 @@ impl StreamKind {
 /// A writer for an item stream.
 pub(crate) struct ItemWriter<W> {
     out: W,
-    items: u64,
+    item_count: u64,
     checksum: crc32fast::Hasher,
 }
 
@@ -304,7 +303,7 @@ impl<W: Write> ItemWriter<W> {
         out.write_all(kind.magic())?;
         Ok(Self {
             out,
-            items: 0,
+            item_count: 0,
             checksum: crc32fast::Hasher::new(),
         })
     }
@@ -316,7 +315,7 @@ impl<W: Write> ItemWriter<W> {
 
     /// Writes the `End` item and returns the underlying writer without flushing it.
     pub(crate) fn finish(mut self) -> io::Result<W> {
-        let (items, checksum) = (self.items, self.checksum.clone().finalize());
+        let (items, checksum) = (self.item_count, self.checksum.clone().finalize());
         self.put(&ItemV1::End { items, checksum })?;
         Ok(self.out)
     }
@@ -326,7 +325,7 @@ impl<W: Write> ItemSink for ItemWriter<W> {
     fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
         let body = codec::encode_v2("item", item)?;
         frames::write(&mut self.out, &[&body])?;
-        self.items += 1;
+        self.item_count += 1;
         self.checksum.update(&body);
         Ok(())
     }
@@ -336,7 +335,7 @@ impl<W: Write> ItemSink for ItemWriter<W> {
 pub(crate) struct ItemReader<R> {
     input: R,
     offset: u64,
-    items: u64,
+    item_count: u64,
     checksum: crc32fast::Hasher,
     body: Vec<u8>,
 }
@@ -345,7 +344,7 @@ impl<R: Read> ItemReader<R> {
     /// Opens a stream and checks its magic bytes.
     ///
     /// # Errors
-    /// See [`ItemReader::next`].
+    /// See [`ItemReader::next_item`].
     pub(crate) fn new(mut input: R, kind: StreamKind) -> io::Result<Self> {
         let mut magic = [0; 8];
         input
@@ -362,7 +361,7 @@ impl<R: Read> ItemReader<R> {
         Ok(Self {
             input,
             offset,
-            items: 0,
+            item_count: 0,
             checksum,
             body: Vec::new(),
         })
@@ -371,8 +370,8 @@ impl<R: Read> ItemReader<R> {
     /// Reads the metadata, which is the first item of a snapshot or journal.
     ///
     /// # Errors
-    /// See [`ItemReader::next`].
-    pub(crate) fn meta(&mut self) -> io::Result<MetaV2> {
+    /// See [`ItemReader::next_item`].
+    pub(crate) fn read_meta(&mut self) -> io::Result<MetaV2> {
         let offset = self.offset;
         match self.read()? {
             ItemV1::Meta(meta) => Ok(meta),
@@ -386,8 +385,8 @@ impl<R: Read> ItemReader<R> {
     /// # Errors
     /// Returns `InvalidData`, with the offset, if the stream is corrupt or truncated. Propagates
     /// errors from the underlying reader.
-    pub(crate) fn next(&mut self) -> io::Result<Option<ItemV1<'_>>> {
-        let (offset, items, checksum) = (self.offset, self.items, self.checksum.clone().finalize());
+    pub(crate) fn next_item(&mut self) -> io::Result<Option<ItemV1<'_>>> {
+        let (offset, items, checksum) = (self.offset, self.item_count, self.checksum.clone().finalize());
         match self.read()? {
             ItemV1::End {
                 items: expected_items,
@@ -411,7 +410,7 @@ impl<R: Read> ItemReader<R> {
         let offset = self.offset;
         frames::read(&mut self.input, offset, &mut self.body)?;
         self.offset += frames::encoded_len(&self.body);
-        self.items += 1;
+        self.item_count += 1;
         self.checksum.update(&self.body);
         codec::decode_v2("item", &self.body)
             .map_err(|error| frames::corruption_error(offset, error))

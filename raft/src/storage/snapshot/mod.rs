@@ -1,7 +1,7 @@
 //! Serialization of the state as a stream of items.
 //!
 //! Every serialized form of the state is an item stream: a snapshot sent to a follower
-//! (`transfer`), the base files and journals of a [checkpoint](crate::storage::checkpoint), and a
+//! (`transfer`), the base files and journals of a [checkpoint](crate::storage::measure_checkpoint), and a
 //! `backup`. The `items` module defines the format, and `restore` rebuilds a state from it.
 
 mod bulk_load;

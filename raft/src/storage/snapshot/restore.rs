@@ -1,5 +1,4 @@
-//! Rebuilds a state from items: first the sorted items of a full state, then the changes made
-//! since.
+//! Rebuilds a state from items: first the sorted items of a full snapshot, then incremental changes.
 
 use std::io;
 use std::num::NonZeroU64;
@@ -10,7 +9,7 @@ use smol_str::SmolStr;
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
 use crate::state::hash;
-use crate::state::record::{Metadata, Record, content_type};
+use crate::state::record::{Metadata, Record, reuse_content_type};
 use crate::storage::snapshot::bulk_load::BulkLoader;
 use crate::storage::snapshot::items::{ItemV1, MetaV2};
 use crate::types::raft::StoredMembership;
@@ -25,8 +24,7 @@ pub(crate) struct StateBuilder {
     last_content_type: Arc<str>,
 }
 
-/// One range of a full state, to be appended to the other ranges. Its keys are kept in a vector so
-/// that they are inserted into a map only once.
+/// One range of a full snapshot, to be appended to the other ranges. Its keys are kept in a vector so that they are inserted into a map only once.
 #[derive(Default)]
 pub(crate) struct RestoredRange {
     keys: Vec<(SmolStr, Record)>,
@@ -37,7 +35,7 @@ impl RestoredRange {
     /// Adds an item.
     ///
     /// # Errors
-    /// Returns `InvalidData` if the item cannot appear in a full state.
+    /// Returns `InvalidData` if the item cannot appear in a full snapshot.
     pub(crate) fn add(&mut self, item: ItemV1<'_>) -> io::Result<()> {
         let Self { keys, rest } = self;
         rest.add_with(item, |_, key, record| keys.push((key, record)))
@@ -45,17 +43,17 @@ impl RestoredRange {
 }
 
 impl StateBuilder {
-    /// Adds an item of a full state.
+    /// Adds an item of a full snapshot.
     ///
     /// # Errors
-    /// Returns `InvalidData` if the item cannot appear in a full state.
+    /// Returns `InvalidData` if the item cannot appear in a full snapshot.
     pub(crate) fn add(&mut self, item: ItemV1<'_>) -> io::Result<()> {
         self.add_with(item, |this, key, record| {
             this.keys.insert(&mut this.state.keys, key, record)
         })
     }
 
-    /// Adds an item of a full state, calling `insert` if the item is a key.
+    /// Adds an item of a full snapshot, calling `insert` if the item is a key.
     fn add_with(
         &mut self,
         item: ItemV1<'_>,
@@ -85,7 +83,7 @@ impl StateBuilder {
             _ => {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    "unexpected item in a full state",
+                    "unexpected item in a full snapshot",
                 ));
             }
         }
@@ -110,7 +108,7 @@ impl StateBuilder {
         self.state.hash = self.state.hash.wrapping_add(other.hash);
     }
 
-    /// Applies a change to the state restored so far.
+    /// Applies an incremental change to the state restored so far.
     ///
     /// # Errors
     /// Returns `InvalidData` if the item is not a change.
@@ -149,7 +147,7 @@ impl StateBuilder {
                 self.state.insert_cached_response(key, &response.into())?;
             }
             ItemV1::KeyRemoved { key } => self.state.discard_key(key),
-            ItemV1::AgesRemoved { name } => self.state.remove_ages(name),
+            ItemV1::AgesRemoved { name } => self.state.remove_age_list(name),
             ItemV1::CachedResponseRemoved { key } => self.state.remove_cached_response(key),
             ItemV1::Meta(_) | ItemV1::End { .. } => {
                 return Err(io::Error::new(
@@ -208,10 +206,10 @@ impl StateBuilder {
         revision: u64,
         created_revision: u64,
         expires_at_ms: Option<NonZeroU64>,
-        new_type: &str,
+        content_type_name: &str,
         value: &[u8],
     ) -> Record {
-        self.last_content_type = content_type(new_type, Some(&self.last_content_type));
+        self.last_content_type = reuse_content_type(content_type_name, Some(&self.last_content_type));
         let metadata = Metadata {
             content_type: Arc::clone(&self.last_content_type),
             revision,
@@ -251,7 +249,7 @@ impl State {
             .get(name)
             .is_some_and(|list| list.created_revision() != created_revision)
         {
-            self.remove_ages(name);
+            self.remove_age_list(name);
         }
         let mut list = self.ages.remove(name).unwrap_or_else(|| {
             self.data_bytes += name.len() as u64;

@@ -14,7 +14,7 @@ use crate::storage::snapshot::items::{
 use crate::storage::snapshot::restore::StateBuilder;
 
 /// Approximate overhead of a key or an age list, excluding its two revisions.
-const ITEM_BYTES: u64 = 14;
+const ITEM_OVERHEAD_BYTES: u64 = 14;
 
 /// Estimates the number of bytes that [`write()`] produces.
 pub(crate) fn estimated_bytes(state: &State) -> u64 {
@@ -26,7 +26,7 @@ pub(crate) fn estimated_bytes(state: &State) -> u64 {
         _ => 9,
     };
     state.data_bytes
-        + (ITEM_BYTES + 2 * revision_bytes) * items
+        + (ITEM_OVERHEAD_BYTES + 2 * revision_bytes) * items
         + state.cached_responses.memory_bytes()
 }
 
@@ -54,9 +54,9 @@ pub(crate) fn read<I: ItemSink>(
     new_sink: impl FnOnce(&MetaV2) -> I,
 ) -> io::Result<(State, I)> {
     let mut reader = ItemReader::new(input, StreamKind::Snapshot).map_err(with_snapshot_context)?;
-    let meta = reader.meta().map_err(with_snapshot_context)?;
+    let meta = reader.read_meta().map_err(with_snapshot_context)?;
     let (mut builder, mut sink) = (StateBuilder::default(), new_sink(&meta));
-    while let Some(item) = reader.next().map_err(with_snapshot_context)? {
+    while let Some(item) = reader.next_item().map_err(with_snapshot_context)? {
         sink.put(&item)?;
         builder.add(item).map_err(with_snapshot_context)?;
     }
@@ -74,7 +74,7 @@ mod tests {
 
     const MAGIC: &[u8; 8] = b"HEARTHS\x02";
 
-    fn bytes(state: &State) -> Vec<u8> {
+    fn snapshot_bytes(state: &State) -> Vec<u8> {
         let mut out = Vec::new();
         write(state, &mut out).unwrap();
         out
@@ -83,15 +83,15 @@ mod tests {
     #[test]
     fn round_trip() {
         let state = sample_state();
-        let restored = read(&bytes(&state)[..], |_| NullSink).unwrap().0;
-        assert_eq!(bytes(&restored), bytes(&state));
-        assert_eq!(restored.meta(), state.meta());
+        let restored = read(&snapshot_bytes(&state)[..], |_| NullSink).unwrap().0;
+        assert_eq!(snapshot_bytes(&restored), snapshot_bytes(&state));
+        assert_eq!(restored.snapshot_meta(), state.snapshot_meta());
     }
 
     #[test]
     fn estimates_snapshot_size() {
         let state = state_after((0..1000).map(|key| put(&format!("key {key}"), &[0; 20])));
-        let (estimate, written) = (estimated_bytes(&state), bytes(&state).len() as u64);
+        let (estimate, written) = (estimated_bytes(&state), snapshot_bytes(&state).len() as u64);
         assert!(
             estimate.abs_diff(written) < written / 50,
             "wrote {written} bytes, estimated {estimate}"
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn detects_bit_flips_and_truncation() {
-        let good = bytes(&sample_state());
+        let good = snapshot_bytes(&sample_state());
         for offset in 0..good.len() {
             assert!(
                 read(&good[..offset], |_| NullSink).is_err(),
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn detects_missing_or_duplicated_frame() {
-        let good = bytes(&sample_state());
+        let good = snapshot_bytes(&sample_state());
         let mut frames = Vec::new();
         let mut offset = MAGIC.len();
         while offset < good.len() {

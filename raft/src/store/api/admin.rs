@@ -18,7 +18,7 @@ impl Store {
     where
         F: Future<Output = Result<Bytes, String>> + Send + 'static,
     {
-        self.queries.register(Box::new(move |topic, payload| {
+        self.admin_dispatcher.register_node_handler(Box::new(move |topic, payload| {
             Box::pin(handler(topic, payload))
         }));
     }
@@ -49,7 +49,7 @@ impl Store {
     ) -> Result<Bytes, String> {
         let response = async {
             if id == self.identity.node_id {
-                return self.queries.handle(topic, payload).await;
+                return self.admin_dispatcher.handle(topic, payload).await;
             }
             let metrics = self.raft.metrics().borrow_watched().clone();
             let member = metrics

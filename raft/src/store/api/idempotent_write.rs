@@ -13,9 +13,9 @@ impl Store {
     /// Performs an idempotent write through the leader. Repeated calls with the same `key` and
     /// operation return the first call's response for as long as it is cached (see
     /// [`StoreOptions::idempotency_window`](crate::StoreOptions::idempotency_window)).
-    /// `age` is the time since the caller first sent the write.
+    /// `elapsed` is the time since the caller first sent the write.
     ///
-    /// An attempt with an unknown outcome is retried until the timeout, which is safe here.
+    /// An attempt with an unknown outcome is retried until the timeout, which is safe because the write is idempotent.
     ///
     /// # Errors
     /// See [`Store::write`]. Also returns [`WriteError::OutcomeUnknown`] if the first response may
@@ -25,16 +25,16 @@ impl Store {
         context: &WriteContext,
         op: &Op,
         key: &IdempotencyKey,
-        age: Duration,
+        elapsed: Duration,
     ) -> Result<CommittedWrite, WriteError> {
         let (window, request_timeout) = (
             self.options.idempotency_window,
             self.options.request_timeout,
         );
-        let remaining = time_left(window, age, request_timeout);
+        let remaining = remaining_retry_time(window, elapsed, request_timeout);
         if remaining.is_zero() {
             let reason = format!(
-                "the request was first sent {age:.0?} ago and responses are cached for \
+                "the request was first sent {elapsed:.0?} ago and responses are cached for \
                  {window:?}, so a retry might be applied twice"
             );
             return Err(WriteError::OutcomeUnknown { reason });
@@ -52,7 +52,7 @@ impl Store {
 ///
 /// **Known limitation.** If the window is shorter than two request timeouts, the safety margin is
 /// only half the window.
-fn time_left(window: Duration, age: Duration, request_timeout: Duration) -> Duration {
+fn remaining_retry_time(window: Duration, age: Duration, request_timeout: Duration) -> Duration {
     window
         .saturating_sub(request_timeout.min(window / 2))
         .saturating_sub(age)
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn reserves_safety_margin_at_end_of_window() {
         let left = |window, age| {
-            time_left(
+            remaining_retry_time(
                 Duration::from_secs(window),
                 Duration::from_secs(age),
                 Duration::from_secs(5),

@@ -12,12 +12,12 @@ pub(crate) struct NodeInternals {
     pub(crate) term: u64,
     pub(crate) is_leader: bool,
     pub(crate) last_log_index: u64,
-    pub(crate) applied: u64,
+    pub(crate) applied_index: u64,
     pub(crate) hash: u64,
     /// Index of the last purged entry.
-    pub(crate) purged: u64,
+    pub(crate) purged_index: u64,
     /// Index of the last checkpointed entry.
-    pub(crate) checkpointed: u64,
+    pub(crate) checkpoint_index: u64,
 }
 
 impl Store {
@@ -36,12 +36,12 @@ impl Store {
             term: metrics.current_term,
             is_leader: metrics.state == ServerState::Leader,
             last_log_index: metrics.last_log_index.unwrap_or(0),
-            applied,
+            applied_index: applied,
             hash,
-            purged: self.log.purged().map_or(0, |id| id.index),
-            checkpointed: self
+            purged_index: self.log.last_purged_log_id().map_or(0, |id| id.index),
+            checkpoint_index: self
                 .checkpoints
-                .last()
+                .last_position()
                 .last_applied
                 .map_or(0, |id| id.index),
         }

@@ -1,4 +1,4 @@
-//! Further public methods of [`Store`](crate::Store), one feature per file.
+//! Additional public methods of [`Store`](crate::Store), one feature per file.
 
 mod admin;
 mod idempotent_write;

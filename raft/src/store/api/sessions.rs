@@ -6,8 +6,7 @@ use crate::store::Store;
 use crate::store::errors::ReadError;
 
 impl Store {
-    /// Renews a session, so that it lives for its full TTL from this call on, even across leader
-    /// changes. Returns `false` if the session no longer exists.
+    /// Renews a session, so that it stays alive for its full TTL after this call, even across leader changes. Returns `false` if the session no longer exists.
     ///
     /// # Errors
     /// Returns [`ReadError::NoLeader`] after the request timeout, or [`ReadError::Removed`]. In

@@ -51,7 +51,7 @@ pub(crate) async fn run(
         if let (false, Some((id, leader))) = (current.is_leader, &current.leader) {
             match query_clock(&router, *id, leader).await {
                 // Ignore the sample if this node has become the leader in the meantime.
-                Some(sample) if !router.leadership.borrow().is_leader => clock.follow(sample),
+                Some(sample) if !router.leadership.borrow().is_leader => clock.sync_with_leader(sample),
                 Some(_) => {}
                 None => next_sync = CLOCK_REQUEST_TIMEOUT,
             }
@@ -115,18 +115,18 @@ async fn initialize_clock(router: &LeaderRouter, state: &StateHandle, clock: &Cl
     });
     let samples = join_all(voters.map(|(id, member)| query_clock(router, id, member))).await;
     let samples: Vec<ClockSample> = samples.into_iter().flatten().collect();
-    if clock.learn(&samples) {
+    if clock.adopt_highest(&samples) {
         return true;
     }
     if !router.leadership.borrow().is_leader {
         return false;
     }
-    let stamp_ms = state.clock_ms();
-    clock.set_from_estimates(clock.estimate_ms(stamp_ms), BootTime::now(), &samples);
-    clock.advance_to(stamp_ms);
+    let last_write_ms = state.clock_ms();
+    clock.set_from_estimates(clock.estimate_ms(last_write_ms), BootTime::now(), &samples);
+    clock.advance_to(last_write_ms);
     // A new cluster has no timestamp yet.
-    if stamp_ms > 0 {
-        let since_write = clock.now_ms().unwrap_or(0).saturating_sub(stamp_ms);
+    if last_write_ms > 0 {
+        let since_write = clock.now_ms().unwrap_or(0).saturating_sub(last_write_ms);
         tracing::info!(
             members = samples.len() + 1,
             since_write = ?Duration::from_millis(since_write),

@@ -1,15 +1,8 @@
 //! Handling of disk stalls.
 //!
-//! A failed fdatasync stops the node, but one that hangs does not. A leader carries on, because its
-//! followers form a majority without it, and buffers in memory what it cannot write. Therefore, a
-//! leader whose log sync takes longer than `storage.stall_timeout` stops accepting writes and
-//! transfers leadership to the most up-to-date voter. It can do so despite the stall, because
-//! appends are only queued and openraft's core waits for the disk only when it saves a vote.
+//! A failed fdatasync stops the node, but a hung fdatasync does not. A leader keeps running, because its followers form a majority without it, and buffers unwritten entries in memory. Therefore, a leader whose log sync takes longer than `storage.stall_timeout` stops accepting writes and transfers leadership to the most up-to-date voter. It can do so despite the stall, because appends are only queued and openraft's core waits for the disk only when it saves a vote.
 //!
-//! The node does save a vote next, in order to follow its successor. The core then blocks until the
-//! disk recovers. In the meantime, this node neither votes nor campaigns, and the other nodes serve
-//! all clients. If the core blocks earlier, the other nodes miss its heartbeats and elect a new
-//! leader.
+//! To follow the new leader, the node must then save a vote, which blocks the core until the disk recovers. In the meantime, this node neither votes nor campaigns, and the other nodes serve all clients. If the core blocks earlier, the other nodes miss its heartbeats and elect a new leader.
 //!
 //! No acknowledged write depends on the stalled disk, because this node's log counts towards a
 //! majority only up to the last completed fdatasync.
@@ -31,11 +24,11 @@ const CHECKS_PER_TIMEOUT: u32 = 20;
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a probe of the Raft core, which responds within microseconds unless it is blocked on
 /// the disk.
-pub(crate) const CORE_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const CORE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Detects and logs disk stalls, and transfers leadership. Runs as a separate task, because the
 /// thread that is blocked on the disk cannot detect anything.
-pub(crate) async fn watch(
+pub(crate) async fn run(
     stall: StallDetector,
     raft: Raft,
     elections: Arc<ElectionGate>,
@@ -52,7 +45,7 @@ pub(crate) async fn watch(
         };
         let started = Instant::now() - duration;
         gauges.log.fsync_stalled.set(1);
-        elections.block(ElectionBlocker::Stall);
+        elections.block(ElectionBlocker::DiskStall);
         tracing::warn!(
             ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             "disk stall detected: an fsync of the log has not completed"
@@ -72,14 +65,14 @@ pub(crate) async fn watch(
                     gauges.stall_transfers.inc();
                     tried.push(successor);
                 } else {
-                    // No candidate is left. Start over, in case this node is still the leader.
+                    // No eligible voter is left. Start over, in case this node is still the leader.
                     tried.clear();
                 }
                 last_attempt = Some(Instant::now());
             }
             tick.tick().await;
         }
-        elections.unblock(ElectionBlocker::Stall);
+        elections.unblock(ElectionBlocker::DiskStall);
         gauges.log.fsync_stalled.set(0);
         tracing::info!(after = ?started.elapsed(), "the log's disk has recovered from the stall");
     }
@@ -89,7 +82,7 @@ pub(crate) async fn watch(
 /// leader.
 async fn is_core_responsive(raft: &Raft) -> bool {
     matches!(
-        tokio::time::timeout(CORE_TIMEOUT, raft.with_raft_state(|_| ())).await,
+        tokio::time::timeout(CORE_PROBE_TIMEOUT, raft.with_raft_state(|_| ())).await,
         Ok(Ok(()))
     )
 }

@@ -42,7 +42,7 @@ use crate::transport::handshake::message::{Channel, ProcessV1};
 use crate::types::member::Member;
 
 /// The topic of the requests that voters send each other about a dead leader.
-pub(crate) const TOPIC: &str = "raft/leader-died";
+pub(crate) const LEADER_FAILURE_TOPIC: &str = "raft/leader-died";
 
 /// Timeout for one probe of the leader.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -50,7 +50,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// suffices, because that is how the kernel responds once the process is gone.
 const PROBE_ATTEMPTS: usize = 3;
 /// Timeout for another voter to detect the failure too and respond.
-const AGREE_TIMEOUT: Duration = Duration::from_millis(250);
+const AGREEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time to wait for the remaining voters once a majority has responded, because one of them may
 /// have the newest log.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(20);
@@ -59,7 +59,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Delay between attempts to elect a new leader.
 const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_millis(60);
 /// If a connection lasts less than this, the next one is delayed.
-const SHORT_CONNECTION: Duration = Duration::from_millis(100);
+const SHORT_CONNECTION_THRESHOLD: Duration = Duration::from_millis(100);
 /// Time after which fast failover gives up, because Raft's own timeouts have fired by then.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -148,7 +148,7 @@ impl FailureDetector {
     /// Waits until the leader's process has exited, and returns that process's identity if known.
     async fn wait_until_dead(&self, id: u64, member: &Member) -> Option<ProcessV1> {
         // The leader's process may already be known from its connections to this node.
-        let (mut next_connection, mut known) = (None, self.router.peers.registry.process(id));
+        let (mut next_connection, mut known_process) = (None, self.router.peers.registry.process(id));
         loop {
             let connection = match next_connection.take() {
                 Some(connection) => connection,
@@ -157,40 +157,40 @@ impl FailureDetector {
                     Err(error) => {
                         // The leader may have moved to another address. In that case it keeps
                         // sending heartbeats, or keeps its connections open while paused.
-                        let is_silent = self.is_silent().await;
+                        let is_silent = self.is_leader_silent().await;
                         if !is_silent
                             || !is_not_listening(&error)
                             || self.router.peers.registry.is_connected(id)
                         {
                             continue;
                         }
-                        match self.probe(id, member, known).await {
+                        match self.probe(id, member, known_process).await {
                             Some(connection) => connection,
-                            None => return known,
+                            None => return known_process,
                         }
                     }
                 },
             };
             let process = process_of(&connection);
-            if is_different_process(known, process) {
-                return known;
+            if is_different_process(known_process, process) {
+                return known_process;
             }
-            (known, next_connection) = (process, None);
-            let since = Instant::now();
+            (known_process, next_connection) = (process, None);
+            let connected_at = Instant::now();
             if wait_for_close(connection).await {
-                next_connection = match self.probe(id, member, known).await {
+                next_connection = match self.probe(id, member, known_process).await {
                     Some(connection) => Some(connection),
-                    None => return known,
+                    None => return known_process,
                 };
             }
-            if since.elapsed() < SHORT_CONNECTION || next_connection.is_none() {
+            if connected_at.elapsed() < SHORT_CONNECTION_THRESHOLD || next_connection.is_none() {
                 sleep(RECONNECT_DELAY).await;
             }
         }
     }
 
     /// Waits for several heartbeat intervals and returns whether the leader was silent throughout.
-    async fn is_silent(&self) -> bool {
+    async fn is_leader_silent(&self) -> bool {
         let last_heard = || {
             self.raft
                 .with_raft_state(|state| state.vote_last_modified())
@@ -215,13 +215,13 @@ impl FailureDetector {
         &self,
         id: u64,
         member: &Member,
-        known: Option<ProcessV1>,
+        known_process: Option<ProcessV1>,
     ) -> Option<Connection> {
         for _ in 0..PROBE_ATTEMPTS {
             match timeout(PROBE_TIMEOUT, self.connect(id, member)).await {
                 Ok(Ok(connection)) => {
                     return Some(connection)
-                        .filter(|candidate| !is_different_process(known, process_of(candidate)));
+                        .filter(|candidate| !is_different_process(known_process, process_of(candidate)));
                 }
                 Ok(Err(ConnectError::Io { source, .. })) if is_refused(&source) => return None,
                 // The leader may be busy or unreachable, or a middlebox may have interfered, so one
@@ -270,10 +270,10 @@ impl FailureDetector {
         let mut pending: FuturesUnordered<_> = others
             .map(|(id, other)| {
                 self.router
-                    .query(*id, other, TOPIC, &request, AGREE_TIMEOUT)
+                    .query(*id, other, LEADER_FAILURE_TOPIC, &request, AGREEMENT_TIMEOUT)
             })
             .collect();
-        let (mut ranks, mut deadline) = (vec![own_rank], Instant::now() + AGREE_TIMEOUT);
+        let (mut ranks, mut deadline) = (vec![own_rank], Instant::now() + AGREEMENT_TIMEOUT);
         while let Ok(Some(response)) = timeout_at(deadline, pending.next()).await {
             ranks.extend(
                 response
@@ -300,7 +300,7 @@ impl FailureDetector {
         let mut detected = self.detected.subscribe();
         let is_same =
             |detected: &Option<DeadLeader>| detected.is_some_and(|dead| dead.leader == leader);
-        let same = timeout(AGREE_TIMEOUT / 2, detected.wait_for(is_same));
+        let same = timeout(AGREEMENT_TIMEOUT / 2, detected.wait_for(is_same));
         if !same.await.is_ok_and(|detected| detected.is_ok()) {
             return Err("this node has not detected a leader failure".to_owned());
         }
@@ -324,8 +324,7 @@ impl FailureDetector {
         })
     }
 
-    /// Campaigns as if the leader had transferred leadership, so that the other voters may vote for
-    /// this node immediately. Does nothing if any node, including this one, has campaigned since.
+    /// Campaigns as if the leader had transferred leadership, so that the other voters may vote for this node immediately. Does nothing if any node, including this one, has campaigned since `leader` was elected.
     async fn campaign(&self, leader: Leader, member: &Member) {
         let Ok(vote) = self.raft.with_raft_state(|state| *state.vote_ref()).await else {
             return;
@@ -349,7 +348,7 @@ impl FailureDetector {
 }
 
 fn process_of(connection: &Connection) -> Option<ProcessV1> {
-    connection.process.as_ref().map(|peer| peer.process)
+    connection.introduction.as_ref().map(|peer| peer.process)
 }
 
 /// Returns whether a different process is responding than before.
@@ -368,7 +367,7 @@ async fn wait_for_close(connection: Connection) -> bool {
     loop {
         tokio::select! {
             // No request was sent, so any incoming frame is a keepalive.
-            frame = reader.next() => match frame {
+            frame = reader.next_frame() => match frame {
                 Ok(Some(_)) => {}
                 Ok(None) => return true,
                 Err(error) => return is_closed_by_peer(&error),

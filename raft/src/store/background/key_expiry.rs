@@ -13,16 +13,16 @@ use crate::consensus::state_machine::StateHandle;
 use crate::store::leader_router::Leadership;
 
 /// Interval between checks for expired keys.
-const TICK: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Proposes the removal of expired keys while this node is the leader.
-pub(crate) async fn expire(
+pub(crate) async fn run(
     proposer: Arc<Proposer>,
     state: StateHandle,
     clock: Arc<Clock>,
     leadership: watch::Receiver<Leadership>,
 ) {
-    let mut tick = tokio::time::interval(TICK);
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;

@@ -1,10 +1,7 @@
 //! Log regression: a node's log is missing entries that it acknowledged to a leader. Either an
 //! older copy of its data directory was restored, or its disk lost writes.
 //!
-//! The remaining data is intact, so the node cannot detect this itself. The leader can, and rejects
-//! the node (see [`crate::transport::handshake::registry`]). The node then writes a marker to its
-//! data directory, exits, and refuses to start until it is replaced. It may also have lost votes,
-//! and entries that only it and a failed leader had.
+//! The remaining data is intact, so the node cannot detect this itself. The leader detects it and rejects the node (see [`crate::transport::handshake::registry`]). The node then writes a marker to its data directory, exits, and refuses to start until it is replaced. It may also have lost its persisted vote, and entries stored only on it and on a failed leader.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::storage::disk::data_dir::LOG_REGRESSION;
+use crate::storage::disk::data_dir::LOG_REGRESSION_FILE;
 use crate::storage::disk::marker;
 use crate::store::errors::{OpenError, marker_read_error};
 use crate::threads::blocking::blocking;
@@ -23,9 +20,9 @@ const MAGIC: &[u8; 8] = b"HEARTHL\x01";
 /// Rejects `data_dir` if it has a log regression marker.
 ///
 /// # Errors
-/// Returns [`OpenError::Damaged`] if the marker exists, or an error if it cannot be read.
-pub(crate) fn check(data_dir: &Path) -> Result<(), OpenError> {
-    match marker::read::<1>(&data_dir.join(LOG_REGRESSION), MAGIC).map_err(marker_read_error)? {
+/// Returns [`OpenError::Corrupt`] if the marker exists, or an error if it cannot be read.
+pub(crate) fn check_marker(data_dir: &Path) -> Result<(), OpenError> {
+    match marker::read::<1>(&data_dir.join(LOG_REGRESSION_FILE), MAGIC).map_err(marker_read_error)? {
         Some([member_id]) => Err(regression_error(data_dir, member_id)),
         None => Ok(()),
     }
@@ -33,13 +30,13 @@ pub(crate) fn check(data_dir: &Path) -> Result<(), OpenError> {
 
 /// Waits until another member reports a log regression on this node, then writes the marker to
 /// `data_dir` and fails the node.
-pub(crate) async fn watch(
+pub(crate) async fn run(
     registry: Arc<PeerRegistry>,
     data_dir: PathBuf,
     failure_sender: watch::Sender<Option<String>>,
 ) {
     let member_id = registry.wait_for_regression_report().await;
-    let path = data_dir.join(LOG_REGRESSION);
+    let path = data_dir.join(LOG_REGRESSION_FILE);
     let written = blocking(move || marker::write(&path, MAGIC, [member_id])).await;
     if let Err(error) = written.map_err(io::Error::other).flatten() {
         // Without the marker, the leader rejects the next start in the same way.
@@ -55,7 +52,7 @@ fn regression_error(data_dir: &Path, member_id: u64) -> OpenError {
          the disk lost writes",
         data_dir.display()
     );
-    OpenError::Damaged(io::Error::new(io::ErrorKind::InvalidData, reason))
+    OpenError::Corrupt(io::Error::new(io::ErrorKind::InvalidData, reason))
 }
 
 #[cfg(test)]
@@ -65,9 +62,9 @@ mod tests {
     #[test]
     fn marker_prevents_startup() {
         let dir = tempfile::tempdir().unwrap();
-        check(dir.path()).unwrap();
-        marker::write(&dir.path().join(LOG_REGRESSION), MAGIC, [3]).unwrap();
-        let message = check(dir.path()).unwrap_err().to_string();
+        check_marker(dir.path()).unwrap();
+        marker::write(&dir.path().join(LOG_REGRESSION_FILE), MAGIC, [3]).unwrap();
+        let message = check_marker(dir.path()).unwrap_err().to_string();
         assert!(
             message.contains("member with ID 3") && message.contains("--rejoin"),
             "{message}"

@@ -30,17 +30,17 @@ use crate::types::raft::TypeConfig;
 
 /// Interval between checks for a Raft failure. The check is not urgent, because a failed Raft
 /// instance immediately stops serving requests.
-const FAILURE_TICK: Duration = Duration::from_millis(100);
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval between checks for whether a checkpoint is due.
-const CHECKPOINT_TICK: Duration = Duration::from_millis(200);
+const CHECKPOINT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// While disk space is low, checkpoints are sized so that this many, along with the log that they
 /// cover, fit in `storage.disk_free_min`.
 const CHECKPOINTS_PER_RESERVE: u64 = 8;
 
 /// Interval between checks for whether the log can be purged.
-const PURGE_TICK: Duration = Duration::from_millis(500);
+const PURGE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A follower that has not responded for this long is not considered to be catching up, and no log
 /// is retained for it.
@@ -48,12 +48,12 @@ const CATCHING_UP_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Reports a fatal failure of openraft. Polls periodically instead of reacting to every metrics
 /// change, because the metrics change several times per write.
-pub(super) async fn watch_failure(
+pub(super) async fn monitor_raft_failure(
     mut metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     log_failure: impl Fn() -> Option<String>,
     failure_sender: watch::Sender<Option<String>>,
 ) {
-    let mut tick = tokio::time::interval(FAILURE_TICK);
+    let mut tick = tokio::time::interval(FAILURE_CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
@@ -84,7 +84,7 @@ pub(super) async fn watch_failure(
 /// the log is always ahead of the commit index, so that may never happen. Anything that this node
 /// applied before the restart is in the log that it started with, so only that part must be
 /// committed.
-pub(super) async fn catch_up(raft: &Raft, state: &StateHandle, caught_up: &watch::Sender<bool>) {
+pub(super) async fn wait_for_catch_up(raft: &Raft, state: &StateHandle, caught_up: &watch::Sender<bool>) {
     // When the first message from a leader arrives, the log contains at least everything it had at
     // startup.
     let Some(initial) = wait_for_metrics(raft, |metrics| metrics.cluster_committed.is_some()).await
@@ -139,10 +139,7 @@ async fn wait_for_metrics(
 
 /// Purges checkpointed log entries that no lagging follower needs.
 ///
-/// On its own, openraft would retain a fixed number of entries before each checkpoint. Under load,
-/// more than that is written while a follower receives and installs a snapshot, so the follower
-/// would need another snapshot immediately and never catch up. openraft still refuses to purge
-/// entries that no checkpoint covers.
+/// By default, openraft retains a fixed number of entries behind the latest checkpoint. Under load, more entries than that are written while a follower receives and installs a snapshot, so the follower would need another snapshot immediately and never catch up. openraft still refuses to purge entries that no checkpoint covers.
 ///
 /// No more than `log_catch_up_bytes` is retained, and nothing while disk space is low. A full disk
 /// would block the log, and also the checkpoint that allows purging it.
@@ -153,13 +150,13 @@ pub(super) async fn purge_log(
     disk: Arc<DiskMonitor>,
     options: StoreOptions,
 ) {
-    let mut tick = tokio::time::interval(PURGE_TICK);
+    let mut tick = tokio::time::interval(PURGE_CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut purged = 0;
+    let mut purged_index = 0;
     loop {
         tick.tick().await;
-        let checkpoint = checkpoints.last().revision();
-        if checkpoint <= purged {
+        let checkpoint_index = checkpoints.last_position().revision();
+        if checkpoint_index <= purged_index {
             continue;
         }
         let bytes_max = if disk.is_low() {
@@ -181,35 +178,35 @@ pub(super) async fn purge_log(
             .flatten()
             .filter(|(id, _)| is_reachable(id));
         let retention = LogRetention {
-            entries: options.log_keep_entries,
-            slowest_match: followers
+            entries_min: options.log_keep_entries,
+            slowest_match_index: followers
                 .map(|(_, matched)| matched.map_or(0, |id| id.index))
                 .min(),
             over_limit_index: log.purge_index_for_size(bytes_max),
         };
-        let upto = retention.purgeable(checkpoint);
-        if upto > purged && raft.trigger().purge_log(upto).await.is_ok() {
-            purged = upto;
+        let purge_index = retention.purgeable_index(checkpoint_index);
+        if purge_index > purged_index && raft.trigger().purge_log(purge_index).await.is_ok() {
+            purged_index = purge_index;
         }
     }
 }
 
 /// The rules for retaining checkpointed log entries.
 struct LogRetention {
-    /// Number of entries to retain before the checkpoint.
-    entries: u64,
+    /// Number of entries to retain behind the latest checkpoint.
+    entries_min: u64,
     /// The match index of the slowest reachable follower. Later entries are retained.
-    slowest_match: Option<u64>,
+    slowest_match_index: Option<u64>,
     /// Entries up to this index exceed the size limit and are purged regardless of the other rules.
     over_limit_index: u64,
 }
 
 impl LogRetention {
     /// Returns the last index that may be purged once `checkpoint` is durable.
-    fn purgeable(&self, checkpoint: u64) -> u64 {
+    fn purgeable_index(&self, checkpoint: u64) -> u64 {
         let unneeded = checkpoint
-            .saturating_sub(self.entries)
-            .min(self.slowest_match.unwrap_or(u64::MAX));
+            .saturating_sub(self.entries_min)
+            .min(self.slowest_match_index.unwrap_or(u64::MAX));
         unneeded.max(self.over_limit_index).min(checkpoint)
     }
 }
@@ -231,7 +228,7 @@ pub(super) async fn trigger_checkpoints(
         checkpoint_bytes,
         ..options.clone()
     };
-    let mut tick = tokio::time::interval(CHECKPOINT_TICK);
+    let mut tick = tokio::time::interval(CHECKPOINT_CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut schedule = CheckpointSchedule {
         bytes_at_request: state.applied_bytes(),
@@ -252,7 +249,7 @@ pub(super) async fn trigger_checkpoints(
         if checkpoints.is_receiving() {
             continue;
         }
-        let (applied, durable) = (state.applied_index(), checkpoints.last().revision());
+        let (applied, durable) = (state.applied_index(), checkpoints.last_position().revision());
         let (bytes, now) = (state.applied_bytes(), Instant::now());
         if schedule.is_next_due(applied, durable, bytes, now, options) {
             checkpoints.unthrottle();
@@ -339,7 +336,7 @@ mod tests {
     use openraft::type_config::TypeConfigExt;
 
     use super::*;
-    use crate::membership::reconfiguration::MemberOptions;
+    use crate::membership::reconfiguration::MembershipOptions;
     use crate::types::member::Role;
     use crate::types::raft::LogId;
 
@@ -378,8 +375,8 @@ mod tests {
             let (sender, metrics) =
                 TypeConfig::watch_channel(RaftMetrics::<TypeConfig>::new_initial(1));
             let (failure_sender, failure) = watch::channel(None);
-            let task = tokio::spawn(watch_failure(metrics, log_failure, failure_sender));
-            tokio::time::sleep(2 * FAILURE_TICK).await;
+            let task = tokio::spawn(monitor_raft_failure(metrics, log_failure, failure_sender));
+            tokio::time::sleep(2 * FAILURE_CHECK_INTERVAL).await;
             assert!(!task.is_finished() && failure.borrow().is_none());
             let mut metrics = RaftMetrics::new_initial(1);
             metrics.running_state = last;
@@ -397,7 +394,7 @@ mod tests {
         let (_sender, metrics) =
             TypeConfig::watch_channel(RaftMetrics::<TypeConfig>::new_initial(1));
         let (failure_sender, failure) = watch::channel(None);
-        watch_failure(
+        monitor_raft_failure(
             metrics,
             || Some("the disk is broken".to_owned()),
             failure_sender,
@@ -410,11 +407,11 @@ mod tests {
     fn retains_log_for_followers_within_size_limit() {
         let purgeable = |slowest_match, over_limit_index| {
             LogRetention {
-                entries: 10,
-                slowest_match,
+                entries_min: 10,
+                slowest_match_index: slowest_match,
                 over_limit_index,
             }
-            .purgeable(100)
+            .purgeable_index(100)
         };
         assert_eq!(purgeable(None, 0), 90);
         assert_eq!(purgeable(Some(95), 0), 90);
@@ -432,11 +429,11 @@ mod tests {
         );
         assert_eq!(
             LogRetention {
-                entries: 10,
-                slowest_match: None,
+                entries_min: 10,
+                slowest_match_index: None,
                 over_limit_index: 0
             }
-            .purgeable(5),
+            .purgeable_index(5),
             0
         );
     }
@@ -453,7 +450,7 @@ mod tests {
             peer_security: None,
             join: Vec::new(),
             replace: None,
-            members: MemberOptions {
+            members: MembershipOptions {
                 role: Role::Voter,
                 auto_promote: true,
                 promote_lag_entries: 100,
@@ -476,9 +473,9 @@ mod tests {
             idempotency_bytes_max: 0,
             idempotency_keys_max: 0,
             verify_interval: Duration::ZERO,
-            history_events: 0,
-            history_bytes: 0,
-            backlog_bytes: 0,
+            history_events_max: 0,
+            history_bytes_max: 0,
+            backlog_bytes_max: 0,
             tracer: None,
         };
         let started = Instant::now();

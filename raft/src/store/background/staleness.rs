@@ -1,9 +1,6 @@
 //! Closes the watchers of a node that may be missing writes.
 //!
-//! A quiet cluster and a partitioned node look the same to a watcher. While watchers are open, the
-//! node therefore proves regularly that it is current: it obtains a read index and applies the log
-//! up to it. Heartbeats would not prove this, because they continue when only log replication is
-//! broken.
+//! An idle cluster and a partitioned node look the same to a watcher. While watchers are open, the node therefore checks periodically that it is up to date: it obtains a read index and applies the log up to it. Heartbeats would not show this, because they continue when only log replication is broken.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +10,10 @@ use crate::store::leader_router::LeaderRouter;
 use crate::store::read_barrier::ReadBarrier;
 use crate::watch::Watches;
 
-/// Maximum duration of a proof, in election timeouts. Replacing a silent leader takes two, and a
-/// split vote two more, so watchers survive an ordinary failover.
-const PROOF_TIMEOUTS: u32 = 5;
+/// Maximum duration of a staleness check, in election timeouts. Replacing an unresponsive leader takes two, and a split vote two more, so watchers survive an ordinary failover.
+const CHECK_ELECTION_TIMEOUTS_MAX: u32 = 5;
 
-/// Interrupts the open watchers whenever a proof fails. Runs until it is aborted.
+/// Interrupts the open watchers whenever a staleness check fails. Runs until it is aborted.
 pub(crate) async fn monitor(
     watches: Arc<Watches>,
     reads: Arc<ReadBarrier>,
@@ -30,16 +26,16 @@ pub(crate) async fn monitor(
         if !watches.has_watchers() {
             continue;
         }
-        let proof = tokio::time::timeout(PROOF_TIMEOUTS * election_timeout, async {
+        let check = tokio::time::timeout(CHECK_ELECTION_TIMEOUTS_MAX * election_timeout, async {
             while reads.view().await.is_none() {
                 router.wait_before_retry().await;
             }
         });
-        if membership.removal_reason().is_some() || proof.await.is_err() {
+        if membership.removal_reason().is_some() || check.await.is_err() {
             tracing::warn!(
                 "this node cannot confirm that it is up to date; closing its watches and lock waits"
             );
-            watches.interrupt();
+            watches.interrupt_as_stale();
         }
     }
 }

@@ -1,8 +1,6 @@
-//! Stops a single-node cluster that was bootstrapped in place of a member with a lost disk.
+//! Stops a single-node cluster that was bootstrapped by accident when a member of an existing cluster lost its disk.
 //!
-//! If the other members are unreachable at that moment, the empty node cannot distinguish a lost
-//! disk from a first start. It finds out when one of them connects. It then stops, and refuses to
-//! start until an operator decides which cluster is the right one.
+//! If the other members are unreachable when the empty node starts, it cannot distinguish a lost disk from a first start. It detects the mistake when one of those members connects. It then stops, and refuses to start until an operator decides which cluster to keep.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,15 +10,15 @@ use tokio::sync::watch;
 
 use crate::consensus::state_machine::StateHandle;
 use crate::membership::bootstrap::policy::BootstrapPolicy;
-use crate::storage::disk::data_dir::{Identity, SUPERSEDED};
+use crate::storage::disk::data_dir::{Identity, SUPERSEDED_FILE};
 use crate::storage::disk::marker;
 use crate::store::errors::OpenError;
 use crate::threads::blocking::blocking;
 use crate::transport::handshake::registry::PeerRegistry;
 
 /// Rejects a data directory that was marked as superseded.
-pub(crate) fn check(data_dir: &Path) -> Result<(), OpenError> {
-    match std::fs::read_to_string(data_dir.join(SUPERSEDED)) {
+pub(crate) fn check_marker(data_dir: &Path) -> Result<(), OpenError> {
+    match std::fs::read_to_string(data_dir.join(SUPERSEDED_FILE)) {
         Ok(caller) => Err(superseded_error(data_dir, caller)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(OpenError::Storage(error)),
@@ -29,7 +27,7 @@ pub(crate) fn check(data_dir: &Path) -> Result<(), OpenError> {
 
 /// Marks the data directory and fails the node if another cluster contacts it as one of its
 /// members.
-pub(crate) async fn watch(
+pub(crate) async fn run(
     identity: Identity,
     policy: BootstrapPolicy,
     registry: Arc<PeerRegistry>,
@@ -58,7 +56,7 @@ pub(crate) async fn watch(
     if state_handle.with_state(|state| state.membership.nodes().count() > 1) {
         return;
     }
-    let (path, content) = (data_dir.join(SUPERSEDED), caller.clone());
+    let (path, content) = (data_dir.join(SUPERSEDED_FILE), caller.clone());
     let written = blocking(move || marker::write_atomically(&path, content.as_bytes())).await;
     if let Err(error) = written.map_err(io::Error::other).flatten() {
         tracing::warn!(%error, "failed to mark the data directory as superseded");
@@ -68,7 +66,7 @@ pub(crate) async fn watch(
 
 fn superseded_error(data_dir: &Path, caller: String) -> OpenError {
     OpenError::Superseded {
-        marker: data_dir.join(SUPERSEDED).display().to_string(),
+        marker: data_dir.join(SUPERSEDED_FILE).display().to_string(),
         caller,
     }
 }

@@ -43,18 +43,18 @@ use crate::store::status::StatusReporter;
 use crate::store::verification::local::{quarantine_if_diverged, state_hash};
 use crate::threads::blocking::blocking;
 use crate::transport::frame;
-use crate::transport::frame::{Frame, invalid};
+use crate::transport::frame::{Frame, invalid_data};
 use crate::transport::handshake::message::{
     AdmissionV1, Channel, HANDSHAKE_TIMEOUT, HandshakeRejection, HandshakeV1,
 };
 use crate::transport::handshake::registry;
 use crate::transport::handshake::registry::{ConnectionPermit, PeerRegistry};
 use crate::transport::handshake::server::{
-    ACCEPT_RETRY_DELAY, Caller, UNIDENTIFIED_CONNECTIONS_MAX, accept_handshake, log_rejection,
+    ACCEPT_RETRY_DELAY, InboundConnection, UNIDENTIFIED_CONNECTIONS_MAX, accept_handshake, log_rejection,
 };
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::rpc::admin::AdminDispatcher;
-use crate::transport::rpc::message::{RequestV1, ResponseV1, transfer_request};
+use crate::transport::rpc::message::{RequestV1, ResponseV1, transfer_leader_request};
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
 use crate::transport::socket::tls::PeerSecurity;
 use crate::types::id_codec::VoteV1;
@@ -66,9 +66,9 @@ const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Minimum number of bytes that each request counts toward that limit.
 const REQUEST_BYTES_MIN: usize = 16 * 1024;
 /// Maximum number of append requests per connection that are queued for the Raft core.
-const APPENDS_QUEUED: usize = 32;
+const QUEUED_APPENDS_MAX: usize = 32;
 /// Maximum number of responses per connection that are queued for writing.
-const RESPONSES_QUEUED: usize = 1024;
+const QUEUED_RESPONSES_MAX: usize = 1024;
 /// Timeout for a membership change forwarded by another node, which itself waits longer than this.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for one step of the join protocol. The joining node retries.
@@ -177,17 +177,17 @@ impl RpcServer {
                 if !matches!(rejection, HandshakeRejection::EmptyNode { .. }) {
                     log_rejection(
                         &registry.log_throttle,
-                        &caller.writer.address,
+                        &caller.writer.peer_address,
                         &caller.handshake,
                         &rejection,
                     );
                 }
-                return caller.admit(&AdmissionV1::Rejected(rejection)).await;
+                return caller.send_admission(&AdmissionV1::Rejected(rejection)).await;
             }
         };
         is_member.store(true, Ordering::Relaxed);
         let _gauge_guard = self.metrics.track_connection(caller.handshake.channel);
-        caller.admit(&AdmissionV1::Admitted).await?;
+        caller.send_admission(&AdmissionV1::Admitted).await?;
         let service = Arc::clone(&self);
         let served = async move {
             match caller.handshake.channel {
@@ -200,7 +200,7 @@ impl RpcServer {
         };
         tokio::select! {
             served = served => served,
-            () = permit.superseded() => {
+            () = permit.wait_until_superseded() => {
                 Err(io::Error::other("another process has taken over as this member"))
             },
         }
@@ -209,7 +209,7 @@ impl RpcServer {
     /// Checks that the caller is a member and is that member's current process. See [`registry`].
     async fn admit(
         &self,
-        caller: &mut Caller,
+        caller: &mut InboundConnection,
     ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
         let introduction = caller.read_introduction().await?;
         let (id, local) = (caller.handshake.from, &self.identity);
@@ -224,7 +224,7 @@ impl RpcServer {
             }));
         };
         // The caller may have a valid certificate but claim another member's ID.
-        if !caller.proof.allows_name(&member.name) {
+        if !caller.peer_identity.allows_name(&member.name) {
             return Ok(Err(HandshakeRejection::CertificateMismatch {
                 name: member.name,
             }));
@@ -234,7 +234,7 @@ impl RpcServer {
                 address: member.peer,
             }));
         }
-        let probe = registry::probe(local.cluster_id, local.node_id, &local.name, id);
+        let probe = registry::probe_handshake(local.cluster_id, local.node_id, &local.name, id);
         self.registry
             .admit(id, &member, &introduction, &probe)
             .await
@@ -283,10 +283,10 @@ impl RpcServer {
             .map_or(0, |id| id.index)
     }
 
-    /// Checks that `from` may act as leader under `vote`. See [`RpcServer::check_newcomer`].
+    /// Checks that `from` may act as leader under `vote`. See [`RpcServer::check_unknown_sender`].
     pub(crate) async fn check_leader(&self, from: u64, vote: VoteV1) -> io::Result<()> {
         registry::check_leader(from, vote, self.read_index.current_vote())?;
-        self.check_newcomer(from, vote).await?;
+        self.check_unknown_sender(from, vote).await?;
         self.registry.clear_rejections();
         Ok(())
     }
@@ -294,7 +294,7 @@ impl RpcServer {
     /// Checks a sender that is not in this node's membership. It may have joined while this node
     /// was offline, in which case either no other leader is active or the known voters follow it.
     /// Otherwise it may be a removed node that only claims to have a newer membership.
-    async fn check_newcomer(&self, from: u64, vote: VoteV1) -> io::Result<()> {
+    async fn check_unknown_sender(&self, from: u64, vote: VoteV1) -> io::Result<()> {
         // A stale vote has no effect, and Raft responds with the newer one.
         let is_harmless = self.is_member(from) || vote < self.read_index.current_vote();
         if is_harmless
@@ -303,7 +303,7 @@ impl RpcServer {
         {
             return Ok(());
         }
-        Err(invalid(format!(
+        Err(invalid_data(format!(
             "node {from} is not a member, and another node is the leader"
         )))
     }
@@ -340,7 +340,7 @@ impl RpcServer {
         registry::check_candidate(from, vote, self.read_index.current_vote())?;
         // Raft enforces leader stickiness itself, except when the candidate claims a leadership
         // transfer.
-        self.check_newcomer(from, vote).await
+        self.check_unknown_sender(from, vote).await
     }
 
     /// Serves writes forwarded by another node. Many may be in flight, and each response is sent
@@ -349,8 +349,8 @@ impl RpcServer {
     ///
     /// On shutdown, the responses to all accepted writes are sent first, followed by a final
     /// `Stopped` response. The peer retries any later writes on the next leader.
-    async fn serve_writes(self: Arc<Self>, caller: Caller) -> io::Result<()> {
-        let Caller {
+    async fn serve_writes(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
+        let InboundConnection {
             mut reader,
             mut writer,
             ..
@@ -362,7 +362,7 @@ impl RpcServer {
         let (responses, mut queue) = mpsc::unbounded_channel::<(Bytes, OwnedSemaphorePermit)>();
         let write = async move {
             let (mut batch, mut buffer) = (Vec::new(), BytesMut::new());
-            while queue.recv_many(&mut batch, RESPONSES_QUEUED).await > 0 {
+            while queue.recv_many(&mut batch, QUEUED_RESPONSES_MAX).await > 0 {
                 buffer.clear();
                 for (reply, _) in &batch {
                     buffer.extend_from_slice(reply);
@@ -384,7 +384,7 @@ impl RpcServer {
                 let frame = tokio::select! {
                     biased;
                     _ = &mut shutdown => break,
-                    frame = reader.next() => frame?,
+                    frame = reader.next_frame() => frame?,
                 };
                 let Some(frame) = frame else { break };
                 let (command, request) = match codec::decode("request", &frame.body)? {
@@ -394,7 +394,7 @@ impl RpcServer {
                         trace_id,
                         span_id,
                     } => (command, Some(TraceContext { trace_id, span_id })),
-                    _ => return Err(invalid("unexpected request type on the forward channel")),
+                    _ => return Err(invalid_data("unexpected request type on the forward channel")),
                 };
                 let permit = budget.acquire(&frame).await?;
                 let (responses, id) = (responses.clone(), frame.id);
@@ -422,26 +422,26 @@ impl RpcServer {
     }
 
     /// Serves concurrent requests on the control channel, responding to each as it completes.
-    async fn serve_control(self: Arc<Self>, caller: Caller) -> io::Result<()> {
-        let Caller {
+    async fn serve_control(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
+        let InboundConnection {
             handshake: HandshakeV1 { from, .. },
             mut reader,
             mut writer,
             ..
         } = caller;
-        let (responses, mut queue) = mpsc::channel::<Bytes>(RESPONSES_QUEUED);
+        let (responses, mut queue) = mpsc::channel::<Bytes>(QUEUED_RESPONSES_MAX);
         let write = async move {
             let mut buffer = BytesMut::new();
             while let Some(encoded) = queue.recv().await {
                 buffer.clear();
-                frame::gather(encoded, &mut queue, &mut buffer);
+                frame::coalesce_frames(encoded, &mut queue, &mut buffer);
                 writer.write_all(&buffer).await?;
             }
             io::Result::Ok(())
         };
         let read = async move {
             let budget = InFlightBudget::new();
-            while let Some(frame) = reader.next().await? {
+            while let Some(frame) = reader.next_frame().await? {
                 if let Some(response) = self.try_handle_inline(from, &frame)? {
                     // If the write half has failed, this half ends with it.
                     drop(
@@ -484,7 +484,7 @@ impl RpcServer {
                 }
                 RequestV1::ReadIndex { sender_vote } => self
                     .read_index
-                    .get_with_vote(from, sender_vote)
+                    .index_for_follower_vote(from, sender_vote)
                     .map(|index| ResponseV1::ReadIndex(Ok(index))),
                 _ => None,
             },
@@ -529,18 +529,18 @@ impl RpcServer {
                     last_log_id,
                 } => {
                     self.check_leader(from, vote).await?;
-                    if let Some(divergence) = self.state.quarantine().get() {
+                    if let Some(divergence) = self.state.quarantine().cause() {
                         return Err(io::Error::other(format!(
                             "this node cannot become the leader: {divergence}"
                         )));
                     }
-                    raft.handle_transfer_leader(transfer_request(vote, to, last_log_id))
+                    raft.handle_transfer_leader(transfer_leader_request(vote, to, last_log_id))
                         .await
                         .map_err(io::Error::other)?
                         .map_err(io::Error::other)?;
                     ResponseV1::TransferLeader
                 }
-                RequestV1::ReadIndex { .. } => ResponseV1::ReadIndex(self.read_index.get().await),
+                RequestV1::ReadIndex { .. } => ResponseV1::ReadIndex(self.read_index.request_index().await),
                 RequestV1::CurrentVote => ResponseV1::CurrentVote(self.read_index.current_vote()),
                 RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
                 RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
@@ -576,25 +576,25 @@ impl RpcServer {
     }
 
     /// Serves one bootstrap or join request from a node that has no identity.
-    async fn serve_empty_node(self: Arc<Self>, caller: Caller) -> io::Result<()> {
-        let version = caller.handshake.version();
-        let Caller {
+    async fn serve_empty_node(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
+        let version = caller.handshake.negotiated_version();
+        let InboundConnection {
             handshake: HandshakeV1 {
                 from_name: name, ..
             },
             mut reader,
             mut writer,
-            proof,
+            peer_identity: proof,
         } = caller;
         // Raise the frame limit, because the request may list many members.
         reader.set_frame_limit(Channel::Bootstrap.frame_bytes_max());
-        let frame = tokio::time::timeout(HANDSHAKE_TIMEOUT, reader.next()).await??;
+        let frame = tokio::time::timeout(HANDSHAKE_TIMEOUT, reader.next_frame()).await??;
         let Some(frame) = frame else { return Ok(()) };
         let request = match codec::decode("request", &frame.body)? {
             RequestV1::Bootstrap(request) => request,
             RequestV1::Join(join) => {
                 if !proof.allows_name(&join.name) {
-                    return Err(invalid(format!(
+                    return Err(invalid_data(format!(
                         "the peer's certificate is not valid for {}",
                         join.name
                     )));
@@ -609,7 +609,7 @@ impl RpcServer {
                     .write_all(&frame::encode("response", frame.id, &reply)?)
                     .await;
             }
-            _ => return Err(invalid("unexpected request type on the bootstrap channel")),
+            _ => return Err(invalid_data("unexpected request type on the bootstrap channel")),
         };
         // This may write to disk, so it must run to completion even if the connection closes.
         let reply = blocking(move || {
@@ -631,14 +631,14 @@ impl RpcServer {
 
     /// Serves one replication session, receiving entries and responding with log positions in
     /// order.
-    async fn serve_replication(self: Arc<Self>, caller: Caller) -> io::Result<()> {
-        let Caller {
+    async fn serve_replication(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
+        let InboundConnection {
             handshake: HandshakeV1 { from, .. },
             mut reader,
             mut writer,
             ..
         } = caller;
-        let (requests, queue) = mpsc::channel(APPENDS_QUEUED);
+        let (requests, queue) = mpsc::channel(QUEUED_APPENDS_MAX);
         let queue = futures_util::stream::unfold(queue, |mut queue| async move {
             queue.recv().await.map(|request| (request, queue))
         });
@@ -647,9 +647,9 @@ impl RpcServer {
         let (permit_sender, mut permit_receiver) = mpsc::unbounded_channel();
         let read = async move {
             let budget = InFlightBudget::new();
-            while let Some(frame) = reader.next().await? {
+            while let Some(frame) = reader.next_frame().await? {
                 let RequestV1::Append(append) = codec::decode("request", &frame.body)? else {
-                    return Err(invalid("unexpected request type on the append channel"));
+                    return Err(invalid_data("unexpected request type on the append channel"));
                 };
                 self.check_leader(from, append.vote()).await?;
                 if permit_sender.send(budget.acquire(&frame).await?).is_err() {

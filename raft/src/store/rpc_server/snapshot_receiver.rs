@@ -17,26 +17,26 @@ use crate::consensus::snapshot_data::SnapshotData;
 use crate::store::rpc_server::RpcServer;
 use crate::threads::background;
 use crate::transport::frame;
-use crate::transport::frame::{FrameReader, KEEPALIVE, invalid};
-use crate::transport::handshake::server::Caller;
+use crate::transport::frame::{FrameReader, KEEPALIVE, invalid_data};
+use crate::transport::handshake::server::InboundConnection;
 use crate::transport::metrics::GaugeGuard;
 use crate::transport::rpc::message::{RequestV1, ResponseV1, snapshot_meta};
 use crate::transport::socket::stream::PeerReader;
 use crate::types::raft::{TypeConfig, Vote};
 
 /// Maximum number of snapshot chunks queued for decoding.
-const CHUNKS_QUEUED: usize = 4;
+const QUEUED_CHUNKS_MAX: usize = 4;
 
 impl RpcServer {
-    pub(crate) async fn receive_snapshot(self: Arc<Self>, caller: Caller) -> io::Result<()> {
-        let Caller {
+    pub(crate) async fn receive_snapshot(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
+        let InboundConnection {
             handshake,
             mut reader,
             mut writer,
             ..
         } = caller;
         let response = {
-            let mut installing = pin!(self.install(handshake.from, &mut reader));
+            let mut installing = pin!(self.receive_and_install(handshake.from, &mut reader));
             let mut keepalive = frame::keepalive_interval();
             loop {
                 tokio::select! {
@@ -62,19 +62,19 @@ impl RpcServer {
             .await
     }
 
-    async fn install(
+    async fn receive_and_install(
         &self,
         from: u64,
         reader: &mut FrameReader<PeerReader>,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
-        let begin = reader.next().await?.ok_or_else(truncated_error)?;
+        let begin = reader.next_frame().await?.ok_or_else(truncated_error)?;
         let RequestV1::SnapshotBegin {
             vote,
             last_log_id,
             membership,
         } = codec::decode("request", &begin.body)?
         else {
-            return Err(invalid("a snapshot transfer must start with SnapshotBegin"));
+            return Err(invalid_data("a snapshot transfer must start with SnapshotBegin"));
         };
         self.check_leader(from, vote).await?;
         let current_vote = self.read_index.current_vote();
@@ -83,7 +83,7 @@ impl RpcServer {
             return Ok(SnapshotResponse::new(current_vote.into()));
         }
         if last_log_id.is_none_or(|last| last.term > vote.term) {
-            return Err(invalid(
+            return Err(invalid_data(
                 "the snapshot's last log ID is missing or has a higher term than its sender",
             ));
         }
@@ -104,7 +104,7 @@ impl RpcServer {
 
         // The gauge counts these bytes until the snapshot is installed.
         let mut received = self.metrics.track_snapshot_receive();
-        let (chunks, queue) = mpsc::channel::<Bytes>(CHUNKS_QUEUED);
+        let (chunks, queue) = mpsc::channel::<Bytes>(QUEUED_CHUNKS_MAX);
         let checkpoints = Arc::clone(&self.checkpoints);
         // A slow disk fills the queue, which applies backpressure to the sender.
         let receive = background::run_streaming("snapshot", move || {
@@ -123,7 +123,7 @@ impl RpcServer {
         read?;
         let incoming = incoming?;
         if incoming.view().last_applied != meta.last_log_id {
-            return Err(invalid(
+            return Err(invalid_data(
                 "the snapshot's contents do not match the last log ID in its header",
             ));
         }
@@ -146,7 +146,7 @@ async fn read_chunks(
     received: &mut GaugeGuard,
 ) -> io::Result<()> {
     loop {
-        let frame = reader.next().await?.ok_or_else(truncated_error)?;
+        let frame = reader.next_frame().await?.ok_or_else(truncated_error)?;
         match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
             RequestV1::SnapshotChunk { bytes } => {
                 received.add(bytes.len());
@@ -156,7 +156,7 @@ async fn read_chunks(
                 }
             }
             RequestV1::SnapshotEnd => return Ok(()),
-            _ => return Err(invalid("unexpected request during a snapshot transfer")),
+            _ => return Err(invalid_data("unexpected request during a snapshot transfer")),
         }
     }
 }

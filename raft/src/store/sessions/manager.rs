@@ -19,7 +19,7 @@ use crate::state::contents::State;
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::store::leader_router::Leadership;
 use crate::store::sessions::metrics::SessionMetrics;
-use crate::store::sessions::tracker::{SessionTracker, TICK};
+use crate::store::sessions::tracker::{SessionTracker, TICK_INTERVAL};
 use crate::types::id_codec::VoteV1;
 
 /// Maximum number of sessions whose expiry is proposed in one batch.
@@ -29,8 +29,8 @@ const EXPIRY_BATCH_SESSIONS_MAX: usize = 512;
 const EXPIRY_BATCH_KEYS_MAX: usize = 2 * SESSION_KEYS_MAX;
 /// Session timers are paused if the leader has not heard from a majority for this long.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of sessions that are looked up while apply is blocked.
-const SCAN_SESSIONS: usize = 1024;
+/// Maximum number of sessions looked up per acquisition of the state lock, which blocks applying entries.
+const SCAN_SESSIONS_MAX: usize = 1024;
 
 /// Renews and expires sessions while this node is the leader.
 pub(crate) struct SessionManager {
@@ -38,7 +38,7 @@ pub(crate) struct SessionManager {
     state: StateHandle,
     proposer: Arc<Proposer>,
     read_index: Arc<ReadIndex>,
-    stall: StallDetector,
+    stall_detector: StallDetector,
     tracker: SessionTracker,
     metrics: SessionMetrics,
 }
@@ -57,15 +57,13 @@ impl SessionManager {
             state,
             proposer,
             read_index,
-            stall,
+            stall_detector: stall,
             tracker: SessionTracker::default(),
             metrics,
         }
     }
 
-    /// Renews sessions if this node is the leader, and returns the IDs of those that no longer
-    /// exist. `forwarder` is the node that forwarded the renewals, with the vote that it held after
-    /// they started.
+    /// Renews sessions if this node is the leader, and returns the IDs of those that no longer exist. `forwarder` is the ID of the node that forwarded the renewals, and its vote as read after it received them.
     pub(crate) async fn renew(
         &self,
         ids: &[u64],
@@ -81,9 +79,9 @@ impl SessionManager {
         // acknowledge them. Being deposed later is harmless: the next leader restarts every
         // session's full TTL.
         let is_confirmed = forwarder
-            .is_some_and(|(node, held)| self.read_index.get_with_vote(node, held).is_some());
+            .is_some_and(|(node, vote)| self.read_index.index_for_follower_vote(node, vote).is_some());
         if !is_confirmed {
-            self.read_index.get().await.ok()?;
+            self.read_index.request_index().await.ok()?;
         }
         self.metrics
             .renewed_sessions
@@ -115,13 +113,13 @@ impl SessionManager {
             self.tracker.deactivate();
             // Wait before retrying: this node may still be the leader without a majority having
             // confirmed it yet.
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(TICK_INTERVAL).await;
         }
     }
 
     async fn run_expiry_for_term(&self, mut leadership: watch::Receiver<Leadership>, term: u64) {
         // Renewals must see every session that earlier leaders committed.
-        let Ok(index) = self.read_index.get().await else {
+        let Ok(index) = self.read_index.request_index().await else {
             return;
         };
         self.state.view_at(index).await;
@@ -131,20 +129,20 @@ impl SessionManager {
         tokio::select! {
             biased;
             _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
-            () = self.track(&ticked) => {}
-            () = self.expire(&ticked) => {}
+            () = self.track_sessions(&ticked) => {}
+            () = self.run_expiry_batches(&ticked) => {}
         }
     }
 
     /// Keeps the session table in sync with the state, and advances its clock.
-    async fn track(&self, ticked: &Notify) {
-        let mut tick = tokio::time::interval(TICK);
+    async fn track_sessions(&self, ticked: &Notify) {
+        let mut tick = tokio::time::interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut newest_id, mut last_tick, mut was_healthy) = (0, Instant::now(), true);
         loop {
             tick.tick().await;
-            self.discover(&mut newest_id).await;
-            self.prune().await;
+            self.track_new_sessions(&mut newest_id).await;
+            self.prune_closed_sessions().await;
             let elapsed = std::mem::replace(&mut last_tick, Instant::now()).elapsed();
             match (was_healthy, self.is_healthy()) {
                 (_, false) => was_healthy = false,
@@ -161,12 +159,12 @@ impl SessionManager {
     }
 
     /// Adds the sessions opened after `newest_id`. IDs are log indexes, so none can be missed.
-    async fn discover(&self, newest_id: &mut u64) {
+    async fn track_new_sessions(&self, newest_id: &mut u64) {
         loop {
             let opened: Vec<(u64, u64)> = self.state.with_state(|state| {
                 state
                     .sessions_after(*newest_id)
-                    .take(SCAN_SESSIONS)
+                    .take(SCAN_SESSIONS_MAX)
                     .map(|new| (new.id, new.ttl_ms))
                     .collect()
             });
@@ -174,7 +172,7 @@ impl SessionManager {
                 self.tracker.insert(id, Duration::from_millis(ttl_ms));
                 *newest_id = id;
             }
-            if opened.len() < SCAN_SESSIONS {
+            if opened.len() < SCAN_SESSIONS_MAX {
                 return;
             }
             tokio::task::yield_now().await;
@@ -182,12 +180,12 @@ impl SessionManager {
     }
 
     /// Removes the sessions that clients have closed, once they make up half of the table.
-    async fn prune(&self) {
+    async fn prune_closed_sessions(&self) {
         let open = self.state.with_state(|state| state.session_count());
         if self.tracker.len() as u64 <= 2 * open {
             return;
         }
-        for ids in self.tracker.ids().chunks(SCAN_SESSIONS) {
+        for ids in self.tracker.ids().chunks(SCAN_SESSIONS_MAX) {
             self.remove_closed(ids);
             tokio::task::yield_now().await;
         }
@@ -214,34 +212,34 @@ impl SessionManager {
         let has_quorum = metrics
             .last_quorum_acked
             .is_some_and(|at| at.into_inner().elapsed() <= QUORUM_SILENCE_MAX);
-        (is_sole_voter || has_quorum) && self.stall.stalled_for().is_none()
+        (is_sole_voter || has_quorum) && self.stall_detector.stalled_for().is_none()
     }
 
     /// Proposes the removal of expired sessions in batches of limited size.
-    async fn expire(&self, ticked: &Notify) {
+    async fn run_expiry_batches(&self, ticked: &Notify) {
         loop {
-            let due = self.tracker.take_expired(EXPIRY_BATCH_SESSIONS_MAX);
-            if due.is_empty() {
+            let expired = self.tracker.take_expired(EXPIRY_BATCH_SESSIONS_MAX);
+            if expired.is_empty() {
                 ticked.notified().await;
                 continue;
             }
-            let mut due = self.remove_closed(&due);
-            due.truncate(self.state.with_state(|state| {
+            let mut expired = self.remove_closed(&expired);
+            expired.truncate(self.state.with_state(|state| {
                 let mut keys = 0;
-                let fitting = due.iter().take_while(|id| {
+                let fitting = expired.iter().take_while(|id| {
                     keys += state.attached_keys(**id).count();
                     keys <= EXPIRY_BATCH_KEYS_MAX
                 });
                 fitting.count()
             }));
-            if let Some(first) = due.first() {
+            if let Some(first) = expired.first() {
                 tracing::info!(
-                    sessions = due.len(),
+                    sessions = expired.len(),
                     first,
                     "expiring sessions that were not renewed within their TTL"
                 );
             }
-            if join_all(due.into_iter().map(|id| self.expire_session(id)))
+            if join_all(expired.into_iter().map(|id| self.expire_session(id)))
                 .await
                 .contains(&false)
             {

@@ -5,17 +5,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Interval at which the leader checks for expired sessions.
-pub(super) const TICK: Duration = Duration::from_millis(100);
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum advance of the session clock per tick. A longer gap means that the process was paused.
-const STEP_MAX: Duration = Duration::from_millis(200);
+const CLOCK_STEP_MAX: Duration = Duration::from_millis(200);
 
 /// The session table. Active only while this node is the leader.
 #[derive(Default)]
-pub(super) struct SessionTracker(Mutex<Option<Table>>);
+pub(super) struct SessionTracker(Mutex<Option<SessionTable>>);
 
 /// Session deadlines, on a clock that starts with the table and excludes pauses.
 #[derive(Default)]
-struct Table {
+struct SessionTable {
     now: Duration,
     sessions: HashMap<u64, SessionEntry>,
     /// The deadline and ID of each session.
@@ -29,10 +29,10 @@ struct SessionEntry {
     is_expiring: bool,
 }
 
-impl Table {
+impl SessionTable {
     fn deadline_for(&self, ttl: Duration) -> Duration {
-        // Add `STEP_MAX` because the time since the last tick has not been counted yet.
-        self.now + STEP_MAX + ttl
+        // Add `CLOCK_STEP_MAX` because the time since the last tick has not been counted yet.
+        self.now + CLOCK_STEP_MAX + ttl
     }
 
     fn renew(&mut self, id: u64, ttl: Duration) -> bool {
@@ -59,14 +59,14 @@ impl Table {
 }
 
 impl SessionTracker {
-    fn lock(&self) -> MutexGuard<'_, Option<Table>> {
+    fn lock(&self) -> MutexGuard<'_, Option<SessionTable>> {
         // No critical section can panic midway.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts an empty table when this node becomes the leader.
     pub(super) fn activate(&self) {
-        *self.lock() = Some(Table::default());
+        *self.lock() = Some(SessionTable::default());
     }
 
     /// Returns whether this node tracks the sessions.
@@ -74,7 +74,7 @@ impl SessionTracker {
         self.lock().is_some()
     }
 
-    /// Discards the table when this node is no longer the leader, or no longer knows all sessions.
+    /// Discards the table when this node is no longer the leader, or the table may be incomplete.
     pub(super) fn deactivate(&self) {
         *self.lock() = None;
     }
@@ -99,7 +99,7 @@ impl SessionTracker {
         assert_eq!(
             ttls.len(),
             ids.len(),
-            "a session would be reported as renewed"
+            "every session ID must have a TTL lookup result"
         );
         let ended = ids
             .iter()
@@ -148,10 +148,10 @@ impl SessionTracker {
         }
     }
 
-    /// Advances the table's clock by `elapsed`, but at most by [`STEP_MAX`].
+    /// Advances the table's clock by `elapsed`, but at most by [`CLOCK_STEP_MAX`].
     pub(super) fn advance(&self, elapsed: Duration) {
         if let Some(table) = &mut *self.lock() {
-            table.now += elapsed.min(STEP_MAX);
+            table.now += elapsed.min(CLOCK_STEP_MAX);
         }
     }
 
@@ -203,13 +203,13 @@ mod tests {
     fn run_ticks(sessions: &SessionTracker, duration: Duration) -> Vec<(u128, u64)> {
         let mut known = sessions.take_expired(10);
         let mut expired = Vec::new();
-        for tick in 1..=duration.as_millis() / TICK.as_millis() {
-            sessions.advance(TICK);
+        for tick in 1..=duration.as_millis() / TICK_INTERVAL.as_millis() {
+            sessions.advance(TICK_INTERVAL);
             let now = sessions.take_expired(10);
             expired.extend(
                 now.iter()
                     .filter(|id| !known.contains(id))
-                    .map(|id| (tick * TICK.as_millis(), *id)),
+                    .map(|id| (tick * TICK_INTERVAL.as_millis(), *id)),
             );
             known = now;
         }
@@ -282,7 +282,7 @@ mod tests {
     fn backlog_does_not_delay_later_session() {
         let sessions = with_two_sessions();
         (100..1000).for_each(|id| sessions.insert(id, 2 * SECOND));
-        (0..32).for_each(|_| sessions.advance(TICK));
+        (0..32).for_each(|_| sessions.advance(TICK_INTERVAL));
         assert_eq!(sessions.take_expired(4), [2, 1, 999, 100]);
     }
 }

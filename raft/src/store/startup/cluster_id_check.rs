@@ -17,13 +17,13 @@ use crate::types::raft::StoredMembership;
 #[derive(Debug, Default)]
 struct ProbeResults {
     /// Number of members when this node joined, including itself.
-    members: usize,
+    member_count: usize,
     /// Whether any peer belongs to this node's cluster.
     found_own_cluster: bool,
     /// Names and addresses of the peers that belong to a different cluster.
-    foreign: Vec<String>,
+    foreign_peers: Vec<String>,
     /// Number of foreign peers that responded at a member's address.
-    foreign_members: usize,
+    foreign_member_count: usize,
 }
 
 impl ProbeResults {
@@ -32,10 +32,10 @@ impl ProbeResults {
     /// Startup then continues as long as the remaining members can form a majority, even if none of
     /// them is running yet.
     fn may_start(&self) -> bool {
-        let remaining = self.members.saturating_sub(self.foreign_members);
+        let remaining = self.member_count.saturating_sub(self.foreign_member_count);
         let can_be_majority =
-            self.foreign.len() == self.foreign_members && remaining >= majority(self.members);
-        self.foreign.is_empty() || self.found_own_cluster || can_be_majority
+            self.foreign_peers.len() == self.foreign_member_count && remaining >= majority(self.member_count);
+        self.foreign_peers.is_empty() || self.found_own_cluster || can_be_majority
     }
 }
 
@@ -103,7 +103,7 @@ pub(crate) async fn check(
             (id, member, registry.connect(address, &handshake).await)
         });
     let mut results = ProbeResults {
-        members: identity.initial_members.len(),
+        member_count: identity.initial_members.len(),
         ..ProbeResults::default()
     };
     for (id, member, response) in futures_util::future::join_all(others).await {
@@ -122,13 +122,13 @@ pub(crate) async fn check(
         match is_same_cluster(&response) {
             Some(true) => results.found_own_cluster = true,
             Some(false) => {
-                results.foreign.push(member);
-                results.foreign_members += usize::from(id != 0);
+                results.foreign_peers.push(member);
+                results.foreign_member_count += usize::from(id != 0);
             }
             None => {}
         }
     }
-    let others = results.foreign.join(", ");
+    let others = results.foreign_peers.join(", ");
     // The original members may all have been replaced since. The checkpoint has the current ones.
     if !results.may_start() {
         let membership = storage::load_membership(Arc::clone(data_dir)).await?;
@@ -136,7 +136,7 @@ pub(crate) async fn check(
     }
     if !results.may_start() {
         let path = options.data_dir.display().to_string();
-        return Err(OpenError::OtherCluster {
+        return Err(OpenError::ClusterMismatch {
             path,
             cluster_id: identity.cluster_id,
             others,
@@ -196,10 +196,10 @@ mod tests {
         ] {
             let foreign = vec!["n9".to_owned(); foreign_members + elsewhere];
             let results = ProbeResults {
-                members,
+                member_count: members,
                 found_own_cluster,
-                foreign,
-                foreign_members,
+                foreign_peers: foreign,
+                foreign_member_count: foreign_members,
             };
             assert_eq!(results.may_start(), may_start, "{results:?}");
         }

@@ -26,7 +26,7 @@ use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::JoinClient;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::storage::disk::data_dir::{
-    BOOTSTRAP, CLOCK, DataDir, DataDirError, Identity, LOG, QUARANTINE,
+    BOOTSTRAP_FILE, CLOCK_FILE, DataDir, DataDirError, Identity, LOG_DIR, QUARANTINE_FILE,
 };
 use crate::storage::disk::space::DiskMonitor;
 use crate::storage::disk::staging_dir;
@@ -87,16 +87,15 @@ impl Store {
     /// Waits until this node could bootstrap a cluster, so that the caller can restore a backup
     /// instead.
     ///
-    /// Returns `false` if the node already has a cluster, is configured to join one, or is not the
-    /// bootstrap node. A manual bootstrap policy is ignored.
+    /// Returns `false` if the node already belongs to a cluster, is configured to join one, or is not the bootstrap node. A manual bootstrap policy is ignored.
     ///
     /// # Errors
     /// See [`Store::open`]. In particular, fails if this node was a member of an existing cluster.
-    pub async fn await_bootstrap(
+    pub async fn wait_until_ready_to_bootstrap(
         options: &StoreOptions,
         listener: &TcpListener,
     ) -> Result<bool, OpenError> {
-        match staging_dir::finish_interrupted(&options.data_dir) {
+        match staging_dir::recover_interrupted_replacement(&options.data_dir) {
             // The caller repeats the interrupted restore.
             Err(DataDirError::IncompleteRestore { .. }) => {}
             result => result?,
@@ -126,9 +125,9 @@ impl Store {
             is_manual: false,
             ..options.bootstrap
         };
-        match bootstrap::await_clearance(EmptyNode { policy, ..node }, listener).await {
+        match bootstrap::wait_until_bootstrap_allowed(EmptyNode { policy, ..node }, listener).await {
             Ok(()) => Ok(true),
-            Err(BootstrapError::Restored(_)) => Ok(false),
+            Err(BootstrapError::PeerRestored(_)) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
@@ -139,11 +138,11 @@ impl Store {
         registry: &Registry,
     ) -> Result<Self, OpenError> {
         let config = Arc::new(options::raft_config(&options)?);
-        staging_dir::finish_interrupted(&options.data_dir)?;
+        staging_dir::recover_interrupted_replacement(&options.data_dir)?;
         let (data_dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
         let data_dir = Arc::new(data_dir);
-        let (identity, invited) = match identity {
-            Some(invited) if !invited.has_joined() => (None, Some(invited)),
+        let (identity, pending_identity) = match identity {
+            Some(pending_identity) if !pending_identity.has_joined() => (None, Some(pending_identity)),
             identity => (identity, None),
         };
         let advertised = NodeAddresses {
@@ -152,8 +151,8 @@ impl Store {
         };
         let peer_registry = PeerRegistry::new(advertised, options.peer_security.clone());
         if let Some(identity) = &identity {
-            log_regression::check(data_dir.path())?;
-            superseded::check(data_dir.path())?;
+            log_regression::check_marker(data_dir.path())?;
+            superseded::check_marker(data_dir.path())?;
             let own = identity.handshake_identity();
             // Serve handshakes meanwhile, because the other nodes may be starting too and running
             // the same check.
@@ -173,17 +172,17 @@ impl Store {
                 // Validate the configuration first, so that nothing is created for a node whose
                 // start is refused.
                 if options.join.is_empty()
-                    && invited.is_none()
-                    && !data_dir.path().join(LOG).exists()
+                    && pending_identity.is_none()
+                    && !data_dir.path().join(LOG_DIR).exists()
                 {
                     assign_ids(&options.name, &options.initial_cluster)?;
                 }
                 storage::create(Arc::clone(&data_dir)).await?;
                 let dir = Arc::clone(&data_dir);
-                join_or_bootstrap(&options, dir, invited, &peer_registry, &listener).await?
+                join_or_bootstrap(&options, dir, pending_identity, &peer_registry, &listener).await?
             }
         };
-        match std::fs::remove_file(data_dir.path().join(BOOTSTRAP)) {
+        match std::fs::remove_file(data_dir.path().join(BOOTSTRAP_FILE)) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             removed => removed.map_err(OpenError::Storage)?,
         }
@@ -201,14 +200,14 @@ impl Store {
         let checkpoints = Arc::new(checkpoints);
         let state = StateHandle::new(view);
         let history = HistoryLimits {
-            events_max: options.history_events,
-            bytes_max: options.history_bytes,
-            backlog_bytes_max: options.backlog_bytes,
+            events_max: options.history_events_max,
+            bytes_max: options.history_bytes_max,
+            backlog_bytes_max: options.backlog_bytes_max,
         };
         let watches = Watches::new(history, state.applied_index());
         let stages = options.tracer.clone().map(StageTracker::new);
         if let Some(stages) = &stages {
-            log.enable_tracing(Arc::clone(stages));
+            log.set_stage_tracker(Arc::clone(stages));
         }
         let machine = StateMachine::new(
             state.clone(),
@@ -237,7 +236,7 @@ impl Store {
         .await
         .map_err(|error| OpenError::Raft(error.to_string()))?;
         let elections = Arc::new(ElectionGate::for_raft(raft.clone()));
-        let quarantine_marker = data_dir.path().join(QUARANTINE);
+        let quarantine_marker = data_dir.path().join(QUARANTINE_FILE);
         if let Some(divergence) =
             quarantine::read_marker(&quarantine_marker).map_err(marker_read_error)?
         {
@@ -263,7 +262,7 @@ impl Store {
             Arc::clone(&peers),
             state.clone(),
         ));
-        let clock_anchor_path = data_dir.path().join(CLOCK);
+        let clock_anchor_path = data_dir.path().join(CLOCK_FILE);
         let clock_anchor = ClockAnchor::read(&clock_anchor_path).map_err(marker_read_error)?;
         let clock = Arc::new(Clock::new(clock_anchor));
         let proposer = Proposer::new(
@@ -297,7 +296,7 @@ impl Store {
         tasks.push(leadership_task);
         let new_transfer =
             || LeadershipTransfer::new(raft.clone(), Arc::clone(&peers), leadership.clone());
-        tasks.push(tokio::spawn(disk_stall::watch(
+        tasks.push(tokio::spawn(disk_stall::run(
             stall.clone(),
             raft.clone(),
             Arc::clone(&elections),
@@ -315,9 +314,9 @@ impl Store {
             marker_path: quarantine_marker,
             // One timeout for leader stickiness to lapse, one for another node to campaign, and one
             // for it to win.
-            leaderless_max: 3 * options.election_timeout_max,
+            leaderless_timeout: 3 * options.election_timeout_max,
         })));
-        tasks.push(tokio::spawn(Arc::clone(&disk).watch()));
+        tasks.push(tokio::spawn(Arc::clone(&disk).run()));
         let admission = Arc::new(BootstrapAdmission::new(
             Arc::clone(&data_dir),
             identity.clone(),
@@ -381,18 +380,18 @@ impl Store {
         });
         let failure_detector = FailureDetector::new(raft.clone(), Arc::clone(&router), elections);
         tasks.push(tokio::spawn(Arc::clone(&failure_detector).run()));
-        queries.register_store(Box::new(move |_, request| {
+        queries.register_store_handler(Box::new(move |_, request| {
             let failure_detector = Arc::clone(&failure_detector);
             Box::pin(async move { failure_detector.handle_request(&request).await })
         }));
         let reads = Arc::new(ReadBarrier::new(Arc::clone(&router), state.clone()));
         let (failure_sender, failure) = watch::channel(None);
-        tasks.push(tokio::spawn(log_regression::watch(
+        tasks.push(tokio::spawn(log_regression::run(
             Arc::clone(&router.peers.registry),
             options.data_dir.clone(),
             failure_sender.clone(),
         )));
-        tasks.push(tokio::spawn(superseded::watch(
+        tasks.push(tokio::spawn(superseded::run(
             identity.clone(),
             options.bootstrap,
             Arc::clone(&router.peers.registry),
@@ -402,7 +401,7 @@ impl Store {
         )));
         let monitored_log = log.clone();
         let log_failure = move || monitored_log.failure();
-        tasks.push(tokio::spawn(background::watch_failure(
+        tasks.push(tokio::spawn(background::monitor_raft_failure(
             raft.metrics(),
             log_failure,
             failure_sender,
@@ -410,9 +409,9 @@ impl Store {
         let (caught_up_sender, caught_up) = watch::channel(false);
         let (task_raft, task_state) = (raft.clone(), state.clone());
         tasks.push(tokio::spawn(async move {
-            background::catch_up(&task_raft, &task_state, &caught_up_sender).await
+            background::wait_for_catch_up(&task_raft, &task_state, &caught_up_sender).await
         }));
-        tasks.push(tokio::spawn(key_expiry::expire(
+        tasks.push(tokio::spawn(key_expiry::run(
             proposer,
             state.clone(),
             Arc::clone(&clock),
@@ -435,7 +434,7 @@ impl Store {
             clock_anchor_path,
             clock_anchor,
         )));
-        let verifier = Arc::new(verification::verifier(
+        let verifier = Arc::new(verification::new_verifier(
             Arc::clone(&router),
             state.clone(),
             verify_metrics,
@@ -457,14 +456,14 @@ impl Store {
             checkpoints,
             router,
             membership,
-            reads,
+            read_barrier: reads,
             renewals,
             sessions,
             clock,
             disk,
-            stall,
+            stall_detector: stall,
             reporter,
-            queries,
+            admin_dispatcher: queries,
             stopping,
             verifier,
             log,
@@ -481,13 +480,13 @@ impl Store {
 async fn join_or_bootstrap(
     options: &StoreOptions,
     dir: Arc<DataDir>,
-    invited: Option<Identity>,
+    pending_identity: Option<Identity>,
     peer_registry: &Arc<PeerRegistry>,
     listener: &TcpListener,
 ) -> Result<Identity, OpenError> {
-    let (reservation, invited_to) = match invited {
-        Some(invited) if invited.joined_after_bootstrap() => (Some(invited), None),
-        invited => (None, invited.map(|invited| invited.cluster_id)),
+    let (reservation, invited_to) = match pending_identity {
+        Some(pending_identity) if pending_identity.joined_after_bootstrap() => (Some(pending_identity), None),
+        pending_identity => (None, pending_identity.map(|pending_identity| pending_identity.cluster_id)),
     };
     let mut addresses = options.join.clone();
     if addresses.is_empty() && reservation.is_none() {
@@ -497,7 +496,7 @@ async fn join_or_bootstrap(
         )
         .await
         {
-            Err(BootstrapError::Restored(address)) => addresses.push(address),
+            Err(BootstrapError::PeerRestored(address)) => addresses.push(address),
             result => return Ok(result?),
         }
     }

@@ -10,7 +10,7 @@ use prometheus::Registry;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::state::contents::View;
 use crate::storage::checkpoint::Checkpoints;
-use crate::storage::disk::data_dir::{DataDir, DataDirError, LOG, STATE};
+use crate::storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_DIR};
 use crate::storage::log::{LogOptions, LogStore};
 use crate::store::errors::OpenError;
 use crate::threads;
@@ -28,9 +28,9 @@ pub(crate) struct OpenedStorage {
 /// # Errors
 /// Fails if either already contains data, which means that the node's identity was lost.
 pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
-    let (log_dir, state_dir) = (data_dir.subdirectory(LOG)?, data_dir.subdirectory(STATE)?);
-    let is_empty = blocking(move || {
-        LogStore::create(&log_dir).map_err(|error| with_path(LOG, &log_dir, error))?;
+    let (log_dir, state_dir) = (data_dir.subdirectory(LOG_DIR)?, data_dir.subdirectory(STATE_DIR)?);
+    let is_empty = run_blocking(move || {
+        LogStore::create(&log_dir).map_err(|error| classify_error(LOG_DIR, &log_dir, error))?;
         let log = open_log(&log_dir, &Registry::new())?;
         if !log.is_empty() {
             return Ok(false);
@@ -54,19 +54,19 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
 /// Opens the log and the state. Never recreates anything that is missing.
 ///
 /// # Errors
-/// Returns [`OpenError::Damaged`] if data is missing, corrupt or inconsistent.
+/// Returns [`OpenError::Corrupt`] if data is missing, corrupt or inconsistent.
 pub(crate) async fn open(
     data_dir: Arc<DataDir>,
     registry: &Registry,
     metrics: &StateMetrics,
 ) -> Result<OpenedStorage, OpenError> {
     let (registry, metrics) = (registry.clone(), metrics.clone());
-    blocking(move || {
-        let (log_dir, state_dir) = (data_dir.path().join(LOG), data_dir.path().join(STATE));
+    run_blocking(move || {
+        let (log_dir, state_dir) = (data_dir.path().join(LOG_DIR), data_dir.path().join(STATE_DIR));
         let log = open_log(&log_dir, &registry)?;
         let (checkpoints, view) = open_state(&state_dir, &metrics)?;
         // Entries are purged only once a durable checkpoint covers them.
-        let (purged, applied) = (log.purged(), view.last_applied);
+        let (purged, applied) = (log.last_purged_log_id(), view.last_applied);
         if purged > applied {
             let index = |id: Option<crate::types::raft::LogId>| id.map_or(0, |id| id.index);
             let reason = format!(
@@ -95,30 +95,30 @@ pub(crate) async fn open(
 pub(crate) async fn load_membership(
     data_dir: Arc<DataDir>,
 ) -> Result<Arc<StoredMembership>, OpenError> {
-    blocking(move || {
+    run_blocking(move || {
         let metrics = StateMetrics::register(&Registry::new()).map_err(io::Error::other)?;
-        let (checkpoints, view) = open_state(&data_dir.path().join(STATE), &metrics)?;
+        let (checkpoints, view) = open_state(&data_dir.path().join(STATE_DIR), &metrics)?;
         checkpoints.close();
         Ok(Arc::clone(&view.membership))
     })
     .await
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, OpenError> {
     let result = threads::blocking::blocking(work).await;
     result
         .map_err(|error| OpenError::Storage(io::Error::other(error)))?
         .map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => OpenError::Damaged(error),
+            io::ErrorKind::InvalidData => OpenError::Corrupt(error),
             _ => OpenError::Storage(error),
         })
 }
 
 fn open_log(dir: &Path, registry: &Registry) -> io::Result<LogStore> {
     LogStore::open(dir, &LogOptions::default(), registry)
-        .map_err(|error| with_path(LOG, dir, error))
+        .map_err(|error| classify_error(LOG_DIR, dir, error))
 }
 
 fn open_state(dir: &Path, metrics: &StateMetrics) -> io::Result<(Checkpoints, View)> {
@@ -130,14 +130,14 @@ fn open_state(dir: &Path, metrics: &StateMetrics) -> io::Result<(Checkpoints, Vi
     opened.map_err(|error| match error.kind() {
         // The error already names the corrupt file.
         io::ErrorKind::InvalidData => error,
-        kind => io::Error::new(kind, format!("{STATE} in {}: {error}", dir.display())),
+        kind => io::Error::new(kind, format!("{STATE_DIR} in {}: {error}", dir.display())),
     })
 }
 
 /// Adds the path to `error` and classifies it. An error that did not come from the OS counts as
 /// corruption, unless its kind shows that the disk is healthy but inaccessible or temporarily
 /// unavailable. Such errors must not lead an operator to discard data.
-fn with_path(component: &str, path: &Path, error: io::Error) -> io::Error {
+fn classify_error(component: &str, path: &Path, error: io::Error) -> io::Error {
     use io::ErrorKind::{
         InvalidData, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull, WouldBlock,
     };
@@ -186,7 +186,7 @@ mod tests {
                 io::ErrorKind::InvalidData,
             ),
         ] {
-            let classified = with_path(LOG, Path::new("/d/log"), error);
+            let classified = classify_error(LOG_DIR, Path::new("/d/log"), error);
             assert_eq!(classified.kind(), kind);
             assert!(
                 classified
@@ -196,7 +196,7 @@ mod tests {
             );
         }
         assert_ne!(
-            with_path(LOG, Path::new("/d/log"), os_error).kind(),
+            classify_error(LOG_DIR, Path::new("/d/log"), os_error).kind(),
             io::ErrorKind::InvalidData
         );
     }

@@ -7,7 +7,7 @@ use crate::transport::rpc::message::StateHashV1;
 
 /// Returns this node's state hash, or its progress, for the hash-check entry at `index`.
 pub(crate) fn state_hash(state: &StateHandle, index: u64) -> StateHashV1 {
-    if let Some(divergence) = state.quarantine().get() {
+    if let Some(divergence) = state.quarantine().cause() {
         return StateHashV1::Quarantined {
             index: divergence.index,
         };
@@ -25,19 +25,19 @@ pub(crate) fn state_hash(state: &StateHandle, index: u64) -> StateHashV1 {
 }
 
 /// Quarantines this node if its state at the hash-check entry `index` differs from the
-/// majority's digest, `agreed`.
+/// majority's digest, `majority_digest`.
 ///
 /// # Errors
 /// Fails if the digests are equal, or if this node has no digest for `index`.
 pub(crate) fn quarantine_if_diverged(
     state: &StateHandle,
     index: u64,
-    agreed: StateDigest,
+    majority_digest: StateDigest,
 ) -> Result<(), String> {
     match state.hash_checks().status_at(index) {
-        Some(HashStatus::Done(own)) if own != agreed => {
+        Some(HashStatus::Done(own)) if own != majority_digest => {
             // If the contents match, then the incrementally maintained hash is what differs.
-            let own = if own.recomputed == agreed.recomputed {
+            let own = if own.recomputed == majority_digest.recomputed {
                 own.incremental
             } else {
                 own.recomputed
@@ -45,13 +45,13 @@ pub(crate) fn quarantine_if_diverged(
             let divergence = Divergence {
                 index,
                 local_hash: own,
-                majority_hash: agreed.recomputed,
+                majority_hash: majority_digest.recomputed,
             };
             state.quarantine().enter(divergence);
             Ok(())
         }
         known => Err(format!(
-            "no mismatch with {agreed:?} at log index {index}: {known:?}"
+            "no mismatch with {majority_digest:?} at log index {index}: {known:?}"
         )),
     }
 }

@@ -12,7 +12,7 @@ use crate::telemetry::metrics::{counter_vec, gauge, histogram};
 pub(in crate::store) struct VerifyMetrics {
     verifications: IntCounterVec,
     duration_seconds: Histogram,
-    equal_unix_seconds: IntGauge,
+    last_verified_unix_seconds: IntGauge,
     pub(crate) quarantined: IntGauge,
 }
 
@@ -39,7 +39,7 @@ impl VerifyMetrics {
                  out.",
                 prometheus::exponential_buckets(0.01, 2.0, 16)?,
             )?,
-            equal_unix_seconds: gauge(
+            last_verified_unix_seconds: gauge(
                 registry,
                 "hearth_store_verified_timestamp_seconds",
                 "Unix time at which this node last found the state of all members equal, or 0 if \
@@ -56,10 +56,10 @@ impl VerifyMetrics {
 
     pub(crate) fn observe(&self, verification: &Verification, elapsed: Duration) {
         let findings = || verification.members.iter().map(|member| &member.finding);
-        let result = if findings().any(Finding::is_bad) {
+        let result = if findings().any(Finding::may_be_corrupt) {
             "different"
         } else if findings().all(|finding| *finding == Finding::Equal) {
-            self.equal_unix_seconds.set(
+            self.last_verified_unix_seconds.set(
                 i64::try_from(crate::clock::cluster_clock::wall_clock_ms() / 1000)
                     .unwrap_or(i64::MAX),
             );

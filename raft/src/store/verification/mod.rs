@@ -10,10 +10,7 @@
 //!    They check their own hash again and take themselves out of service
 //!    ([`crate::storage::quarantine`]).
 //!
-//! **Deciding which state is correct.** It takes a majority of the voters, and at least two
-//! members. Without such a majority, no member is quarantined: the correct state is unknown, and
-//! the cluster would lose its quorum. A member that does not respond, is lagging, or has installed
-//! a snapshot in the meantime is reported with that reason and never counts as different.
+//! **Deciding which state is correct.** A state is considered correct if a majority of the voters, and at least two members, agree on it. Without such a majority, no member is quarantined: the correct state is unknown, and the cluster would lose its quorum. A member that does not respond, is lagging, or has installed a snapshot in the meantime is reported with that reason and never counts as different.
 //!
 //! **Concurrent verifications.** Members hash only at the latest hash-check entry, so a new
 //! verification cancels the previous one. The cancelled one waits for the newer one to finish and
@@ -58,9 +55,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of attempts to reach a member. Each may take several seconds.
 const ATTEMPTS_MAX: u32 = 3;
 /// Maximum time for a member to apply the log up to the hash-check entry.
-const CATCH_UP_MAX: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for a member to hash its state. Under load, 4 GiB takes half a minute.
-const HASHING_MAX: Duration = Duration::from_secs(300);
+const HASHING_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Maximum number of hash-check entries that one verification writes.
 const HASH_CHECKS_MAX: u32 = 5;
@@ -69,7 +66,7 @@ const HASH_CHECKS_MAX: u32 = 5;
 pub(super) type Verifier = Coalescer<Result<Verification, WriteError>>;
 
 /// Creates the verifier. `timeout` applies to writing the hash-check entry.
-pub(super) fn verifier(
+pub(super) fn new_verifier(
     router: Arc<LeaderRouter>,
     state: StateHandle,
     metrics: VerifyMetrics,
@@ -79,7 +76,7 @@ pub(super) fn verifier(
         let (router, state, metrics) = (Arc::clone(&router), state.clone(), metrics.clone());
         async move {
             let started = Instant::now();
-            let verification = compare(&router, &state, timeout).await?;
+            let verification = compare_members(&router, &state, timeout).await?;
             metrics.observe(&verification, started.elapsed());
             Ok(verification)
         }
@@ -111,7 +108,7 @@ pub(super) async fn verify_periodically(
 /// Each member's hash at a hash-check entry, by member ID.
 type MemberHashes = BTreeMap<u64, Result<StateHashV1, String>>;
 
-async fn compare(
+async fn compare_members(
     router: &LeaderRouter,
     state: &StateHandle,
     timeout: Duration,
@@ -186,7 +183,7 @@ async fn wait_for_other_verification(state: &StateHandle) {
         let is_in_progress = state.hash_checks().is_in_progress();
         // The other verification polls with the same backoff.
         tokio::time::sleep(2 * delay).await;
-        if !is_in_progress || started.elapsed() >= HASHING_MAX {
+        if !is_in_progress || started.elapsed() >= HASHING_TIMEOUT {
             return;
         }
         delay = (delay * 2).min(POLL_DELAYS.1);
@@ -228,19 +225,19 @@ async fn poll_hash(
     index: u64,
 ) -> Result<StateHashV1, String> {
     let started = Instant::now();
-    let (mut delay, mut failed) = (POLL_DELAYS.0, 0);
+    let (mut delay, mut failures) = (POLL_DELAYS.0, 0);
     loop {
         let response = request_hash(router, state, id, member, index).await;
-        let is_last = match &response {
-            Ok(StateHashV1::Hashing) => started.elapsed() >= HASHING_MAX,
-            Ok(StateHashV1::Behind { .. }) => started.elapsed() >= CATCH_UP_MAX,
+        let is_final = match &response {
+            Ok(StateHashV1::Hashing) => started.elapsed() >= HASHING_TIMEOUT,
+            Ok(StateHashV1::Behind { .. }) => started.elapsed() >= CATCH_UP_TIMEOUT,
             Ok(_) => true,
             Err(_) => {
-                failed += 1;
-                failed == ATTEMPTS_MAX
+                failures += 1;
+                failures == ATTEMPTS_MAX
             }
         };
-        if is_last {
+        if is_final {
             return response;
         }
         tokio::time::sleep(delay).await;

@@ -1,11 +1,7 @@
 //! The behaviour of a node that learns that its state is wrong. See
 //! [`crate::storage::quarantine`].
 //!
-//! The node does not campaign as long as another node can become leader. If no election succeeds,
-//! this node may be the only remaining one with the last log entries, which were committed with its
-//! acknowledgement, and it does not vote for a candidate that is missing them. After a period
-//! without a leader, it therefore campaigns, replicates its log, and transfers leadership. It
-//! serves no reads and accepts no writes in the meantime.
+//! The node does not campaign as long as another node can become leader. If no election succeeds, this node may hold the only remaining copy of the latest committed entries, and it does not vote for a candidate that is missing them. After a period without a leader, it therefore campaigns, replicates its log, and transfers leadership. It serves no reads and accepts no writes in the meantime.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +14,7 @@ use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::quarantine;
 use crate::storage::quarantine::Divergence;
-use crate::store::background::disk_stall::CORE_TIMEOUT;
+use crate::store::background::disk_stall::CORE_PROBE_TIMEOUT;
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::threads::blocking::blocking;
@@ -40,13 +36,13 @@ pub(in crate::store) struct QuarantineContext {
     pub(in crate::store) marker_path: PathBuf,
     /// Time without a message from a leader after which the other nodes are assumed to have failed
     /// to elect one.
-    pub(in crate::store) leaderless_max: Duration,
+    pub(in crate::store) leaderless_timeout: Duration,
 }
 
 /// Waits until this node is quarantined, then ensures that another node is the leader whenever
 /// possible.
 pub(in crate::store) async fn enforce_quarantine(context: QuarantineContext) {
-    let divergence = context.state.quarantine().entered().await;
+    let divergence = context.state.quarantine().wait_until_quarantined().await;
     context.metrics.quarantined.set(1);
     context.elections.block(ElectionBlocker::Quarantine);
     // Watchers would otherwise receive wrong values.
@@ -68,15 +64,15 @@ pub(in crate::store) async fn enforce_quarantine(context: QuarantineContext) {
         }
         match context.transfer.start(&tried).await {
             Some(successor) => tried.push(successor),
-            // This node is not the leader, or no candidate is left. Start over.
+            // This node is not the leader, or no eligible voter is left. Start over.
             None => tried.clear(),
         }
         let can_lead = context.raft.server_metrics().borrow_watched().state != ServerState::Learner;
-        let is_needed = can_lead
+        let must_campaign = can_lead
             && !context.transfer.is_leader()
-            && is_leaderless(&context.raft, context.leaderless_max).await;
-        if is_needed != may_campaign {
-            may_campaign = is_needed;
+            && is_leaderless(&context.raft, context.leaderless_timeout).await;
+        if must_campaign != may_campaign {
+            may_campaign = must_campaign;
             if may_campaign {
                 tracing::warn!(
                     "no other node can become leader; this quarantined node is campaigning in \
@@ -91,18 +87,17 @@ pub(in crate::store) async fn enforce_quarantine(context: QuarantineContext) {
     }
 }
 
-/// Returns whether this follower has neither heard from a leader nor voted for longer than
-/// `leaderless_max`.
-async fn is_leaderless(raft: &Raft, leaderless_max: Duration) -> bool {
+/// Returns whether this follower has neither heard from a leader nor voted for longer than `leaderless_timeout`.
+async fn is_leaderless(raft: &Raft, leaderless_timeout: Duration) -> bool {
     // Every message from the leader refreshes the vote's timestamp.
     let has_recent_contact = raft.with_raft_state(move |state| {
         state
             .vote_last_modified()
-            .is_some_and(|renewed| renewed.elapsed() <= leaderless_max)
+            .is_some_and(|renewed| renewed.elapsed() <= leaderless_timeout)
     });
     // A node that is blocked on the disk cannot lead, so a timeout counts as `false`.
     matches!(
-        tokio::time::timeout(CORE_TIMEOUT, has_recent_contact).await,
+        tokio::time::timeout(CORE_PROBE_TIMEOUT, has_recent_contact).await,
         Ok(Ok(false))
     )
 }

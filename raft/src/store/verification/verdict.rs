@@ -9,7 +9,7 @@ use crate::types::raft::StoredMembership;
 
 /// Minimum number of agreeing members needed to declare another one wrong. With only two members, a
 /// mismatch is undecidable.
-const AGREEING_MIN: usize = 2;
+const AGREEING_MEMBERS_MIN: usize = 2;
 
 /// The result of comparing all members.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub enum Finding {
 impl Finding {
     /// Returns whether the member has, or may have, wrong data.
     #[must_use]
-    pub fn is_bad(&self) -> bool {
+    pub fn may_be_corrupt(&self) -> bool {
         matches!(self, Self::Differs | Self::Disputed | Self::Quarantined(_))
     }
 }
@@ -116,7 +116,7 @@ fn majority_digest(
             .filter(|(_, held)| *held == digest)
             .map(|(id, _)| *id);
         let holders: BTreeSet<u64> = holders.collect();
-        digest.is_consistent() && holders.len() >= AGREEING_MIN && is_quorum(membership, &holders)
+        digest.is_consistent() && holders.len() >= AGREEING_MEMBERS_MIN && is_quorum(membership, &holders)
     })
 }
 
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn only_voter_majority_can_declare_member_wrong() {
-        for (held, learners, expected) in [
+        for (states, learners, expected) in [
             ("aaa", &[][..], "==="),
             ("aab", &[], "==x"),
             ("baa", &[], "x=="),
@@ -221,9 +221,9 @@ mod tests {
             ("ab", &[2], "??"),
         ] {
             assert_eq!(
-                findings(held, learners),
+                findings(states, learners),
                 expected,
-                "{held} with learners {learners:?}"
+                "{states} with learners {learners:?}"
             );
         }
     }

@@ -42,7 +42,7 @@ pub(super) async fn run(node: &'static str, store: &Store, world: &World) -> Inf
 async fn client(name: String, store: &Store, world: &World) {
     while !world.faults_ended.get() {
         tokio::time::sleep(Duration::from_millis(random_below(PAUSE_MS_MAX))).await;
-        let (started, known) = (now(), world.acknowledged.get());
+        let (started, known_revision) = (now(), world.acknowledged_revision.get());
         let op = match random_below(12) {
             0..3 => Some(put(&name, started, store).await),
             3 => Some(put_with_ttl(&name, started, store, world).await),
@@ -54,7 +54,7 @@ async fn client(name: String, store: &Store, world: &World) {
                     &HistoryEntry {
                         started,
                         ended: started,
-                        known_revision: known,
+                        known_revision: known_revision,
                         op: ClientOp::LinkedAddSent,
                     },
                 );
@@ -77,7 +77,7 @@ async fn client(name: String, store: &Store, world: &World) {
                 &HistoryEntry {
                     started,
                     ended: now(),
-                    known_revision: known,
+                    known_revision: known_revision,
                     op,
                 },
             );
@@ -119,7 +119,7 @@ async fn put_with_ttl(name: &str, started: Duration, store: &Store, world: &Worl
         format!("short/{name}@{}", started.as_nanos()),
         Duration::from_millis(50 + random_below(5000)),
     );
-    let op = Op::PutWith {
+    let op = Op::PutWithOptions {
         key: key.as_str().into(),
         value: Bytes::new(),
         content_type: String::new(),
@@ -144,7 +144,7 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
         let lease = Lease {
             session,
             ttl: Duration::from_millis(ttl_ms),
-            renewed: started,
+            renewed_at: started,
         };
         world.leases.borrow_mut().insert(name.to_owned(), lease);
         return None;
@@ -154,7 +154,7 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
         true => world.leases.borrow_mut().insert(
             name.to_owned(),
             Lease {
-                renewed: started,
+                renewed_at: started,
                 ..lease
             },
         ),
@@ -162,7 +162,7 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
     };
     Some(ClientOp::Renewed {
         session: lease.session,
-        until: lease.renewed + lease.ttl,
+        earliest_expiry: lease.renewed_at + lease.ttl,
         is_alive,
     })
 }
@@ -240,7 +240,7 @@ async fn increment(
         then: vec![add],
         or_else: Vec::new(),
     });
-    let key = format!("{name}#{}", progress.done + 1).parse().unwrap();
+    let key = format!("{name}#{}", progress.increment_count + 1).parse().unwrap();
     let written = classify(
         store
             .write_idempotent(&Default::default(), &op, &key, started - since)
@@ -254,7 +254,7 @@ async fn increment(
         panic!("{:?}", reply.results)
     };
     progress = CounterProgress {
-        done: progress.done + 1,
+        increment_count: progress.increment_count + 1,
         pending_since: None,
     };
     world
@@ -263,7 +263,7 @@ async fn increment(
         .insert(counter.clone(), progress);
     Some(ClientOp::Incremented {
         counter,
-        done: progress.done,
+        increment_count: progress.increment_count,
         sum,
         revision: written.revision,
     })

@@ -12,17 +12,17 @@ use crate::testing::simulation::world::{NODES, World};
 #[derive(Debug, Clone, Copy)]
 enum PartitionKind {
     /// Messages are dropped in both directions.
-    Both,
+    Bidirectional,
     /// Only messages from the first node are dropped.
     OneWay,
     /// Messages are delayed until the partition heals.
-    Held,
+    Delayed,
 }
 
 /// The active faults and the times at which they end.
 #[derive(Default)]
 pub(super) struct Faults {
-    next: Duration,
+    next_fault_at: Duration,
     powered_off: BTreeMap<&'static str, Duration>,
     partitions: BTreeMap<(&'static str, &'static str), (PartitionKind, Duration)>,
 }
@@ -35,11 +35,11 @@ impl Faults {
     /// Ends faults that are due, and occasionally starts a new one.
     pub(super) fn step(&mut self, sim: &mut Sim<'_>, world: &World) {
         let now = sim.elapsed();
-        self.heal_due(now, sim, world);
-        if now < self.next {
+        self.heal_expired_faults(now, sim, world);
+        if now < self.next_fault_at {
             return;
         }
-        self.next = now + random_ms(50, 2000);
+        self.next_fault_at = now + random_ms(50, 2000);
         match random_below(6) {
             // All nodes lose power and restart in random order.
             0 => {
@@ -61,18 +61,18 @@ impl Faults {
                     && !self.partitions.contains_key(&(pair.1, pair.0))
                 {
                     let kind = [
-                        PartitionKind::Both,
+                        PartitionKind::Bidirectional,
                         PartitionKind::OneWay,
-                        PartitionKind::Held,
+                        PartitionKind::Delayed,
                     ][usize::try_from(random_below(3)).unwrap()];
                     world.record_event(
                         now,
                         format_args!("{} and {} are partitioned: {kind:?}", pair.0, pair.1),
                     );
                     match kind {
-                        PartitionKind::Both => sim.partition(pair.0, pair.1),
+                        PartitionKind::Bidirectional => sim.partition(pair.0, pair.1),
                         PartitionKind::OneWay => sim.partition_oneway(pair.0, pair.1),
-                        PartitionKind::Held => sim.hold(pair.0, pair.1),
+                        PartitionKind::Delayed => sim.hold(pair.0, pair.1),
                     }
                     // Some partitions outlast the time for which a watch may be stale.
                     self.partitions.insert(
@@ -93,7 +93,7 @@ impl Faults {
 
     /// Ends all faults.
     pub(super) fn heal_all(&mut self, sim: &mut Sim<'_>, world: &World) {
-        self.heal_due(Duration::MAX, sim, world);
+        self.heal_expired_faults(Duration::MAX, sim, world);
     }
 
     fn cut_power(&mut self, name: &'static str, until: Duration, sim: &mut Sim<'_>, world: &World) {
@@ -103,7 +103,7 @@ impl Faults {
         }
     }
 
-    fn heal_due(&mut self, now: Duration, sim: &mut Sim<'_>, world: &World) {
+    fn heal_expired_faults(&mut self, now: Duration, sim: &mut Sim<'_>, world: &World) {
         for (name, _) in self.powered_off.extract_if(.., |_, until| *until <= now) {
             world.record_event(sim.elapsed(), format_args!("{name} restarts"));
             sim.bounce(name);
@@ -117,9 +117,9 @@ impl Faults {
                 format_args!("{first} and {second} are reconnected"),
             );
             match kind {
-                PartitionKind::Both => sim.repair(first, second),
+                PartitionKind::Bidirectional => sim.repair(first, second),
                 PartitionKind::OneWay => sim.repair_oneway(first, second),
-                PartitionKind::Held => sim.release(first, second),
+                PartitionKind::Delayed => sim.release(first, second),
             }
         }
     }

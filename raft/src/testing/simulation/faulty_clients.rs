@@ -1,4 +1,4 @@
-//! Clients that cancel waits too late, keep using revoked tokens, and trust an open watch.
+//! Clients that cancel lock waits too late, keep using revoked tokens, and assume that an open watch is up to date.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::command::op::Op;
 use crate::command::reply::Reply;
-use crate::state::tests::{context_of, create_token, put};
+use crate::state::tests::{principal_context, create_token, put};
 use crate::store::Store;
 use crate::testing::simulation::clients::now;
 use crate::testing::simulation::history::{ClientOp, HistoryEntry};
@@ -110,12 +110,12 @@ async fn abandon_wait(store: &Store) -> Option<ClientOp> {
 
 /// Replaces, revokes or uses the token that the clients of all nodes share.
 async fn share_token(node: &str, store: &Store, world: &World) -> Option<ClientOp> {
-    let id = world.token.borrow().clone();
+    let id = world.token_id.borrow().clone();
     match random_below(4) {
         0 => {
             let id = format!("{node}@{}", now().as_nanos());
             store.write(&create_token(&id, 0)).await.ok()?;
-            world.token.replace(id);
+            world.token_id.replace(id);
             None
         }
         1 => {
@@ -130,7 +130,7 @@ async fn share_token(node: &str, store: &Store, world: &World) -> Option<ClientO
         }
         _ => {
             let revision = store
-                .write_with(&context_of(&id), &put("secured", b""))
+                .write_with_context(&principal_context(&id), &put("secured", b""))
                 .await
                 .ok()?
                 .revision;

@@ -34,29 +34,27 @@ pub(super) enum ClientOp {
         revision: u64,
         found: Option<(u64, String)>,
     },
-    /// The `done`th increment of a counter, retried as needed, which returned `sum`.
+    /// The result of a counter increment, retried as needed. `increment_count` is the number of increments so far, and `sum` is the returned value.
     Incremented {
         counter: String,
-        done: i64,
+        increment_count: i64,
         sum: i64,
         revision: u64,
     },
     /// Recorded before sending a transaction, without retries, that increments each of
     /// [`LINKED_COUNTERS`].
     LinkedAddSent,
-    /// A session renewal, which reports whether the session is alive. `until` is the earliest time
-    /// at which it may expire.
+    /// A session renewal, which reports whether the session is alive. `earliest_expiry` is the earliest time at which it may expire.
     Renewed {
         session: u64,
-        until: Duration,
+        earliest_expiry: Duration,
         is_alive: bool,
     },
     /// The result of incrementing the linked counters: their new values and the revision.
     LinkedAdd {
         result: Result<([i64; 3], u64), WriteFailure>,
     },
-    /// Cancelled a wait. `granted` is the state of its queue entry afterwards, while the session
-    /// was still open.
+    /// A cancelled lock wait. `granted` is the state of its queue entry afterwards, while the session was still open.
     AbandonedWait {
         token: u64,
         was_granted: bool,
@@ -102,7 +100,7 @@ pub(super) struct HistoryEntry {
 /// A client's progress in incrementing its counter.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct CounterProgress {
-    pub(super) done: i64,
+    pub(super) increment_count: i64,
     /// Time at which the pending increment was first sent, if there is one.
     pub(super) pending_since: Option<Duration>,
 }
@@ -113,5 +111,5 @@ pub(super) struct Lease {
     pub(super) session: u64,
     pub(super) ttl: Duration,
     /// A lower bound on the time of the last renewal.
-    pub(super) renewed: Duration,
+    pub(super) renewed_at: Duration,
 }

@@ -16,7 +16,7 @@ thread_local! {
 /// A subscriber that prints all events at `Level::DEBUG` or above.
 #[derive(Default)]
 pub(super) struct LogSubscriber {
-    spans: AtomicU64,
+    span_count: AtomicU64,
 }
 
 struct FieldFormatter(String);
@@ -32,14 +32,14 @@ impl Visit for FieldFormatter {
 
 impl Subscriber for LogSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        let is_ours =
+        let is_relevant_target =
             metadata.target().starts_with("hearth") || metadata.target().starts_with("openraft");
-        *metadata.level() <= Level::DEBUG && is_ours
+        *metadata.level() <= Level::DEBUG && is_relevant_target
             || metadata.is_span() && metadata.name() == "node"
     }
 
     fn new_span(&self, span: &Attributes<'_>) -> Id {
-        let id = self.spans.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = self.span_count.fetch_add(1, Ordering::Relaxed) + 1;
         let mut text = FieldFormatter(String::new());
         span.record(&mut text);
         NODES.with_borrow_mut(|nodes| nodes.push((id, text.0)));

@@ -111,7 +111,7 @@ fn run(seed: u64) -> Result<Vec<String>, String> {
     }
     if no_violation() {
         for view in world.final_views.borrow().values() {
-            world.check(|invariant| invariant.check_final_state(view));
+            world.check_invariants(|invariant| invariant.check_final_state(view));
         }
     }
     let trace = world.trace.take();
@@ -177,7 +177,7 @@ fn abandons_connection_that_loses_responses() {
     );
 }
 
-/// Random faults rarely isolate a running node for longer than a watch may be stale.
+/// Covers a case that random faults rarely produce: a running node that is isolated for longer than a watch may be stale.
 #[test]
 fn isolated_node_breaks_no_invariant() {
     let (mut sim, world, _disks) = new_simulation(seed(), World::new());
@@ -200,12 +200,12 @@ fn isolated_node_breaks_no_invariant() {
 }
 
 /// Environment variable with the seed that a child process simulates.
-const SEED: &str = "HEARTH_SIMULATION";
+const SEED_VAR: &str = "HEARTH_SIMULATION";
 /// If this variable is set, the child process prints the logs of the nodes.
-const LOG: &str = "HEARTH_SIMULATION_LOG";
+const LOG_VAR: &str = "HEARTH_SIMULATION_LOG";
 
 fn print_trace(seed: u64) {
-    if std::env::var_os(LOG).is_some() {
+    if std::env::var_os(LOG_VAR).is_some() {
         tracing::subscriber::set_global_default(log::LogSubscriber::default()).unwrap();
     }
     match run(seed) {
@@ -219,7 +219,7 @@ fn print_trace(seed: u64) {
 fn simulate_in_child(seed: u64) -> (String, bool) {
     run_test_in_child(
         "testing::simulation::no_seed_breaks_an_invariant",
-        SEED,
+        SEED_VAR,
         &seed.to_string(),
     )
 }
@@ -244,7 +244,7 @@ fn run_test_in_child(test: &str, variable: &str, value: &str) -> (String, bool) 
 
 #[test]
 fn no_seed_breaks_an_invariant() {
-    match std::env::var(SEED) {
+    match std::env::var(SEED_VAR) {
         Ok(seed) => print_trace(seed.parse().unwrap()),
         Err(_) => simulate_each_seed_in_a_child(),
     }

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use prometheus::Registry;
 
-use crate::membership::reconfiguration::MemberOptions;
+use crate::membership::reconfiguration::MembershipOptions;
 use crate::store::Store;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
-use crate::testing::simulation::world::{NODES, World, serve};
+use crate::testing::simulation::world::{NODES, World, run_script_tasks};
 use crate::testing::simulation::{clients, faulty_clients};
 use crate::transport::socket::tcp::TcpListener;
 use crate::types::member::{Member, Role};
@@ -34,13 +34,13 @@ pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> 
                     .borrow_mut()
                     .insert(name, Arc::downgrade(&store));
                 tokio::select! {
-                    reason = store.failed() => {
+                    reason = store.wait_for_failure() => {
                         world.report_violation(format!("{name} failed: {reason}"))
                     },
-                    never = use_store(name, &store, &world) => match never {},
+                    never = run_workload(name, &store, &world) => match never {},
                 }
             }
-            Err(error @ OpenError::Damaged(_)) => {
+            Err(error @ OpenError::Corrupt(_)) => {
                 world.report_violation(format!("{name} failed to start: {error}"))
             }
             Err(error) => world.record_event(
@@ -52,9 +52,9 @@ pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> 
     }
 }
 
-async fn use_store(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
+async fn run_workload(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
     match world.is_scripted {
-        true => serve(name, store, world).await,
+        true => run_script_tasks(name, store, world).await,
         false => {
             futures_util::future::join(
                 clients::run(name, store, world),
@@ -79,7 +79,7 @@ pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
         peer_security: None,
         join: Vec::new(),
         replace: None,
-        members: MemberOptions {
+        members: MembershipOptions {
             role: Role::Voter,
             auto_promote: true,
             promote_lag_entries: 100,
@@ -104,9 +104,9 @@ pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
         idempotency_bytes_max: 1 << 20,
         idempotency_keys_max: 100_000,
         verify_interval: Duration::ZERO,
-        history_events: 1000,
-        history_bytes: 1 << 20,
-        backlog_bytes: 0,
+        history_events_max: 1000,
+        history_bytes_max: 1 << 20,
+        backlog_bytes_max: 0,
         tracer: None,
     }
 }

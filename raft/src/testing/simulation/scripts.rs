@@ -46,7 +46,7 @@ struct Script {
     _disks: TempDir,
     /// Names of the nodes in the roles `leader`, `follower` and `other`.
     roles: [&'static str; 3],
-    off: BTreeSet<&'static str>,
+    powered_off: BTreeSet<&'static str>,
 }
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
@@ -65,7 +65,7 @@ impl Script {
             world,
             _disks: disks,
             roles: NODES,
-            off: BTreeSet::new(),
+            powered_off: BTreeSet::new(),
         }
     }
 
@@ -94,7 +94,7 @@ impl Script {
                 .iter()
                 .filter_map(|(name, store)| Some((*name, store.upgrade()?.internals())));
             let states: Vec<_> = states.collect();
-            if states.len() + self.off.len() < NODES.len() {
+            if states.len() + self.powered_off.len() < NODES.len() {
                 continue;
             }
             let newest = states
@@ -230,7 +230,7 @@ impl Runner for Script {
                 );
                 output.push(self.run_on_node(node, move |store| async move {
                     match store.linearizable_view().await {
-                        Ok(view) => value(&view, &key),
+                        Ok(view) => format_value(&view, &key),
                         Err(error) => format!("read failed: {error}"),
                     }
                 })?);
@@ -240,11 +240,11 @@ impl Runner for Script {
                     self.node(arguments.next_pos())?,
                     arguments.next_pos().ok_or("missing key argument")?,
                 );
-                output.push(self.inspect(node, |store| value(&store.unchecked_view(), key))?);
+                output.push(self.inspect(node, |store| format_value(&store.unchecked_view(), key))?);
             }
             "log_status" => {
                 let node = self.node(arguments.next_pos())?;
-                output.push(match self.inspect(node, Store::internals)?.purged {
+                output.push(match self.inspect(node, Store::internals)?.purged_index {
                     0 => "not purged".to_owned(),
                     _ => "purged".to_owned(),
                 });
@@ -263,9 +263,9 @@ impl Runner for Script {
                 while let Some(role) = arguments.next_pos() {
                     let node = self.node(Some(role))?;
                     if command.name == "power_off" {
-                        self.off.insert(node);
+                        self.powered_off.insert(node);
                         self.sim.crash(node);
-                    } else if self.off.remove(node) {
+                    } else if self.powered_off.remove(node) {
                         self.sim.bounce(node);
                     }
                 }
@@ -280,19 +280,19 @@ impl Runner for Script {
     }
 }
 
-fn value(view: &crate::state::contents::View, key: &str) -> String {
+fn format_value(view: &crate::state::contents::View, key: &str) -> String {
     view.keys.get(key).map_or("not found".into(), |record| {
         String::from_utf8_lossy(record.value()).into_owned()
     })
 }
 
-/// The path of the script that a child process runs.
-const SCRIPT: &str = "HEARTH_SCRIPT";
+/// Environment variable with the path of the script that a child process runs.
+const SCRIPT_VAR: &str = "HEARTH_SCRIPT";
 
 /// Executes itself once per script, because a simulation is deterministic only in a new process.
 #[test]
 fn golden_scripts() {
-    match std::env::var(SCRIPT) {
+    match std::env::var(SCRIPT_VAR) {
         Ok(path) => goldenscript::run(&mut Script::new(), path).unwrap(),
         Err(_) => run_each_in_a_child(),
     }
@@ -312,7 +312,7 @@ fn run_each_in_a_child() {
         .filter_map(|script: PathBuf| {
             let output = super::run_test_in_child(
                 "testing::simulation::scripts::golden_scripts",
-                SCRIPT,
+                SCRIPT_VAR,
                 script.to_str().unwrap(),
             );
             (!output.1).then_some(output.0)

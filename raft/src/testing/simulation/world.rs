@@ -24,7 +24,7 @@ pub(super) struct World {
     pub(super) stores: RefCell<BTreeMap<&'static str, Weak<Store>>>,
     pub(super) invariants: RefCell<Vec<Box<dyn Invariant>>>,
     /// Highest revision acknowledged to any client.
-    pub(super) acknowledged: Cell<u64>,
+    pub(super) acknowledged_revision: Cell<u64>,
     /// Counters of the clients, by name. They survive restarts of the client's node.
     pub(super) counters: RefCell<BTreeMap<String, CounterProgress>>,
     /// Sessions of the clients, by name.
@@ -32,7 +32,7 @@ pub(super) struct World {
     /// Keys that have a TTL.
     pub(super) expiring_keys: RefCell<Vec<String>>,
     /// The ID of the newest token.
-    pub(super) token: RefCell<String>,
+    pub(super) token_id: RefCell<String>,
     pub(super) faults_ended: Cell<bool>,
     /// Whether a script drives the nodes, through `script_tasks`, instead of random clients.
     pub(super) is_scripted: bool,
@@ -48,11 +48,11 @@ impl World {
         Self {
             stores: RefCell::default(),
             invariants: RefCell::new(invariants::all()),
-            acknowledged: Cell::new(0),
+            acknowledged_revision: Cell::new(0),
             counters: RefCell::default(),
             leases: RefCell::default(),
             expiring_keys: RefCell::default(),
-            token: RefCell::default(),
+            token_id: RefCell::default(),
             faults_ended: Cell::new(false),
             is_scripted: false,
             script_tasks: RefCell::default(),
@@ -72,9 +72,9 @@ impl World {
         self.violation.borrow_mut().get_or_insert(violation);
     }
 
-    pub(super) fn check(&self, mut holds: impl FnMut(&mut dyn Invariant) -> Result<(), String>) {
+    pub(super) fn check_invariants(&self, mut check: impl FnMut(&mut dyn Invariant) -> Result<(), String>) {
         for invariant in self.invariants.borrow_mut().iter_mut() {
-            if let Err(violation) = holds(&mut **invariant) {
+            if let Err(violation) = check(&mut **invariant) {
                 self.report_violation(violation);
             }
         }
@@ -83,9 +83,9 @@ impl World {
     /// Records a completed client operation and checks the invariants against it.
     pub(super) fn record_operation(&self, client: &str, entry: &HistoryEntry) {
         self.record_event(entry.ended, format_args!("{client} {:?}", entry.op));
-        self.check(|invariant| invariant.check_operation(entry));
-        self.acknowledged
-            .set(self.acknowledged.get().max(entry.op.revision()));
+        self.check_invariants(|invariant| invariant.check_operation(entry));
+        self.acknowledged_revision
+            .set(self.acknowledged_revision.get().max(entry.op.revision()));
     }
 
     /// Checks the invariants against the internal state of every running node.
@@ -93,15 +93,15 @@ impl World {
         for (name, store) in self.stores.borrow().iter() {
             if let Some(store) = store.upgrade() {
                 let state = store.internals();
-                self.check(|invariant| invariant.inspect_node(name, &state, now));
+                self.check_invariants(|invariant| invariant.inspect_node(name, &state, now));
             }
         }
-        self.check(|invariant| invariant.after_step(self.acknowledged.get()));
+        self.check_invariants(|invariant| invariant.after_step(self.acknowledged_revision.get()));
     }
 }
 
 /// Runs the tasks that a script submits to this node.
-pub(super) async fn serve(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
+pub(super) async fn run_script_tasks(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
     loop {
         let task = world
             .script_tasks

@@ -22,12 +22,11 @@ pub(crate) struct Connection {
     pub(crate) reader: FrameReader<PeerReader>,
     pub(crate) writer: PeerWriter,
     /// The identity that the peer proved.
-    pub(crate) proof: PeerIdentity,
+    pub(crate) peer_identity: PeerIdentity,
     /// The negotiated protocol version.
     pub(crate) version: u16,
-    /// The remote process, which expects keepalive frames from this one. `None` on the bootstrap
-    /// channel.
-    pub(crate) process: Option<IntroductionV1>,
+    /// The introduction of the remote process, which expects keepalive frames from this process. `None` on the bootstrap channel.
+    pub(crate) introduction: Option<IntroductionV1>,
 }
 
 /// An error connecting to a peer.
@@ -72,8 +71,7 @@ impl ConnectError {
     }
 }
 
-/// Returns whether the peer belongs to the cluster named in the handshake, or `None` if the result
-/// does not say.
+/// Returns whether the peer belongs to the cluster named in the handshake, or `None` if `result` is inconclusive.
 pub(crate) fn is_same_cluster(result: &Result<Connection, ConnectError>) -> Option<bool> {
     match result {
         Err(ConnectError::Rejected {
@@ -107,9 +105,9 @@ pub(crate) async fn connect(
             _ => options::SEND_TIMEOUT,
         };
         let PeerStream {
-            input,
-            output: mut writer,
-            proof,
+            reader: input,
+            mut writer,
+            peer_identity: proof,
         } = tls::connect(address, security, send_timeout).await?;
         writer
             .write_all(&frame::encode("handshake", 0, handshake)?)
@@ -132,9 +130,9 @@ pub(crate) async fn connect(
             Connection {
                 reader,
                 writer,
-                proof,
+                peer_identity: proof,
                 version,
-                process,
+                introduction: process,
             },
             response,
         ))
@@ -162,7 +160,7 @@ pub(crate) async fn request_admission(
     connection: &mut Connection,
     introduction: &IntroductionV1,
 ) -> Result<(), ConnectError> {
-    if connection.process.is_none() {
+    if connection.introduction.is_none() {
         return Ok(());
     }
     let attempt = async {
@@ -201,7 +199,7 @@ pub(crate) async fn read_record<T: DeserializeOwned>(
     record_name: &'static str,
 ) -> io::Result<T> {
     let frame = reader
-        .next()
+        .next_frame()
         .await?
         .ok_or(io::ErrorKind::ConnectionAborted)?;
     Ok(codec::decode(record_name, &frame.body)?)

@@ -23,9 +23,9 @@ use crate::transport::frame::FRAME_BYTES_MAX;
 
 /// The oldest supported peer protocol version. Versions 1 to 7 belonged to unreleased builds and
 /// must not be reused.
-pub(crate) const VERSION_OLDEST: u16 = 8;
+pub(crate) const PROTOCOL_VERSION_MIN: u16 = 8;
 /// Peer protocol versions that this build supports.
-pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = VERSION_OLDEST..=8;
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=8;
 
 /// Time after which a connection is closed if the handshake or its response has not arrived.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -104,18 +104,18 @@ impl HandshakeV1 {
     }
 
     /// Returns the negotiated protocol version. Valid only if the handshake was accepted.
-    pub(crate) fn version(&self) -> u16 {
+    pub(crate) fn negotiated_version(&self) -> u16 {
         self.version_max.min(*PROTOCOL_VERSIONS.end())
     }
 
     /// Validates the handshake against this node's identity and returns the response.
-    pub(crate) fn check(&self, local: &LocalIdentity<'_>) -> HandshakeResponseV1 {
+    pub(crate) fn validate(&self, local: &LocalIdentity<'_>) -> HandshakeResponseV1 {
         let is_valid_name =
             self.from_name.len() <= NAME_BYTES_MAX && !self.from_name.contains(char::is_control);
         if self.magic != MAGIC || !is_valid_name {
             return HandshakeResponseV1::Rejected(HandshakeRejection::NotHearth);
         }
-        let version = self.version();
+        let version = self.negotiated_version();
         if version < self.version_min || version < *PROTOCOL_VERSIONS.start() {
             return HandshakeResponseV1::Rejected(HandshakeRejection::Version {
                 supported_min: *PROTOCOL_VERSIONS.start(),
@@ -297,7 +297,7 @@ pub(crate) struct ProcessV1 {
 
 impl ProcessV1 {
     /// Creates the identity of the current process at startup.
-    pub(crate) fn start() -> Self {
+    pub(crate) fn generate() -> Self {
         Self {
             incarnation: rand::random(),
             level_max: LEVEL_LATEST,
@@ -447,7 +447,7 @@ mod tests {
             ),
         ];
         for (case, handshake, local, expected) in cases {
-            assert_eq!(handshake.check(local), expected, "{case}");
+            assert_eq!(handshake.validate(local), expected, "{case}");
         }
     }
 

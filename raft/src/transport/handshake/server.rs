@@ -39,12 +39,12 @@ pub(crate) const WRONG_PORT_RESPONSE: &[u8] =
     Send HTTP requests to the HTTP port (http_listen).\n";
 
 /// An inbound connection whose handshake was accepted.
-pub(crate) struct Caller {
+pub(crate) struct InboundConnection {
     pub(crate) handshake: HandshakeV1,
     pub(crate) reader: FrameReader<PeerReader>,
     pub(crate) writer: PeerWriter,
     /// The identity that the caller proved.
-    pub(crate) proof: PeerIdentity,
+    pub(crate) peer_identity: PeerIdentity,
 }
 
 /// Reads and responds to the handshake of a new connection. Returns `None` if the caller is
@@ -57,7 +57,7 @@ pub(crate) async fn accept_handshake(
     stream: TcpStream,
     local: &LocalIdentity<'_>,
     registry: &PeerRegistry,
-) -> io::Result<Option<Caller>> {
+) -> io::Result<Option<InboundConnection>> {
     let address = stream.peer_addr()?;
     with_handshake_timeout(async {
         let accepted = tls::accept(stream, registry.security()).await;
@@ -71,9 +71,9 @@ pub(crate) async fn accept_handshake(
         }
         let (
             PeerStream {
-                input,
-                output: mut writer,
-                proof,
+                reader: input,
+                mut writer,
+                peer_identity: proof,
             },
             is_plaintext,
         ) = match accepted? {
@@ -81,7 +81,7 @@ pub(crate) async fn accept_handshake(
             AcceptOutcome::TlsRequired(stream) => (stream, true),
         };
         let mut reader = FrameReader::new(input);
-        let frame = reader.next().await;
+        let frame = reader.next_frame().await;
         match frame
             .as_ref()
             .err()
@@ -119,7 +119,7 @@ pub(crate) async fn accept_handshake(
         }
         let handshake: HandshakeV1 = codec::decode("handshake", &frame.body)?;
         let response = match proof.allows_name(&handshake.from_name) {
-            true => handshake.check(local),
+            true => handshake.validate(local),
             false => HandshakeResponseV1::Rejected(HandshakeRejection::CertificateMismatch {
                 name: handshake.from_name.clone(),
             }),
@@ -148,11 +148,11 @@ pub(crate) async fn accept_handshake(
             )?);
         }
         writer.write_all(&response_bytes).await?;
-        Ok(Some(Caller {
+        Ok(Some(InboundConnection {
             handshake,
             reader,
             writer,
-            proof,
+            peer_identity: proof,
         }))
     })
     .await
@@ -176,7 +176,7 @@ pub(crate) async fn serve_handshakes(
                 }
             },
             // Ignore the outcome. The peer has its response and reconnects when it needs more.
-            Some(result) = handshakes.next() => drop(result),
+            Some(result) = handshakes.next_finished() => drop(result),
         }
     }
 }
@@ -214,7 +214,7 @@ impl<F: Future> BoundedConnections<F> {
     }
 
     /// Returns the output of the next connection to finish, or `None` if the set is empty.
-    pub(crate) async fn next(&mut self) -> Option<F::Output> {
+    pub(crate) async fn next_finished(&mut self) -> Option<F::Output> {
         loop {
             if let Ok(output) = self.running.next().await? {
                 return Some(output);
@@ -223,7 +223,7 @@ impl<F: Future> BoundedConnections<F> {
     }
 }
 
-impl Caller {
+impl InboundConnection {
     /// Reads the caller's introduction, which is sent on every channel except the bootstrap
     /// channel.
     ///
@@ -241,7 +241,7 @@ impl Caller {
     ///
     /// # Errors
     /// Returns any connection error.
-    pub(crate) async fn admit(&mut self, admission: &AdmissionV1) -> io::Result<()> {
+    pub(crate) async fn send_admission(&mut self, admission: &AdmissionV1) -> io::Result<()> {
         if *admission == AdmissionV1::Admitted {
             self.reader
                 .set_frame_limit(self.handshake.channel.frame_bytes_max());
@@ -288,16 +288,16 @@ mod tests {
     async fn aborts_oldest_connection_when_full() {
         let mut connections = BoundedConnections::new(2);
         let (first, mut ended) = tokio::sync::oneshot::channel::<()>();
-        let silent = |held: Option<tokio::sync::oneshot::Sender<()>>| async move {
+        let idle_connection = |drop_signal: Option<tokio::sync::oneshot::Sender<()>>| async move {
             std::future::pending::<()>().await;
-            drop(held);
+            drop(drop_signal);
             0
         };
-        connections.push(futures_util::future::Either::Left(silent(Some(first))));
-        connections.push(futures_util::future::Either::Left(silent(None)));
+        connections.push(futures_util::future::Either::Left(idle_connection(Some(first))));
+        connections.push(futures_util::future::Either::Left(idle_connection(None)));
         assert!(ended.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Empty));
         connections.push(futures_util::future::Either::Right(std::future::ready(3)));
-        assert_eq!(connections.next().await, Some(3));
+        assert_eq!(connections.next_finished().await, Some(3));
         assert!(ended.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Closed));
     }
 

@@ -24,9 +24,9 @@ impl MatchPosition {
 
 /// The match position of every member, by ID.
 #[derive(Debug, Default)]
-pub(crate) struct MatchedIndexes(Mutex<HashMap<u64, MatchPosition>>);
+pub(crate) struct MatchPositions(Mutex<HashMap<u64, MatchPosition>>);
 
-impl MatchedIndexes {
+impl MatchPositions {
     /// Returns the latest match position of member `id`.
     pub(crate) fn get(&self, id: u64) -> Option<MatchPosition> {
         // Poisoning is harmless, because map operations do not panic midway.
@@ -37,10 +37,10 @@ impl MatchedIndexes {
             .copied()
     }
 
-    pub(crate) fn record(&self, id: u64, confirmed: MatchPosition) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let newest = all.entry(id).or_insert(confirmed);
-        *newest = confirmed.max(*newest);
+    pub(crate) fn record(&self, id: u64, position: MatchPosition) {
+        let mut positions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = positions.entry(id).or_insert(position);
+        *newest = position.max(*newest);
     }
 }
 
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn index_never_regresses_within_term_and_resets_in_later_term() {
-        let matched = MatchedIndexes::default();
+        let matched = MatchPositions::default();
         assert_eq!(matched.get(2), None);
         for (term, index, newest) in [
             (1, 5, (1, 5)),
@@ -62,7 +62,7 @@ mod tests {
             let (term, index) = newest;
             assert_eq!(matched.get(2), Some(MatchPosition { term, index }));
         }
-        let confirmed = MatchPosition { term: 2, index: 3 };
-        assert!(confirmed.covers(2, 3) && !confirmed.covers(2, 4) && !confirmed.covers(1, 3));
+        let position = MatchPosition { term: 2, index: 3 };
+        assert!(position.covers(2, 3) && !position.covers(2, 4) && !position.covers(1, 3));
     }
 }

@@ -14,7 +14,7 @@ use crate::transport::handshake::message::{Channel, HandshakeV1};
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::peers::advertised_commit::AdvertisedCommitIndex;
-use crate::transport::peers::match_index::MatchedIndexes;
+use crate::transport::peers::match_index::MatchPositions;
 use crate::transport::peers::reachability::Reachability;
 use crate::transport::rpc::link::{CallError, Link};
 use crate::transport::rpc::message::{RequestV1, ResponseV1, StateHashV1};
@@ -33,7 +33,7 @@ pub(crate) struct Peers {
     links: Mutex<HashMap<(u64, Channel), AddressedLink>>,
     /// The reachability of each member, as observed by Raft RPCs.
     reachability: Mutex<HashMap<u64, Arc<Reachability>>>,
-    pub(crate) matched: MatchedIndexes,
+    pub(crate) match_positions: MatchPositions,
     pub(crate) advertised_commit: AdvertisedCommitIndex,
     pub(crate) metrics: PeerMetrics,
 }
@@ -53,7 +53,7 @@ impl Peers {
             registry,
             links: Mutex::default(),
             reachability: Mutex::default(),
-            matched: MatchedIndexes::default(),
+            match_positions: MatchPositions::default(),
             advertised_commit: AdvertisedCommitIndex::default(),
             metrics,
         })
@@ -88,7 +88,7 @@ impl Peers {
         }
     }
 
-    /// Returns whether a member is not quarantined. A quarantined voter refuses to become leader.
+    /// Returns `true` unless the member is quarantined. A quarantined voter refuses to become leader.
     ///
     /// # Errors
     /// Fails if the member does not respond within `timeout`.

@@ -43,7 +43,7 @@ struct FailureState {
 struct FailingChannel {
     channel: Channel,
     since: Instant,
-    last: Instant,
+    last_failed_at: Instant,
 }
 
 /// A reachability change that should be logged. Durations are measured from the first failure.
@@ -113,14 +113,14 @@ impl FailureState {
             .find(|failing| failing.channel == channel)
         {
             Some(failing) => {
-                failing.last = now;
+                failing.last_failed_at = now;
                 failing.since
             }
             None => {
                 self.failing.push(FailingChannel {
                     channel,
                     since: now,
-                    last: now,
+                    last_failed_at: now,
                 });
                 now
             }
@@ -151,7 +151,7 @@ impl FailureState {
 
     fn forget_stale(&mut self, now: Instant) {
         self.failing
-            .retain(|failing| now - failing.last < STALE_AFTER);
+            .retain(|failing| now - failing.last_failed_at < STALE_AFTER);
     }
 
     fn is_clear(&self) -> bool {
@@ -218,7 +218,7 @@ mod tests {
             []
         );
         // Channels are tracked separately, so a working one does not mask a failing one.
-        let half = [
+        let one_channel_failing = [
             (0, Err(append)),
             (500, Ok(control)),
             (1000, Err(append)),
@@ -226,7 +226,7 @@ mod tests {
             (1200, Ok(append)),
         ];
         assert_eq!(
-            replay(&half),
+            replay(&one_channel_failing),
             [
                 (1000, ReachabilityEvent::Unreachable(ms(1000))),
                 (1200, ReachabilityEvent::Recovered(ms(1200)))

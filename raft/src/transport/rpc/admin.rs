@@ -22,8 +22,8 @@ use futures_util::{TryStreamExt, stream};
 
 use crate::codec;
 use crate::transport::frame;
-use crate::transport::frame::{Frame, invalid};
-use crate::transport::handshake::server::Caller;
+use crate::transport::frame::{Frame, invalid_data};
+use crate::transport::handshake::server::InboundConnection;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 
 /// Maximum number of requests handled concurrently per connection.
@@ -36,9 +36,9 @@ pub(crate) type AdminHandler =
 /// Dispatches admin requests from other members to the registered handlers.
 #[derive(Default)]
 pub(crate) struct AdminDispatcher {
-    node: OnceLock<AdminHandler>,
+    node_handler: OnceLock<AdminHandler>,
     /// Handler for the store's internal topics, which start with [`INTERNAL_TOPIC_PREFIX`].
-    store: OnceLock<AdminHandler>,
+    store_handler: OnceLock<AdminHandler>,
 }
 
 /// Prefix of the store's internal topics.
@@ -46,13 +46,13 @@ const INTERNAL_TOPIC_PREFIX: &str = "raft/";
 
 impl AdminDispatcher {
     /// Registers the node's handler. Only the first call has an effect.
-    pub(crate) fn register(&self, handler: AdminHandler) {
-        self.node.get_or_init(|| handler);
+    pub(crate) fn register_node_handler(&self, handler: AdminHandler) {
+        self.node_handler.get_or_init(|| handler);
     }
 
     /// Registers the handler for the store's internal topics. Only the first call has an effect.
-    pub(crate) fn register_store(&self, handler: AdminHandler) {
-        self.store.get_or_init(|| handler);
+    pub(crate) fn register_store_handler(&self, handler: AdminHandler) {
+        self.store_handler.get_or_init(|| handler);
     }
 
     /// Handles one request.
@@ -61,9 +61,9 @@ impl AdminDispatcher {
     /// Returns a human-readable error message.
     pub(crate) async fn handle(&self, topic: &str, request: Bytes) -> Result<Bytes, String> {
         let handler = if topic.starts_with(INTERNAL_TOPIC_PREFIX) {
-            &self.store
+            &self.store_handler
         } else {
-            &self.node
+            &self.node_handler
         };
         match handler.get() {
             Some(handler) => handler(topic.to_owned(), request).await,
@@ -72,12 +72,12 @@ impl AdminDispatcher {
     }
 
     /// Serves the requests of one member, sending each response as soon as it is ready.
-    pub(crate) async fn serve(&self, caller: Caller) -> io::Result<()> {
-        let Caller {
+    pub(crate) async fn serve(&self, caller: InboundConnection) -> io::Result<()> {
+        let InboundConnection {
             reader, mut writer, ..
         } = caller;
         let requests = stream::try_unfold(reader, |mut reader| async move {
-            Ok::<_, io::Error>(reader.next().await?.map(|frame| (frame, reader)))
+            Ok::<_, io::Error>(reader.next_frame().await?.map(|frame| (frame, reader)))
         });
         let responses = requests
             .map_ok(|frame| self.handle_frame(frame))
@@ -91,7 +91,7 @@ impl AdminDispatcher {
 
     async fn handle_frame(&self, frame: Frame) -> io::Result<Bytes> {
         let RequestV1::Admin { topic, payload } = codec::decode("request", &frame.body)? else {
-            return Err(invalid("unexpected request type on the admin channel"));
+            return Err(invalid_data("unexpected request type on the admin channel"));
         };
         let result = self.handle(topic, frame.body.slice_ref(payload)).await;
         let response = result.map_or_else(ResponseV1::Failed, ResponseV1::Admin);

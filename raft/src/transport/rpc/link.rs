@@ -26,7 +26,7 @@ use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 
 /// Maximum number of frames queued for writing. Callers wait when the queue is full.
-const QUEUE_FRAMES: usize = 1024;
+const QUEUE_FRAMES_MAX: usize = 1024;
 
 /// The reason why an RPC produced no response.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,7 @@ pub(crate) enum CallError {
     /// The request was not sent because the peer runs an older release. That peer would close the
     /// connection and fail all other requests on it.
     #[error("{0}: the peer runs an older release that does not support this request")]
-    TooOld(String),
+    UnsupportedByPeer(String),
 }
 
 impl From<ConnectError> for CallError {
@@ -55,13 +55,13 @@ pub(crate) struct Link {
     address: String,
     handshake: HandshakeV1,
     registry: Arc<PeerRegistry>,
-    slot: tokio::sync::Mutex<Slot>,
+    state: tokio::sync::Mutex<ConnectionState>,
     next_id: AtomicU64,
 }
 
 /// A link's current connection and any connection attempt in progress.
 #[derive(Default)]
-struct Slot {
+struct ConnectionState {
     live: Option<Arc<LiveConnection>>,
     attempt: Option<JoinHandle<Result<Arc<LiveConnection>, ConnectError>>>,
 }
@@ -94,9 +94,8 @@ struct PendingState {
     /// Whether the connection has stopped responding. Pending requests may still complete, but new
     /// ones use another connection.
     is_unresponsive: bool,
-    /// Whether the peer announced that it is shutting down. It has not accepted any request that it
-    /// did not respond to.
-    is_stopped: bool,
+    /// Whether the peer announced that it is shutting down. If so, any request without a response was not accepted.
+    is_peer_shutting_down: bool,
 }
 
 impl PendingRequests {
@@ -105,7 +104,7 @@ impl PendingRequests {
             senders: Some(HashMap::new()),
             timed_out_since: None,
             is_unresponsive: false,
-            is_stopped: false,
+            is_peer_shutting_down: false,
         }))
     }
 
@@ -150,12 +149,12 @@ impl PendingRequests {
     }
 
     /// Records that the peer is shutting down.
-    fn mark_stopped(&self) {
-        self.with(|state| state.is_stopped = true);
+    fn mark_peer_shutting_down(&self) {
+        self.with(|state| state.is_peer_shutting_down = true);
     }
 
-    fn is_stopped(&self) -> bool {
-        self.with(|state| state.is_stopped)
+    fn is_peer_shutting_down(&self) -> bool {
+        self.with(|state| state.is_peer_shutting_down)
     }
 
     /// Fails all pending requests.
@@ -190,7 +189,7 @@ impl Link {
             address,
             handshake,
             registry,
-            slot: tokio::sync::Mutex::default(),
+            state: tokio::sync::Mutex::default(),
             next_id: AtomicU64::new(1),
         }
     }
@@ -205,7 +204,7 @@ impl Link {
         timeout: Duration,
     ) -> Result<ResponseV1, CallError> {
         self.call_frame(
-            request.version(),
+            request.min_protocol_version(),
             |id| frame::encode("request", id, request),
             timeout,
         )
@@ -240,7 +239,7 @@ impl Link {
                 .map_err(timed_out)??,
         };
         if live.version < version {
-            return Err(CallError::TooOld(self.address.clone()));
+            return Err(CallError::UnsupportedByPeer(self.address.clone()));
         }
         let permit = match live.frames.try_reserve() {
             Ok(permit) => Ok(permit),
@@ -273,7 +272,7 @@ impl Link {
                 guard.is_complete = true;
                 Ok(response)
             }
-            Ok(Err(_)) if live.pending.is_stopped() => Err(CallError::NotSent(format!(
+            Ok(Err(_)) if live.pending.is_peer_shutting_down() => Err(CallError::NotSent(format!(
                 "{}: the node is shutting down",
                 self.address
             ))),
@@ -291,27 +290,26 @@ impl Link {
         }
     }
 
-    /// Returns the open connection without waiting, or `None` if there is none or the slot is
-    /// locked.
+    /// Returns the open connection without waiting, or `None` if there is none or the connection state is locked.
     fn try_connection(&self) -> Option<Arc<LiveConnection>> {
-        if_open(&self.slot.try_lock().ok()?.live)
+        clone_if_open(&self.state.try_lock().ok()?.live)
     }
 
     /// Returns the open connection, connecting if necessary. Concurrent callers share one attempt.
     async fn get_or_connect(&self) -> Result<Arc<LiveConnection>, CallError> {
-        let mut slot = self.slot.lock().await;
-        if let Some(live) = if_open(&slot.live) {
+        let mut state = self.state.lock().await;
+        if let Some(live) = clone_if_open(&state.live) {
             return Ok(live);
         }
-        slot.live = None;
+        state.live = None;
         loop {
             // An attempt that finished while no caller was waiting may be stale.
-            let is_stale = slot.attempt.as_ref().is_some_and(JoinHandle::is_finished);
-            let result = slot
+            let is_stale = state.attempt.as_ref().is_some_and(JoinHandle::is_finished);
+            let result = state
                 .attempt
                 .get_or_insert_with(|| tokio::spawn(self.connect_attempt()))
                 .await;
-            slot.attempt = None;
+            state.attempt = None;
             let live = match result {
                 Ok(Ok(live)) => live,
                 _ if is_stale => continue,
@@ -323,7 +321,7 @@ impl Link {
             if is_stale && !live.is_open() {
                 continue;
             }
-            slot.live = Some(Arc::clone(&live));
+            state.live = Some(Arc::clone(&live));
             return Ok(live);
         }
     }
@@ -345,9 +343,9 @@ impl Link {
     }
 }
 
-/// Returns the connection in `slot` unless it has failed.
-fn if_open(slot: &Option<Arc<LiveConnection>>) -> Option<Arc<LiveConnection>> {
-    slot.as_ref().filter(|live| live.is_open()).map(Arc::clone)
+/// Returns `connection` unless it has failed.
+fn clone_if_open(connection: &Option<Arc<LiveConnection>>) -> Option<Arc<LiveConnection>> {
+    connection.as_ref().filter(|live| live.is_open()).map(Arc::clone)
 }
 
 impl LiveConnection {
@@ -363,7 +361,7 @@ impl LiveConnection {
             ..
         } = connection;
         let pending = Arc::new(PendingRequests::new());
-        let (frames, mut queue) = mpsc::channel::<Bytes>(QUEUE_FRAMES);
+        let (frames, mut queue) = mpsc::channel::<Bytes>(QUEUE_FRAMES_MAX);
 
         let write = tokio::spawn(async move {
             let (mut buffer, mut keepalive) = (BytesMut::new(), frame::keepalive_interval());
@@ -378,7 +376,7 @@ impl LiveConnection {
                 // costs one system call and one wakeup on the peer.
                 tokio::task::yield_now().await;
                 buffer.clear();
-                frame::gather(frame, &mut queue, &mut buffer);
+                frame::coalesce_frames(frame, &mut queue, &mut buffer);
                 // The read task reports the failure to callers, after delivering any responses that
                 // arrived first.
                 if writer.write_all(&buffer).await.is_err() {
@@ -390,12 +388,12 @@ impl LiveConnection {
         let reader_pending = Arc::clone(&pending);
         let read = tokio::spawn(async move {
             let failure = loop {
-                match reader.next().await {
+                match reader.next_frame().await {
                     Ok(None) => break None,
                     Err(error) => break Some(error),
                     Ok(Some(frame)) => match codec::decode::<ResponseV1>("response", &frame.body) {
                         Ok(ResponseV1::Stopped) => {
-                            reader_pending.mark_stopped();
+                            reader_pending.mark_peer_shutting_down();
                             break None;
                         }
                         // A caller that gave up is no longer registered.

@@ -33,7 +33,7 @@ pub(crate) async fn call(
             .write_all(&frame::encode("request", 0, request)?)
             .await?;
         let response = reader
-            .next()
+            .next_frame()
             .await?
             .ok_or(io::ErrorKind::ConnectionAborted)?;
         io::Result::Ok((

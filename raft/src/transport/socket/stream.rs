@@ -21,7 +21,7 @@ pub(crate) enum PeerReader {
 #[derive(Debug)]
 pub(crate) struct PeerWriter {
     /// The remote address.
-    pub(crate) address: SocketAddr,
+    pub(crate) peer_address: SocketAddr,
     half: WriterKind,
 }
 
@@ -35,13 +35,13 @@ enum WriterKind {
 ///
 /// # Errors
 /// Fails if the connection is already closed.
-pub(crate) fn plain(stream: TcpStream) -> io::Result<(PeerReader, PeerWriter)> {
+pub(crate) fn split_plaintext(stream: TcpStream) -> io::Result<(PeerReader, PeerWriter)> {
     let address = stream.peer_addr()?;
     let (input, output) = stream.into_split();
     Ok((
         PeerReader::Plain(input),
         PeerWriter {
-            address,
+            peer_address: address,
             half: WriterKind::Plain(output),
         },
     ))
@@ -50,14 +50,14 @@ pub(crate) fn plain(stream: TcpStream) -> io::Result<(PeerReader, PeerWriter)> {
 /// Splits a TLS connection whose handshake has completed.
 ///
 /// # Errors
-/// Same as [`plain`].
-pub(crate) fn encrypted(stream: TlsStream<TcpStream>) -> io::Result<(PeerReader, PeerWriter)> {
+/// Same as [`split_plaintext`].
+pub(crate) fn split_tls(stream: TlsStream<TcpStream>) -> io::Result<(PeerReader, PeerWriter)> {
     let address = stream.get_ref().0.peer_addr()?;
     let (input, output) = tokio::io::split(stream);
     Ok((
         PeerReader::Tls(input),
         PeerWriter {
-            address,
+            peer_address: address,
             half: WriterKind::Tls(output),
         },
     ))

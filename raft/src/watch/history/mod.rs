@@ -46,7 +46,7 @@ pub(crate) struct HistoryStats {
     /// Total size, counted as for [`HistoryLimits::bytes_max`].
     pub(crate) bytes: u64,
     /// The oldest revision that a watcher can resume after.
-    pub(crate) oldest: u64,
+    pub(crate) oldest_resumable_revision: u64,
 }
 
 /// An event as stored in the history.
@@ -61,7 +61,7 @@ struct StoredEvent {
 
 impl StoredEvent {
     fn id(&self) -> EventId {
-        EventId::within(self.revision, self.position)
+        EventId::within_revision(self.revision, self.position)
     }
 
     /// Converts the event for a watcher that will receive more events of the same revision.
@@ -98,8 +98,7 @@ fn event_bytes(key: &str, change: &Change) -> u64 {
 
 /// The most recent key changes.
 ///
-/// Events get consecutive sequence numbers from startup, and `first` is the number of the oldest
-/// retained event. Sequence numbers are local to this node, whereas event IDs are cluster-wide.
+/// Events get consecutive sequence numbers from startup, and `first_sequence` is that of the oldest retained event. Sequence numbers are local to this node, whereas event IDs are cluster-wide.
 #[derive(Debug)]
 pub(crate) struct History {
     limits: HistoryLimits,
@@ -107,7 +106,7 @@ pub(crate) struct History {
     /// Number of watchers, keyed by the sequence number of the next event they need.
     pins: BTreeMap<u64, usize>,
     bytes: u64,
-    first: u64,
+    first_sequence: u64,
     /// The oldest revision that a watcher can resume after. This is the newest evicted revision, or
     /// the revision at which the history started.
     floor: u64,
@@ -119,7 +118,7 @@ pub(crate) struct History {
 #[derive(Debug)]
 pub(crate) struct Cursor {
     /// Sequence number of the next event to scan.
-    next: u64,
+    next_sequence: u64,
     /// The position up to which all matching events have been delivered.
     delivered: EventId,
     /// A matching event that has not been delivered yet, because its ID depends on whether it is
@@ -135,13 +134,13 @@ impl Cursor {
         self.delivered
     }
 
-    /// Advances to sequence number `number`. No earlier unread event may match the watcher.
-    pub(crate) fn skip_to(&mut self, number: u64) {
+    /// Advances to sequence number `sequence`. No earlier unread event may match the watcher.
+    pub(crate) fn skip_to(&mut self, sequence: u64) {
         debug_assert!(
             self.pending.is_none(),
             "a waiting watcher must have no pending event"
         );
-        self.next = self.next.max(number);
+        self.next_sequence = self.next_sequence.max(sequence);
     }
 
     fn deliver(&mut self, event: Event, events: &mut VecDeque<Event>) {
@@ -161,11 +160,11 @@ impl Cursor {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ReadOutcome {
     /// The watcher has caught up.
-    End,
+    CaughtUp,
     /// More events may be available.
     More,
     /// Events were evicted before the watcher received them.
-    Lost,
+    Overflowed,
 }
 
 impl History {
@@ -176,7 +175,7 @@ impl History {
             events: VecDeque::new(),
             pins: BTreeMap::new(),
             bytes: 0,
-            first: 0,
+            first_sequence: 0,
             floor: revision,
             revision,
         }
@@ -187,7 +186,7 @@ impl History {
         HistoryStats {
             events: self.events.len(),
             bytes: self.bytes,
-            oldest: self.floor,
+            oldest_resumable_revision: self.floor,
         }
     }
 
@@ -197,15 +196,15 @@ impl History {
     }
 
     /// Returns the sequence number of the next event.
-    pub(crate) fn end(&self) -> u64 {
-        self.first + self.events.len() as u64
+    pub(crate) fn next_sequence(&self) -> u64 {
+        self.first_sequence + self.events.len() as u64
     }
 
     /// Clears the history and restarts it after log index `revision`. All existing cursors become
     /// invalid.
     pub(crate) fn restart(&mut self, revision: u64) {
         // Skip a sequence number so that watchers that have caught up also detect the gap.
-        self.first = self.end() + 1;
+        self.first_sequence = self.next_sequence() + 1;
         self.events = VecDeque::new();
         (self.bytes, self.floor, self.revision) = (0, revision, revision);
     }
@@ -251,13 +250,13 @@ impl History {
         }
     }
 
-    /// Retains the events from `number` on for a watcher, until the matching [`History::unpin`].
-    pub(crate) fn pin(&mut self, number: u64) {
-        *self.pins.entry(number).or_default() += 1;
+    /// Retains the events from sequence number `sequence` onwards for a watcher, until the matching [`History::unpin`].
+    pub(crate) fn pin(&mut self, sequence: u64) {
+        *self.pins.entry(sequence).or_default() += 1;
     }
 
-    pub(crate) fn unpin(&mut self, number: u64) {
-        if let Entry::Occupied(mut watchers) = self.pins.entry(number) {
+    pub(crate) fn unpin(&mut self, sequence: u64) {
+        if let Entry::Occupied(mut watchers) = self.pins.entry(sequence) {
             *watchers.get_mut() -= 1;
             if *watchers.get() == 0 {
                 watchers.remove();
@@ -268,10 +267,10 @@ impl History {
     /// Returns the oldest revision that a watcher needs. Watchers that have overflowed do not
     /// count.
     fn pinned_revision(&self) -> Option<u64> {
-        let (number, _) = self.pins.range(self.first..).next()?;
+        let (sequence, _) = self.pins.range(self.first_sequence..).next()?;
         Some(
             self.events
-                .get(usize::try_from(number - self.first).ok()?)?
+                .get(usize::try_from(sequence - self.first_sequence).ok()?)?
                 .revision,
         )
     }
@@ -293,7 +292,7 @@ impl History {
                 return;
             }
             while let Some(event) = self.events.pop_front_if(|event| event.revision == oldest) {
-                self.first += 1;
+                self.first_sequence += 1;
                 self.bytes -= event.bytes();
             }
             debug_assert!(oldest > self.floor, "the floor must only rise");
@@ -310,7 +309,7 @@ impl History {
         }
         let before = self.events.partition_point(|event| event.id() <= after);
         Ok(Cursor {
-            next: self.first + before as u64,
+            next_sequence: self.first_sequence + before as u64,
             delivered: after,
             pending: None,
             delivered_bytes: 0,
@@ -327,13 +326,13 @@ impl History {
         events: &mut VecDeque<Event>,
     ) -> ReadOutcome {
         cursor.delivered_bytes = 0;
-        let Some(start) = cursor.next.checked_sub(self.first) else {
+        let Some(start) = cursor.next_sequence.checked_sub(self.first_sequence) else {
             // It is no longer known whether the pending event was the last of its revision. The
             // intermediate ID is correct either way.
             if let Some(pending) = cursor.pending.take() {
                 cursor.deliver(pending.into_intermediate(), events);
             }
-            return ReadOutcome::Lost;
+            return ReadOutcome::Overflowed;
         };
         let start = usize::try_from(start)
             .unwrap_or(usize::MAX)
@@ -342,7 +341,7 @@ impl History {
             if events.len() >= events_max || cursor.delivered_bytes >= READ_BYTES_MAX {
                 return ReadOutcome::More;
             }
-            cursor.next += 1;
+            cursor.next_sequence += 1;
             if let Some(pending) = cursor
                 .pending
                 .take_if(|pending| pending.revision != event.revision)
@@ -361,7 +360,7 @@ impl History {
                 cursor.deliver(pending.into_intermediate(), events);
             }
         }
-        if cursor.next < self.end()
+        if cursor.next_sequence < self.next_sequence()
             || events.len() >= events_max
             || cursor.delivered_bytes >= READ_BYTES_MAX
         {
@@ -371,31 +370,29 @@ impl History {
         if let Some(pending) = cursor.pending.take() {
             cursor.deliver(pending.into_last(), events);
         }
-        ReadOutcome::End
+        ReadOutcome::CaughtUp
     }
 
-    /// Ends a read that returned `events`, and returns the number of the oldest event that the
-    /// watcher still needs.
-    pub(crate) fn suspend(&self, cursor: &mut Cursor, events: &VecDeque<Event>) -> u64 {
-        // The reader may now stall, so its cursor must not retain a large value. It reads that
-        // event again.
+    /// Ends a read that returned `events`, and returns the sequence number of the oldest event that the watcher still needs.
+    pub(crate) fn finish_read(&self, cursor: &mut Cursor, events: &VecDeque<Event>) -> u64 {
+        // The watcher may now stall, so its cursor must not retain a large value. Rewind the cursor so that the next read fetches that event again.
         if let Some(pending) = cursor
             .pending
             .take_if(|pending| !events.is_empty() && pending.change.is_large())
         {
-            cursor.next = self.number_of(pending.id());
+            cursor.next_sequence = self.sequence_of(pending.id());
         }
         match events.iter().find(|event| event.change.is_large()) {
-            Some(large) => self.number_of(EventId::within(large.id.revision(), 1)),
+            Some(large) => self.sequence_of(EventId::within_revision(large.id.revision(), 1)),
             None => cursor
                 .pending
                 .as_ref()
-                .map_or(cursor.next, |pending| self.number_of(pending.id())),
+                .map_or(cursor.next_sequence, |pending| self.sequence_of(pending.id())),
         }
     }
 
-    fn number_of(&self, id: EventId) -> u64 {
-        self.first + self.events.partition_point(|event| event.id() < id) as u64
+    fn sequence_of(&self, id: EventId) -> u64 {
+        self.first_sequence + self.events.partition_point(|event| event.id() < id) as u64
     }
 
     /// Returns the record that the event `id` put under `key`, unless the event was evicted.

@@ -58,23 +58,23 @@ fn read_all(
     events_max: usize,
 ) -> Result<Vec<String>, u64> {
     let mut cursor = history.cursor(after)?;
-    let (mut all, mut events) = (Vec::new(), VecDeque::new());
+    let (mut received, mut events) = (Vec::new(), VecDeque::new());
     loop {
-        let read = history.read(&mut cursor, prefix, events_max, &mut events);
+        let outcome = history.read(&mut cursor, prefix, events_max, &mut events);
         assert!(
             events.len() <= events_max,
             "{} events in one read",
             events.len()
         );
-        all.extend(
+        received.extend(
             events
                 .drain(..)
                 .map(|event| format!("{} {}", event.id, event.key)),
         );
-        match read {
-            ReadOutcome::End => return Ok(all),
+        match outcome {
+            ReadOutcome::CaughtUp => return Ok(received),
             ReadOutcome::More => {}
-            ReadOutcome::Lost => panic!("events were lost: {history:?}"),
+            ReadOutcome::Overflowed => panic!("events were lost: {history:?}"),
         }
     }
 }
@@ -86,7 +86,7 @@ fn stats_reflect_retained_events() {
         ..LARGE_LIMITS
     };
     let mut history = history(limits, &[(3, &["a"]), (5, &["a", "b"])]);
-    assert_eq!((history.stats().events, history.stats().oldest), (3, 0));
+    assert_eq!((history.stats().events, history.stats().oldest_resumable_revision), (3, 0));
     history.record(8, [deletion(8, "c")]);
     let bytes = ["a", "b", "c"]
         .iter()
@@ -97,7 +97,7 @@ fn stats_reflect_retained_events() {
         HistoryStats {
             events: 3,
             bytes,
-            oldest: 3
+            oldest_resumable_revision: 3
         }
     );
 }
@@ -240,12 +240,12 @@ fn slow_reader_detects_lost_events() {
     history.record(3, [deletion(3, "a")]);
     assert_eq!(
         history.read(&mut slow, "", 9, &mut events),
-        ReadOutcome::Lost
+        ReadOutcome::Overflowed
     );
     assert_eq!((events.len(), slow.delivered()), (0, id("0")));
     assert_eq!(
         history.read(&mut fast, "", 9, &mut events),
-        ReadOutcome::End
+        ReadOutcome::CaughtUp
     );
     assert_eq!((events.len(), fast.delivered()), (2, id("3")));
 }
@@ -262,11 +262,11 @@ fn delivers_pending_event_before_reporting_loss() {
     let (mut cursor, mut events) = (history.cursor(id("0")).unwrap(), VecDeque::new());
     // Simulate a scan that stopped after the first event.
     cursor.pending = history.events.front().cloned();
-    cursor.next += 1;
+    cursor.next_sequence += 1;
     history.record(2, [deletion(2, "a")]);
     assert_eq!(
         history.read(&mut cursor, "a", 9, &mut events),
-        ReadOutcome::Lost
+        ReadOutcome::Overflowed
     );
     let ids: Vec<String> = events.iter().map(|event| event.id.to_string()).collect();
     assert_eq!(
@@ -283,7 +283,7 @@ fn restart_invalidates_all_cursors() {
     for cursor in &mut cursors {
         assert_eq!(
             history.read(cursor, "", 9, &mut VecDeque::new()),
-            ReadOutcome::Lost
+            ReadOutcome::Overflowed
         );
     }
     assert_eq!(read_all(&history, "", id("39"), 9), Err(40));
@@ -308,7 +308,7 @@ fn skips_late_events_before_start_position() {
     );
     assert_eq!(
         history.read(&mut cursor, "", 9, &mut events),
-        ReadOutcome::End
+        ReadOutcome::CaughtUp
     );
     let ids: Vec<String> = events.iter().map(|event| event.id.to_string()).collect();
     assert_eq!(ids, ["4.1", "4"]);
@@ -327,9 +327,9 @@ fn limits_value_bytes_per_read() {
     let mut counts = Vec::new();
     loop {
         let mut events = VecDeque::new();
-        let read = history.read(&mut cursor, "", 100, &mut events);
+        let outcome = history.read(&mut cursor, "", 100, &mut events);
         counts.push(events.len());
-        if read == ReadOutcome::End {
+        if outcome == ReadOutcome::CaughtUp {
             break;
         }
     }
@@ -342,11 +342,11 @@ fn limits_value_bytes_per_read() {
 fn entries() -> impl Strategy<Value = Vec<(u64, Vec<String>)>> {
     vec((1..4u64, vec("[ab]{1,2}", 0..5)), 0..12).prop_map(|steps| {
         let mut revision = 0;
-        let next = |(step, keys)| {
+        let next_entry = |(step, keys)| {
             revision += step;
             (revision, keys)
         };
-        steps.into_iter().map(next).collect()
+        steps.into_iter().map(next_entry).collect()
     })
 }
 

@@ -39,7 +39,7 @@ use crate::setup::{self, ServerArguments};
 /// A route that does no work.
 const NOOP_ROUTE: &str = "/livez";
 /// Number of requests in a burst.
-const BURST: u64 = 10_000;
+const BURST_REQUESTS: u64 = 10_000;
 /// Number of concurrent requests in the `slow` scenario.
 const SLOW_CALLS: usize = 200;
 /// Maximum time for a pool to fill.
@@ -98,10 +98,10 @@ enum Scenario {
 pub async fn run(arguments: Arguments) -> Result<()> {
     for scenario in &arguments.only {
         match scenario {
-            Scenario::Cpu => arguments.cpu().await?,
-            Scenario::Burst => arguments.burst().await?,
-            Scenario::Program => arguments.program().await?,
-            Scenario::Slow => arguments.slow().await?,
+            Scenario::Cpu => arguments.run_cpu_scenario().await?,
+            Scenario::Burst => arguments.run_burst_scenario().await?,
+            Scenario::Program => arguments.run_program_scenario().await?,
+            Scenario::Slow => arguments.run_slow_scenario().await?,
             Scenario::Yield => arguments.writes_under_load().await?,
         }
     }
@@ -110,8 +110,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
 impl Arguments {
     /// Measures the requests per second for `path` over one window.
-    async fn rate(&self, address: SocketAddr, path: &str) -> Result<f64> {
-        let clients = get_clients(&[address], self.connections as usize, path).await?;
+    async fn measure_rate(&self, address: SocketAddr, path: &str) -> Result<f64> {
+        let clients = connect_get_clients(&[address], self.connections as usize, path).await?;
         Ok(measure_for(clients, Duration::from_secs(self.seconds))
             .await?
             .rate())
@@ -120,15 +120,15 @@ impl Arguments {
     /// Measures the requests per second for `path` during one burst.
     async fn burst_rate(&self, address: SocketAddr, path: &str) -> Result<f64> {
         Ok(measure_burst(
-            get_clients(&[address], self.connections as usize, path).await?,
-            BURST,
+            connect_get_clients(&[address], self.connections as usize, path).await?,
+            BURST_REQUESTS,
         )
         .await?
         .rate())
     }
 
     /// Compares `/cpu` without a pool with the no-op route.
-    async fn cpu(&self) -> Result<()> {
+    async fn run_cpu_scenario(&self) -> Result<()> {
         let cluster = self
             .servers
             .start(
@@ -139,10 +139,10 @@ impl Arguments {
         let address = cluster.node(0).http;
         let (mut noop, mut cpu) = (Vec::new(), Vec::new());
         for _ in 0..self.rounds {
-            noop.push(self.rate(address, NOOP_ROUTE).await?);
-            cpu.push(self.rate(address, "/cpu").await?);
+            noop.push(self.measure_rate(address, NOOP_ROUTE).await?);
+            cpu.push(self.measure_rate(address, "/cpu").await?);
         }
-        let sums_per_second = self.rate(address, "/cpu?count=100").await? * 100.0;
+        let sums_per_second = self.measure_rate(address, "/cpu?count=100").await? * 100.0;
         let (noop, cpu) = (median(noop), median(cpu));
         println!(
             "cpu      {NOOP_ROUTE} {noop:.0}/s, /cpu live {cpu:.0}/s: {:.1} % (target: 70)",
@@ -153,19 +153,19 @@ impl Arguments {
     }
 
     /// Compares a burst served from the pool with a burst to the no-op route.
-    async fn burst(&self) -> Result<()> {
+    async fn run_burst_scenario(&self) -> Result<()> {
         let cluster = self
             .servers
             .start(1, &["--compute-local-program-pool=0"])
             .await?;
         let node = cluster.node(0);
-        let ready = "hearth_compute_pool_ready";
+        let ready_metric = "hearth_compute_pool_ready";
         let pool_hits = "hearth_compute_source_total{endpoint=\"cpu\",source=\"pool\",node=\"n1\"}";
         let (mut noop, mut burst, mut from_pool) = (Vec::new(), Vec::new(), 0);
         for _ in 0..self.rounds * 3 {
             wait::until(FILL_TIMEOUT, "the pool is full", async || {
-                match node.client.metric(ready).await {
-                    Ok(results) if results >= BURST => Ok(()),
+                match node.client.metric(ready_metric).await {
+                    Ok(results) if results >= BURST_REQUESTS => Ok(()),
                     Ok(results) => Err(format!("{results} ready")),
                     Err(error) => Err(format!("{error:#}")),
                 }
@@ -177,9 +177,9 @@ impl Arguments {
             from_pool += node.client.metric(pool_hits).await.unwrap_or(0) - before;
         }
         let (noop, burst) = (median(noop), median(burst));
-        let share = from_pool as f64 / (BURST * u64::from(self.rounds * 3)) as f64 * 100.0;
+        let share = from_pool as f64 / (BURST_REQUESTS * u64::from(self.rounds * 3)) as f64 * 100.0;
         println!(
-            "burst    {BURST} requests: {NOOP_ROUTE} {noop:.0}/s, /cpu {burst:.0}/s: {:.1} % \
+            "burst    {BURST_REQUESTS} requests: {NOOP_ROUTE} {noop:.0}/s, /cpu {burst:.0}/s: {:.1} % \
              (target: 95), {share:.1} % from the pool",
             percent(burst, noop)
         );
@@ -187,9 +187,9 @@ impl Arguments {
     }
 
     /// Compares `/local_program` without a pool with `os.system`.
-    async fn program(&self) -> Result<()> {
+    async fn run_program_scenario(&self) -> Result<()> {
         let lock = NamedTempFile::new().context("create a lock file")?;
-        let variable = format!(
+        let lock_env_flag = format!(
             "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
             lock.path().display()
         );
@@ -198,59 +198,59 @@ impl Arguments {
             .start(
                 1,
                 &[
-                    &variable,
+                    &lock_env_flag,
                     "--compute-local-program-pool=0",
                     "--compute-cpu-pool=0",
                 ],
             )
             .await?;
         let program = binary::hearthd()?.with_file_name("very_important_value");
-        let (mut old, mut new) = (Vec::new(), Vec::new());
+        let (mut os_system, mut hearth) = (Vec::new(), Vec::new());
         for _ in 0..self.rounds {
-            old.push(
+            os_system.push(
                 os_system_rate(&program, lock.path(), Duration::from_secs(self.seconds)).await?,
             );
-            new.push(self.rate(cluster.node(0).http, "/local_program").await?);
+            hearth.push(self.measure_rate(cluster.node(0).http, "/local_program").await?);
         }
-        let (old, new) = (median(old), median(new));
+        let (os_system, hearth) = (median(os_system), median(hearth));
         println!(
-            "program  os.system {old:.0}/s, /local_program live {new:.0}/s: {:.2} times (target: \
+            "program  os.system {os_system:.0}/s, /local_program live {hearth:.0}/s: {:.2} times (target: \
              3), {:.2} times 480/s",
-            new / old,
-            new / 480.0
+            hearth / os_system,
+            hearth / 480.0
         );
         Ok(())
     }
 
     /// Runs many slow programs concurrently.
-    async fn slow(&self) -> Result<()> {
+    async fn run_slow_scenario(&self) -> Result<()> {
         let directory = tempfile::tempdir().context("create a temporary directory")?;
         let missing = directory.path().join("lock");
-        let variable = format!(
+        let lock_env_flag = format!(
             "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
             missing.display()
         );
         let cluster = self
             .servers
-            .start(1, &[&variable, "--compute-local-program-pool=0"])
+            .start(1, &[&lock_env_flag, "--compute-local-program-pool=0"])
             .await?;
         let address = cluster.node(0).http;
         let started = Instant::now();
         let slow = measure_burst(
-            get_clients(&[address], SLOW_CALLS, "/local_program").await?,
+            connect_get_clients(&[address], SLOW_CALLS, "/local_program").await?,
             SLOW_CALLS as u64,
         );
-        let others = measure_for(
-            get_clients(&[address], 4, NOOP_ROUTE).await?,
+        let noop = measure_for(
+            connect_get_clients(&[address], 4, NOOP_ROUTE).await?,
             Duration::from_millis(2500),
         );
-        let (slow, others) = tokio::try_join!(slow, others)?;
+        let (slow, noop) = tokio::try_join!(slow, noop)?;
         println!(
             "slow     {SLOW_CALLS} requests without the lock file: slowest {:.3} s (target: 3.5), \
              total {:.3} s; concurrent {NOOP_ROUTE} p99 {:.2} ms",
             slow.quantile_ms(1.0) / 1000.0,
             started.elapsed().as_secs_f64(),
-            others.quantile_ms(0.99)
+            noop.quantile_ms(0.99)
         );
         Ok(())
     }
@@ -258,14 +258,14 @@ impl Arguments {
     /// Measures writes with and without a saturating compute load.
     async fn writes_under_load(&self) -> Result<()> {
         let lock = NamedTempFile::new().context("create a lock file")?;
-        let variable = format!(
+        let lock_env_flag = format!(
             "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
             lock.path().display()
         );
-        let mut cluster = self.servers.start(3, &[&variable]).await?;
+        let mut cluster = self.servers.start(3, &[&lock_env_flag]).await?;
         cluster.leader().await?;
         let (nodes, duration) = (
-            setup::addresses(&cluster),
+            setup::client_addresses(&cluster),
             Duration::from_secs(self.yield_seconds),
         );
         let writes = async |duration| {
@@ -288,11 +288,11 @@ impl Arguments {
         let background =
             std::thread::Builder::new().spawn(move || saturate(&targets, &callers, duration))?;
         let loaded = writes(duration).await?;
-        let computed = background
+        let compute_rate = background
             .join()
             .map_err(|_| anyhow!("the compute load panicked"))??
             .rate();
-        let after = self::terms(&cluster).await?;
+        let terms_after = self::terms(&cluster).await?;
         baseline.add(&writes(duration / 4).await?);
 
         let line = |window: &Window| {
@@ -306,11 +306,11 @@ impl Arguments {
         };
         println!("yield    writes alone: {}", line(&baseline));
         println!(
-            "yield    writes under {computed:.0} compute responses/s: {}",
+            "yield    writes under {compute_rate:.0} compute responses/s: {}",
             line(&loaded)
         );
         println!(
-            "yield    p99 ratio {:.2} (target: 3), terms {terms:?} before and {after:?} after \
+            "yield    p99 ratio {:.2} (target: 3), terms {terms:?} before and {terms_after:?} after \
              (target: unchanged)",
             loaded.quantile_ms(0.99) / baseline.quantile_ms(0.99)
         );
@@ -330,7 +330,7 @@ fn percent(part: f64, total: f64) -> f64 {
     part / total * 100.0
 }
 
-async fn get_clients(
+async fn connect_get_clients(
     nodes: &[SocketAddr],
     per_node: usize,
     path: &str,
@@ -360,7 +360,7 @@ async fn measure_burst(clients: Vec<PreparedRequester>, total: u64) -> Result<Wi
     });
     let mut load = Load::start_without_timeout(clients.collect());
     load.join().await?;
-    load.take().ensure_no_errors()
+    load.take_window().ensure_no_errors()
 }
 
 struct BurstClient {
@@ -390,7 +390,7 @@ fn saturate(nodes: &[SocketAddr], callers: &[(&str, usize)], duration: Duration)
         .block_on(async {
             let mut clients = Vec::new();
             for (path, per_node) in callers {
-                clients.extend(get_clients(nodes, *per_node, path).await?);
+                clients.extend(connect_get_clients(nodes, *per_node, path).await?);
             }
             let load = Load::start_without_timeout(clients);
             tokio::time::sleep(WARMUP + duration).await;

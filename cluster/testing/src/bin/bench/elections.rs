@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use hearth_testing::cluster::options::Links;
+use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::power_loss::rules::DirectorySemantics;
 use hearth_testing::workload::Workload;
@@ -22,10 +22,10 @@ use rand::rngs::StdRng;
 
 use crate::output;
 
-/// Maximum number of elections tolerated per `ELECTIONS_SECONDS` of resets. A leader that happens
+/// Maximum number of elections tolerated per `ELECTIONS_PERIOD_SECONDS` of resets. A leader that happens
 /// to stall during a reset accepts no new connection and is considered dead.
 const ELECTIONS_MAX: u64 = 1;
-const ELECTIONS_SECONDS: u64 = 600;
+const ELECTIONS_PERIOD_SECONDS: u64 = 600;
 
 /// Count the elections caused by transient faults on the leader.
 #[derive(clap::Args)]
@@ -96,7 +96,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         2,
         ["FAULT", "SERVER", "COUNT", "ELECTIONS", "WRITES", "UNKNOWN"],
     );
-    let mut too_many = Vec::new();
+    let mut violations = Vec::new();
     for fault in kinds {
         let servers = [("before", arguments.before.as_deref()), ("now", None)];
         for (name, program) in servers
@@ -119,16 +119,16 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                     .into_iter()
                     .chain(counts),
             );
-            let allowed = ELECTIONS_MAX * arguments.seconds.div_ceil(ELECTIONS_SECONDS);
+            let allowed = ELECTIONS_MAX * arguments.seconds.div_ceil(ELECTIONS_PERIOD_SECONDS);
             if *fault == Fault::Resets && program.is_none() && elections > allowed {
-                too_many.push(format!(
+                violations.push(format!(
                     "resets caused {elections} elections, more than the limit of {allowed}"
                 ));
             }
         }
     }
     println!("{table}");
-    ensure!(too_many.is_empty(), "{}", too_many.join("; "));
+    ensure!(violations.is_empty(), "{}", violations.join("; "));
     Ok(())
 }
 
@@ -141,7 +141,7 @@ async fn run_with_fault(
 ) -> Result<RunStats> {
     let power_loss = (fault == Fault::SlowDisk).then_some(DirectorySemantics::Ext4);
     let mut cluster = Cluster::prepare(Options {
-        links: Links::Simulated,
+        network: NetworkMode::Simulated,
         power_loss,
         ..Options::default()
     })?;
@@ -155,11 +155,11 @@ async fn run_with_fault(
         .map(|node| node.client.clone())
         .collect();
     let term = async || clients[0].metric("hearth_raft_term").await;
-    let before = term().await?;
+    let initial_term = term().await?;
     let writes = Workload::start(&clients, arguments.writers, "elections");
     let (started, run_time) = (Instant::now(), Duration::from_secs(arguments.seconds));
     // A fixed seed gives every server the same sequence of faults.
-    let mut rng = seed::random(0);
+    let mut rng = seed::rng(0);
     let mut faults = 0;
     while started.elapsed() < run_time {
         tokio::time::sleep(random_duration(arguments.pause_ms_max, &mut rng)).await;
@@ -171,9 +171,9 @@ async fn run_with_fault(
     let ledger = writes.stop().await?;
     cluster.wait_converged().await?;
     for client in &clients {
-        ledger.check(client).await?;
+        ledger.verify(client).await?;
     }
-    let elections = term().await? - before;
+    let elections = term().await? - initial_term;
     let [acknowledged, unknown] =
         [Outcome::Acknowledged, Outcome::Unknown].map(|outcome| ledger.count(outcome));
     Ok(RunStats {
@@ -201,7 +201,7 @@ async fn inject_fault(
     let names = || [node.name.clone()];
     match fault {
         Fault::Resets => {
-            network.reset(&node.name);
+            network.reset_connections(&node.name);
             return Ok(());
         }
         Fault::Pauses => cluster.pause(leader)?,

@@ -21,7 +21,7 @@ use crate::setup::{self, ServerArguments};
 /// Maximum time that a round waits for writes.
 const WRITES_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum number of writes per node between two kills.
-const WRITES_BETWEEN: u64 = 200;
+const WRITES_BETWEEN_KILLS: u64 = 200;
 /// Maximum random delay before a kill, in milliseconds.
 const PAUSE_MS_MAX: u64 = 500;
 
@@ -46,7 +46,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         .iter()
         .map(|node| node.client.clone())
         .collect();
-    let all: Vec<usize> = (0..clients.len()).collect();
+    let all_nodes: Vec<usize> = (0..clients.len()).collect();
 
     let mut table = output::table(0, ["round", "first write, ms", "at both nodes, ms", "term"]);
     let mut recovery_times = Vec::new();
@@ -54,24 +54,24 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     for round in 1..=arguments.rounds {
         let writes = Workload::start(&clients, arguments.writers, &format!("failover-{round}"));
         writes
-            .wait_acknowledged(&all, WRITES_BETWEEN, WRITES_TIMEOUT)
+            .wait_acknowledged(&all_nodes, WRITES_BETWEEN_KILLS, WRITES_TIMEOUT)
             .await?;
-        let pause = seed::random(u64::from(round)).random_range(0..PAUSE_MS_MAX);
+        let pause = seed::rng(u64::from(round)).random_range(0..PAUSE_MS_MAX);
         tokio::time::sleep(Duration::from_millis(pause)).await;
 
         let leader = cluster.leader().await?;
-        let survivors: Vec<usize> = all.iter().copied().filter(|node| *node != leader).collect();
-        let killed = Instant::now();
+        let survivors: Vec<usize> = all_nodes.iter().copied().filter(|node| *node != leader).collect();
+        let killed_at = Instant::now();
         cluster.kill(leader)?;
         let probes = [0, 1].map(|n| {
-            time_until_writable(&clients[survivors[n]], format!("probe-{round}-{n}"), killed)
+            time_until_writable(&clients[survivors[n]], format!("probe-{round}-{n}"), killed_at)
         });
         let [probe_a, probe_b] = probes;
         let (probe_a, probe_b) = tokio::join!(probe_a, probe_b);
         let (probe_a, probe_b) = (probe_a?, probe_b?);
         let (first, both) = (probe_a.min(probe_b), probe_a.max(probe_b));
         writes
-            .wait_acknowledged(&survivors, WRITES_BETWEEN, WRITES_TIMEOUT)
+            .wait_acknowledged(&survivors, WRITES_BETWEEN_KILLS, WRITES_TIMEOUT)
             .await?;
         cluster.restart(leader).await?;
         ledgers.push(writes.stop().await?);
@@ -95,7 +95,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     cluster.wait_converged().await?;
     for client in &clients {
         for ledger in &ledgers {
-            ledger.check(client).await?;
+            ledger.verify(client).await?;
         }
     }
     let [acknowledged, not_applied, unknown] =

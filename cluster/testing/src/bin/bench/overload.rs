@@ -87,7 +87,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     println!("{}", WindowStats::HEADINGS);
     let mut best = (0.0, 1);
     for connections in arguments.peak_connections {
-        let stats = measure_window(&cluster, &LoadShape::closed(connections), window).await?;
+        let stats = measure_window(&cluster, &LoadShape::closed_loop(connections), window).await?;
         stats.print("closed loop", connections);
         if stats.window.rate() > best.0 {
             best = (stats.window.rate(), connections);
@@ -96,7 +96,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let peak_connections = best.1;
     let (mut peaks, mut overloads, mut capped_windows) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
-        let stats = measure_window(&cluster, &LoadShape::closed(peak_connections), window).await?;
+        let stats = measure_window(&cluster, &LoadShape::closed_loop(peak_connections), window).await?;
         stats.print("peak", peak_connections);
         let offered_rate = stats.window.rate() * arguments.factor;
         peaks.push(stats);
@@ -114,7 +114,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         if arguments.capped {
             let shape = LoadShape {
                 in_flight_max: peak_connections,
-                ..LoadShape::closed(arguments.connections)
+                ..LoadShape::closed_loop(arguments.connections)
             };
             let stats = measure_window(&cluster, &shape, window).await?;
             stats.print("capped", arguments.connections);
@@ -130,7 +130,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     let overload = Summary::from_windows(&overloads);
     overload.print("overload", &peak);
-    let ratio = overload.good_per_second / peak.good_per_second;
+    let ratio = overload.goodput / peak.goodput;
     println!(
         "median goodput under overload: {:.0} % of the peak; elections: {election_count}",
         ratio * 100.0
@@ -146,22 +146,22 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
 /// Medians of several windows.
 struct Summary {
-    good_per_second: f64,
+    goodput: f64,
     /// CPU time of the load generator per successful write, in µs.
-    load_micros: f64,
-    nodes_micros: f64,
+    generator_cpu_per_success_us: f64,
+    nodes_cpu_per_success_us: f64,
     /// CPU time of the nodes per request, successful or not, in µs.
-    nodes_micros_sent: f64,
+    nodes_cpu_per_request_us: f64,
 }
 
 impl Summary {
     fn from_windows(windows: &[WindowStats]) -> Self {
         let median = |metric: fn(&WindowStats) -> f64| median(windows.iter().map(metric).collect());
         Self {
-            good_per_second: median(|stats| stats.window.rate()),
-            load_micros: median(|stats| stats.window.per_success_us(stats.load_cpu_time)),
-            nodes_micros: median(|stats| stats.window.per_success_us(stats.nodes_cpu_time)),
-            nodes_micros_sent: median(|stats| {
+            goodput: median(|stats| stats.window.rate()),
+            generator_cpu_per_success_us: median(|stats| stats.window.cpu_per_success_us(stats.load_cpu_time)),
+            nodes_cpu_per_success_us: median(|stats| stats.window.cpu_per_success_us(stats.nodes_cpu_time)),
+            nodes_cpu_per_request_us: median(|stats| {
                 stats.nodes_cpu_time.as_secs_f64() * 1e6 / stats.sent() as f64
             }),
         }
@@ -171,11 +171,11 @@ impl Summary {
         println!(
             "{name:<9} median {:>6.0} good/s ({:>3.0} % of the peak); CPU time per successful \
              write: load {:.1} us, nodes {:.1} us; node CPU time per request: {:.1} us",
-            self.good_per_second,
-            self.good_per_second / peak.good_per_second * 100.0,
-            self.load_micros,
-            self.nodes_micros,
-            self.nodes_micros_sent,
+            self.goodput,
+            self.goodput / peak.goodput * 100.0,
+            self.generator_cpu_per_success_us,
+            self.nodes_cpu_per_success_us,
+            self.nodes_cpu_per_request_us,
         );
     }
 }
@@ -192,7 +192,7 @@ struct LoadShape {
 }
 
 impl LoadShape {
-    fn closed(connections: usize) -> Self {
+    fn closed_loop(connections: usize) -> Self {
         Self {
             connections,
             interval: None,
@@ -243,8 +243,8 @@ impl WindowStats {
             ms(0.99),
             percent(self.load_cpu_time),
             percent(self.nodes_cpu_time),
-            self.window.per_success_us(self.load_cpu_time),
-            self.window.per_success_us(self.nodes_cpu_time),
+            self.window.cpu_per_success_us(self.load_cpu_time),
+            self.window.cpu_per_success_us(self.nodes_cpu_time),
         );
     }
 }

@@ -59,7 +59,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         .client
         .metric("hearth_raft_term")
         .await?;
-    let nodes = setup::addresses(&cluster);
+    let nodes = setup::client_addresses(&cluster);
     let peers: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.peer).collect();
     let (window, reconnect_delay) = (
         Duration::from_secs(arguments.seconds),
@@ -90,12 +90,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             flooded[flooded.len() - 1]
         );
         if round == arguments.rounds {
-            let now = cluster
+            let current_term = cluster
                 .node(leader)
                 .client
                 .metric("hearth_raft_term")
                 .await?;
-            ensure!(now == term, "{} elections during the flood", now - term);
+            ensure!(current_term == term, "{} elections during the flood", current_term - term);
             let (follower, started) = ((leader + 1) % nodes.len(), Instant::now());
             cluster.kill(follower)?;
             cluster

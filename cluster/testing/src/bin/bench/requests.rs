@@ -92,7 +92,7 @@ pub async fn connect_with(
 
 /// Returns an incompressible value, determined by the seed and `stream`.
 pub fn random_value(stream: u64, bytes: usize) -> Vec<u8> {
-    seed::random(stream).random_iter().take(bytes).collect()
+    seed::rng(stream).random_iter().take(bytes).collect()
 }
 
 /// Sends one successful request for each of `keys`, in roughly ascending order.
@@ -106,7 +106,7 @@ pub async fn send_each(
 }
 
 /// Writes each of `keys` once.
-pub async fn fill(
+pub async fn put_keys(
     nodes: &[SocketAddr],
     connections: usize,
     keys: Range<u32>,
@@ -181,7 +181,7 @@ pub async fn open_session(connection: &mut Connection, ttl: Duration) -> io::Res
 
 /// Encodes the request that renews `session`.
 #[must_use]
-pub fn keep_alive(session: u64) -> Vec<u8> {
+pub fn encode_keep_alive(session: u64) -> Vec<u8> {
     format!("POST /v1/sessions/{session}/keepalive HTTP/1.1\r\nHost: node\r\n\r\n").into_bytes()
 }
 
@@ -197,7 +197,7 @@ fn encode_request(
         Operation::GetLocal => format!("GET /v1/kv/{KEY_PLACEHOLDER}?consistency=local"),
         Operation::Empty => "GET /livez".to_owned(),
         Operation::Batch => return encode_batch(value),
-        Operation::KeepAlive => return Ok(keep_alive(session)),
+        Operation::KeepAlive => return Ok(encode_keep_alive(session)),
     };
     let mut bytes = format!("{line} HTTP/1.1\r\nHost: {address}\r\n").into_bytes();
     if operation == Operation::Put {
@@ -214,13 +214,13 @@ fn encode_batch(value: &[u8]) -> io::Result<Vec<u8>> {
         .map(|key| batch::Operation::put(key, value.to_vec()))
         .collect();
     let body = batch::to_cbor(&puts).map_err(io::Error::other)?;
-    Ok(with_body("POST /v1/batch", "application/cbor", &body))
+    Ok(encode_with_body("POST /v1/batch", "application/cbor", &body))
 }
 
 /// Encodes a request from its method and path (`line`) and its `body`, using `media_type` for both
 /// the body and the response.
 #[must_use]
-pub fn with_body(line: &str, media_type: &str, body: &[u8]) -> Vec<u8> {
+pub fn encode_with_body(line: &str, media_type: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!(
         "{line} HTTP/1.1\r\n\

@@ -28,8 +28,7 @@ use crate::setup::{self, ServerArguments};
 const FILL_CONNECTIONS: usize = 192;
 /// Number of reader connections per kind of read.
 const READ_CONNECTIONS: usize = 8;
-/// Interval between checkpoints. Half of it passes until the previous checkpoint is written, and
-/// the rest leaves time for the overwrites and for measuring baseline reads.
+/// Interval between checkpoints. Waiting for the previous checkpoint takes half of it, and the other half is left for the overwrites and the baseline reads.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(40);
 /// Maximum time for a checkpoint to start and complete.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -65,7 +64,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut cluster = arguments.servers.start(3, &[&interval]).await?;
     setup::print_machine()?;
 
-    let nodes = setup::addresses(&cluster);
+    let nodes = setup::client_addresses(&cluster);
     let clients: Vec<_> = cluster
         .nodes()
         .iter()
@@ -73,7 +72,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         .collect();
     let checkpoints = CheckpointMonitor::start(&clients);
     let started = Instant::now();
-    requests::fill(
+    requests::put_keys(
         &nodes,
         FILL_CONNECTIONS,
         0..arguments.keys,
@@ -90,7 +89,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     );
 
     print_memory(&cluster, "after loading", data_bytes)?;
-    checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
+    checkpoints.wait_checkpointed(CHECKPOINT_TIMEOUT).await?;
     print_memory(&cluster, "after the checkpoint", data_bytes)?;
 
     measure_reads(&arguments, &nodes, &checkpoints).await?;
@@ -99,9 +98,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let follower = (cluster.leader().await? + 1) % nodes.len();
     restart(&mut cluster, follower, "nothing to replay").await?;
     print_memory(&cluster, "after restarting one node", data_bytes)?;
-    checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
+    checkpoints.wait_checkpointed(CHECKPOINT_TIMEOUT).await?;
     let quarter = arguments.keys / 4;
-    requests::fill(&nodes, FILL_CONNECTIONS, 0..quarter, arguments.value_bytes).await?;
+    requests::put_keys(&nodes, FILL_CONNECTIONS, 0..quarter, arguments.value_bytes).await?;
     restart(
         &mut cluster,
         follower,
@@ -137,8 +136,8 @@ async fn measure_reads(
     let mut windows = [(); 2].map(|()| [Window::default(), Window::default()]);
     let mut checkpoint_seconds = Vec::new();
     for _ in 0..arguments.rounds {
-        checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
-        requests::fill(
+        checkpoints.wait_checkpointed(CHECKPOINT_TIMEOUT).await?;
+        requests::put_keys(
             nodes,
             FILL_CONNECTIONS,
             0..arguments.keys / 4,
@@ -146,7 +145,7 @@ async fn measure_reads(
         )
         .await?;
         let started = Instant::now();
-        let mut loops = Vec::new();
+        let mut read_loads = Vec::new();
         for operation in kinds {
             let clients =
                 requests::connect(nodes, READ_CONNECTIONS, operation, arguments.value_bytes)
@@ -157,32 +156,32 @@ async fn measure_reads(
                 pause,
                 samples: Vec::new(),
             });
-            loops.push(Load::start(readers.collect(), arguments.keys));
+            read_loads.push(Load::start(readers.collect(), arguments.keys));
         }
-        checkpoints.wait_written(CHECKPOINT_TIMEOUT).await?;
+        checkpoints.wait_checkpointed(CHECKPOINT_TIMEOUT).await?;
         // Give the monitor time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let ended: Vec<_> = checkpoints
+        let completed_spans: Vec<_> = checkpoints
             .completed()
             .into_iter()
             .filter(|span| span.end > started)
             .collect();
-        let begin = ended
+        let begin = completed_spans
             .iter()
             .map(|span| span.start)
             .min()
             .context("no checkpoint was observed")?;
-        let end = ended
+        let end = completed_spans
             .iter()
             .map(|span| span.end)
             .max()
             .context("no checkpoint was observed")?;
         checkpoint_seconds.extend(
-            ended
+            completed_spans
                 .iter()
                 .map(|span| (span.end - span.start).as_secs_f64()),
         );
-        for (reads, pair) in loops.iter_mut().zip(&mut windows) {
+        for (reads, pair) in read_loads.iter_mut().zip(&mut windows) {
             let samples: Vec<_> = reads
                 .stop()
                 .await?
@@ -195,8 +194,8 @@ async fn measure_reads(
                 begin > baseline_start,
                 "the checkpoint started before baseline reads could be measured"
             );
-            pair[0].add(&window(&samples, baseline_start..begin));
-            pair[1].add(&window(&samples, begin..end));
+            pair[0].add(&window_from_samples(&samples, baseline_start..begin));
+            pair[1].add(&window_from_samples(&samples, begin..end));
         }
     }
     let mut table = output::table(
@@ -248,9 +247,9 @@ fn print_memory(cluster: &Cluster, when: &str, data_bytes: u64) -> Result<()> {
     let mut table = output::table(1, ["node", "MiB", "x data", "peak MiB", "x data"]);
     for node in cluster.nodes() {
         let process = node.process()?;
-        let (now, peak) = (process.resident_bytes()?, process.resident_peak_bytes()?);
+        let (current, peak) = (process.resident_bytes()?, process.resident_peak_bytes()?);
         let mut row = vec![node.name.clone()];
-        for bytes in [now, peak] {
+        for bytes in [current, peak] {
             row.extend([
                 format!("{:.0}", mib(bytes)),
                 format!("{:.2}", bytes as f64 / data_bytes as f64),
@@ -289,7 +288,7 @@ impl Requester for SamplingReader {
     }
 }
 
-fn window(samples: &[Sample], interval: Range<Instant>) -> Window {
+fn window_from_samples(samples: &[Sample], interval: Range<Instant>) -> Window {
     let recorder = Recorder::new(1);
     for (_, result) in samples
         .iter()
@@ -315,7 +314,7 @@ mod tests {
         let (start, ms) = (Instant::now(), Duration::from_millis);
         let mut samples: Vec<Sample> = (0..10).map(|n| (start + ms(n), Ok(ms(n)))).collect();
         samples.extend([3, 7].map(|n| (start + ms(n), Err("rejected".to_owned()))));
-        let window = window(&samples, start + ms(2)..start + ms(5));
+        let window = window_from_samples(&samples, start + ms(2)..start + ms(5));
         assert_eq!(
             (
                 window.results.successes(),

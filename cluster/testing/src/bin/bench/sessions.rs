@@ -26,7 +26,7 @@ use crate::requests;
 use crate::setup::{self, ServerArguments};
 
 /// Number of connections per node used to renew the sessions.
-const CONNECTIONS: usize = 64;
+const CONNECTIONS_PER_NODE: usize = 64;
 /// Number of renewals per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 /// Maximum time to wait for the sessions to expire.
@@ -60,11 +60,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     setup::print_machine()?;
     let window = Duration::from_secs(arguments.seconds);
     let leader = cluster.leader().await?;
-    let nodes = setup::addresses(&cluster);
+    let nodes = setup::client_addresses(&cluster);
 
-    let (mut writes, mut with_sessions, mut cpu_overhead) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut without_sessions, mut with_sessions, mut cpu_overhead) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
-        writes.push(requests::measure_puts(&nodes, 256, window).await?.rate());
+        without_sessions.push(requests::measure_puts(&nodes, 256, window).await?.rate());
         let idle = setup::cpu_percent(cluster.node(leader).process()?, window).await?;
         let clients = open_sessions(&nodes, &arguments).await?;
         let expected: f64 = clients
@@ -75,7 +75,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         cpu_overhead
             .push(setup::cpu_percent(cluster.node(leader).process()?, window).await? - idle);
         with_sessions.push(requests::measure_puts(&nodes, 256, window).await?.rate());
-        let rate = renewals.take().ensure_no_errors()?.rate();
+        let rate = renewals.take_window().ensure_no_errors()?.rate();
         drop(renewals);
         println!("{rate:.0} renewals/s, expected {expected:.0}");
         ensure!(
@@ -102,17 +102,17 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             "the leader changed. Run the benchmark again"
         );
     }
-    let (writes, with_sessions, cpu_overhead) =
-        (median(writes), median(with_sessions), median(cpu_overhead));
+    let (without_sessions, with_sessions, cpu_overhead) =
+        (median(without_sessions), median(with_sessions), median(cpu_overhead));
     println!(
         "{} sessions with a TTL of {} s use {cpu_overhead:.1} % of a core on the leader; target: \
          at most {CORE_PERCENT_MAX}",
         arguments.sessions, arguments.ttl
     );
     println!(
-        "writes: {writes:.0}/s without sessions, {with_sessions:.0}/s with sessions: ratio {:.2}; \
+        "writes: {without_sessions:.0}/s without sessions, {with_sessions:.0}/s with sessions: ratio {:.2}; \
          target: at least {WRITE_RATIO_MIN}",
-        with_sessions / writes
+        with_sessions / without_sessions
     );
     Ok(())
 }
@@ -122,7 +122,7 @@ async fn open_sessions(
     arguments: &Arguments,
 ) -> Result<Vec<KeepaliveClient>> {
     let ttl = Duration::from_secs(arguments.ttl);
-    let connections = CONNECTIONS * nodes.len();
+    let connections = CONNECTIONS_PER_NODE * nodes.len();
     let per_connection = arguments.sessions.div_ceil(connections);
     ensure!(per_connection > 0, "--sessions must be at least 1");
     let interval = ttl / RENEWALS_PER_TTL / u32::try_from(per_connection)?;
@@ -137,7 +137,7 @@ async fn open_sessions(
                 let session = requests::open_session(&mut client.connection, ttl).await?;
                 client
                     .requests
-                    .push(Request::new(requests::keep_alive(session), None));
+                    .push(Request::new(requests::encode_keep_alive(session), None));
             }
             Ok(KeepaliveClient {
                 client,

@@ -57,7 +57,7 @@ pub fn peer_secret_flag(directory: &Path) -> Result<String> {
 }
 
 /// Returns the client addresses of all nodes.
-pub fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
+pub fn client_addresses(cluster: &Cluster) -> Vec<SocketAddr> {
     cluster.nodes().iter().map(|node| node.http).collect()
 }
 

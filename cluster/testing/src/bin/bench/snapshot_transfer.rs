@@ -61,9 +61,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut cluster = arguments.servers.start(3, &[&interval]).await?;
     setup::print_machine()?;
 
-    let nodes = setup::addresses(&cluster);
+    let nodes = setup::client_addresses(&cluster);
     let started = Instant::now();
-    requests::fill(
+    requests::put_keys(
         &nodes,
         FILL_CONNECTIONS,
         0..arguments.keys,
@@ -87,7 +87,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         .map(|node| cluster.node(node).client.clone())
         .to_vec();
     let checkpoints = CheckpointMonitor::start(&clients);
-    checkpoints.wait_written(PURGE_TIMEOUT).await?;
+    checkpoints.wait_checkpointed(PURGE_TIMEOUT).await?;
     let writers = requests::connect(
         &healthy,
         arguments.connections,
@@ -97,24 +97,24 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     .await?;
     let mut writes = Load::start(writers, arguments.keys);
     writes.run_for(Duration::from_secs(2)).await;
-    let measured = Duration::from_secs(arguments.seconds);
+    let measurement_time = Duration::from_secs(arguments.seconds);
     let start = Instant::now();
-    tokio::time::sleep(measured).await;
+    tokio::time::sleep(measurement_time).await;
 
     let term = clients[0].metric("hearth_raft_term").await?;
     for node in [leader, other] {
         cluster.node(node).process()?.reset_resident_peak()?;
     }
     let resident = cluster.node(leader).process()?.resident_bytes()?;
-    let before = writes.take();
+    let before = writes.take_window();
     cluster.spawn(lagging)?;
     wait_installed(&cluster, lagging).await?;
-    let installing = writes.take();
+    let installing = writes.take_window();
     cluster.wait_ready().await?;
-    let catching_up = writes.take();
+    let catching_up = writes.take_window();
     let peak = |node: usize| cluster.node(node).process()?.resident_peak_bytes();
     let (sender_peak, receiver_peak) = (peak(leader)?, peak(lagging)?);
-    let after = writes.run_for(measured).await;
+    let after = writes.run_for(measurement_time).await;
     let end = Instant::now();
     let term_after = clients[0].metric("hearth_raft_term").await?;
 
@@ -192,14 +192,14 @@ async fn make_node_lag(
     cluster.kill(lagging)?;
     let clients = others.map(|node| cluster.node(node).client.clone());
     let nodes = others.map(|node| cluster.node(node).http);
-    let last = clients[0].metric("hearth_raft_last_log_index").await?;
+    let last_index = clients[0].metric("hearth_raft_last_log_index").await?;
     wait::until(
         PURGE_TIMEOUT,
         "the logs are purged beyond the killed node's last entry",
         async || {
             let error = |error: anyhow::Error| format!("{error:#}");
             let keys = 0..arguments.keys.min(20_000);
-            requests::fill(&nodes, FILL_CONNECTIONS, keys, arguments.value_bytes)
+            requests::put_keys(&nodes, FILL_CONNECTIONS, keys, arguments.value_bytes)
                 .await
                 .map_err(error)?;
             for client in &clients {
@@ -207,8 +207,8 @@ async fn make_node_lag(
                     .metric("hearth_raft_purged_index")
                     .await
                     .map_err(error)?;
-                if purged <= last {
-                    return Err(format!("purged up to {purged}, expected more than {last}"));
+                if purged <= last_index {
+                    return Err(format!("purged up to {purged}, expected more than {last_index}"));
                 }
             }
             Ok(())

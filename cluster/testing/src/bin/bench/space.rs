@@ -58,7 +58,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let Arguments {
         keys, value_bytes, ..
     } = arguments;
-    requests::fill(&[node.http], CONNECTIONS, 0..keys, value_bytes).await?;
+    requests::put_keys(&[node.http], CONNECTIONS, 0..keys, value_bytes).await?;
 
     let writers = requests::connect(&[node.http], CONNECTIONS, Operation::Put, value_bytes).await?;
     let (mut writes, mut overwrites) = (Load::start(writers, keys), 0);
@@ -69,10 +69,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     );
     let (started, steps) = (Instant::now(), 12);
     let step = Duration::from_secs(arguments.seconds) / steps;
-    let mut worst: f64 = 0.0;
+    let mut peak_ratio: f64 = 0.0;
     for number in 1..=steps {
-        let (mut peak_bytes, until) = (0, started + step * number);
-        while Instant::now() < until {
+        let (mut peak_bytes, step_end) = (0, started + step * number);
+        while Instant::now() < step_end {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             peak_bytes = peak_bytes.max(disk_bytes(&state)?);
         }
@@ -85,17 +85,17 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             started.elapsed().as_secs_f64(),
             peak_bytes as f64 / live as f64,
         );
-        overwrites += writes.take().results.successes();
+        overwrites += writes.take_window().results.successes();
         println!(
             "{seconds:>7.0} {overwrites:>11} {checkpoints:>11} {:>9.1} {:>9.1} {ratio:>7.2}",
             mib(peak_bytes),
             mib(live)
         );
-        worst = worst.max(ratio);
+        peak_ratio = peak_ratio.max(ratio);
     }
-    let now = disk_bytes(&state)? as f64 / node.client.metric("hearth_store_bytes").await? as f64;
+    let final_ratio = disk_bytes(&state)? as f64 / node.client.metric("hearth_store_bytes").await? as f64;
     println!(
-        "peak disk usage including the journal: {worst:.2} times the live data; final: {now:.2}; \
+        "peak disk usage including the journal: {peak_ratio:.2} times the live data; final: {final_ratio:.2}; \
          target: below 3.00"
     );
     Ok(())

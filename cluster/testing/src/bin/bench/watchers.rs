@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hearth_testing::streams::{Watchers, open_idle, open_plain};
+use hearth_testing::streams::{Watchers, open_idle_watches, open_idle_connections};
 
 use crate::output::{self, mib};
 use crate::requests;
@@ -60,13 +60,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     setup::print_machine()?;
     let leader = cluster.leader().await?;
     let (node, process) = (cluster.node(leader).http, cluster.node(leader).process()?);
-    let nodes = setup::addresses(&cluster);
+    let nodes = setup::client_addresses(&cluster);
 
     tokio::time::sleep(SETTLE_TIME).await;
     let before = process.resident_bytes()?;
     let idle = match arguments.plain {
-        true => open_plain(node, arguments.idle).await?,
-        false => open_idle(node, arguments.idle).await?,
+        true => open_idle_connections(node, arguments.idle).await?,
+        false => open_idle_watches(node, arguments.idle).await?,
     };
     tokio::time::sleep(SETTLE_TIME).await;
     let memory = process.resident_bytes()?;
@@ -93,7 +93,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     drop(idle);
     tokio::time::sleep(SETTLE_TIME).await;
     table.add_row(measure_writes("none", &nodes, &arguments).await?);
-    let idle = open_idle(node, arguments.idle).await?;
+    let idle = open_idle_watches(node, arguments.idle).await?;
     table.add_row(measure_writes(&with_streams, &nodes, &arguments).await?);
     println!("\n{table}");
 

@@ -17,7 +17,7 @@ pub struct Arguments {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let started = Instant::now();
-    let mut churn = Churn::start(seed::random(0)).await?;
+    let mut churn = Churn::start(seed::rng(0)).await?;
     let test = async {
         while churn.changes_applied() < arguments.changes {
             churn.step().await?;
@@ -25,7 +25,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         churn.check().await
     };
     if let Err(error) = test.await {
-        return Err(error.context(format!("data and logs: {}", churn.keep().display())));
+        return Err(error.context(format!("data and logs: {}", churn.preserve_data_dir().display())));
     }
     println!("{churn}, in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())

@@ -31,13 +31,13 @@ pub struct Arguments {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let (started, run_time) = (Instant::now(), Duration::from_secs(arguments.minutes * 60));
-    let (mut clusters, mut operations) = (0, 0);
+    let (mut cluster_number, mut operations) = (0, 0);
     let mut totals = std::collections::BTreeMap::<FaultKind, (usize, usize)>::new();
     while started.elapsed() < run_time {
         let mut nemesis = Nemesis::start(
             arguments.nodes.into(),
             arguments.contenders,
-            seed::random(clusters),
+            seed::rng(cluster_number),
         )
         .await?;
         for round in 0..ROUNDS_PER_CLUSTER {
@@ -48,11 +48,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 .run_round(Duration::from_secs(arguments.seconds))
                 .await
             {
-                Ok(summary) => println!("cluster {clusters}, round {round}: {summary}"),
+                Ok(summary) => println!("cluster {cluster_number}, round {round}: {summary}"),
                 Err(error) => {
-                    let kept = nemesis.keep().display().to_string();
+                    let data_dir = nemesis.preserve_data_dir().display().to_string();
                     return Err(error.context(format!(
-                        "cluster {clusters}, round {round}; data and logs: {kept}"
+                        "cluster {cluster_number}, round {round}; data and logs: {data_dir}"
                     )));
                 }
             }
@@ -62,7 +62,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             *total = (total.0 + counts.injected, total.1 + counts.effective);
         }
         operations += nemesis.operations();
-        clusters += 1;
+        cluster_number += 1;
     }
     let mut table = Table::new();
     table.load_style(presets::NOTHING);

@@ -21,7 +21,7 @@ use hyper::Method;
 /// clients.
 const STOP_DELAY: &str = "2s";
 /// Minimum number of requests between two restarts.
-const REQUESTS_BETWEEN: u64 = 200;
+const REQUESTS_BETWEEN_RESTARTS: u64 = 200;
 
 /// Perform a rolling upgrade and a rollback under load, and check that no request fails.
 #[derive(clap::Args)]
@@ -35,26 +35,26 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let before = arguments.before.canonicalize().context("--before")?;
+    let previous_release = arguments.before.canonicalize().context("--before")?;
     let flags = ["--stop-delay", STOP_DELAY].map(ToOwned::to_owned).to_vec();
     let mut cluster = Cluster::prepare(Options {
         flags,
         ..Options::default()
     })?;
     for i in 0..3 {
-        cluster.set_program(i, Some(&before));
+        cluster.set_program(i, Some(&previous_release));
     }
     cluster.restart_all().await?;
-    let (level_before, _) = levels(&cluster).await?;
+    let (level_before, _) = feature_levels(&cluster).await?;
     let load = BalancedLoad::start(&cluster, arguments.clients);
 
     for (release, program) in [
         ("this release", None),
-        ("the previous release", Some(before.as_path())),
+        ("the previous release", Some(previous_release.as_path())),
         ("this release", None),
     ] {
         for i in 0..3 {
-            load.wait_for_successes(REQUESTS_BETWEEN).await?;
+            load.wait_for_successes(REQUESTS_BETWEEN_RESTARTS).await?;
             let status = cluster.terminate(i).await?;
             ensure!(status.success(), "n{} exited with {status}", i + 1);
             cluster.set_program(i, program);
@@ -67,10 +67,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             verify_replicas(&cluster).await?;
         }
     }
-    let (level, level_max) = levels(&cluster).await?;
+    let (level, level_max) = feature_levels(&cluster).await?;
     ensure!(
         level == level_before,
-        "the level changed from {level_before} to {level} without a commit"
+        "the feature level changed from {level_before} to {level} before the upgrade was finalized"
     );
     let client = &cluster.node(0).client;
     let response = client
@@ -96,26 +96,26 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     // Also waits until every member has applied the change.
     verify_replicas(&cluster).await?;
     ensure!(
-        levels(&cluster).await?.0 == level_max,
+        feature_levels(&cluster).await?.0 == level_max,
         "the cluster is not at level {level_max}"
     );
-    load.wait_for_successes(REQUESTS_BETWEEN).await?;
+    load.wait_for_successes(REQUESTS_BETWEEN_RESTARTS).await?;
     let completed = load.stop().await?;
 
     if has_new_level {
         println!(
             "the previous release refuses to start: {}",
-            start_refused(&mut cluster, &before).await?
+            expect_refused_start(&mut cluster, &previous_release).await?
         );
     } else {
-        println!("both builds are at level {level}, and the commit was rejected as expected");
+        println!("both builds are at feature level {level}, and the upgrade request was rejected as expected");
     }
     println!("{completed} requests, none failed");
     Ok(())
 }
 
 /// Returns the cluster's feature level and the newest level that the first node supports.
-async fn levels(cluster: &Cluster) -> Result<(u64, u64)> {
+async fn feature_levels(cluster: &Cluster) -> Result<(u64, u64)> {
     let status = cluster.node(0).client.get_json("v1/cluster").await?;
     let levels = status["level"]
         .as_u64()
@@ -139,9 +139,9 @@ async fn verify_replicas(cluster: &Cluster) -> Result<()> {
 }
 
 /// Starts the previous release on data of a newer level, and returns its error message.
-async fn start_refused(cluster: &mut Cluster, before: &Path) -> Result<String> {
+async fn expect_refused_start(cluster: &mut Cluster, previous_release: &Path) -> Result<String> {
     cluster.terminate(2).await?;
-    cluster.set_program(2, Some(before));
+    cluster.set_program(2, Some(previous_release));
     cluster.spawn(2)?;
     let status = cluster.wait_stopped(2).await?;
     ensure!(

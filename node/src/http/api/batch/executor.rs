@@ -16,7 +16,7 @@ use hearth_raft::{
 };
 use tokio::sync::OnceCell;
 
-use crate::http::api::batch::results::{failed, not_found, precondition_failed, written_result};
+use crate::http::api::batch::results::{failed_result, not_found, precondition_failed, written_result};
 use crate::http::api::txn;
 use crate::http::app::buffers::Reservation;
 use crate::http::problem::{Code, Problem};
@@ -30,27 +30,27 @@ const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The key or age list that an operation accesses. Operations with the same target run in request
 /// order.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) enum Target {
+pub(super) enum OpTarget {
     Key(String),
-    Ages(String),
+    AgeList(String),
 }
 
-impl Target {
+impl OpTarget {
     pub(super) fn name(&self) -> &str {
-        let (Self::Key(text) | Self::Ages(text)) = self;
+        let (Self::Key(text) | Self::AgeList(text)) = self;
         text
     }
 }
 
 /// A validated operation.
 #[derive(Debug)]
-pub(super) struct Task {
-    pub(super) target: Target,
+pub(super) struct ValidatedOp {
+    pub(super) target: OpTarget,
     /// The write to perform, or `None` for a read.
     pub(super) write: Option<(Op, Option<IdempotencyKey>)>,
 }
 
-impl Task {
+impl ValidatedOp {
     /// Converts the task to a transaction operation, unless it depends on the key's state or has an
     /// idempotency key.
     fn to_txn_op(&self) -> Option<TxnOp> {
@@ -63,7 +63,7 @@ impl Task {
                 value,
                 content_type,
             } => (key, value, content_type, None),
-            Op::PutWith {
+            Op::PutWithOptions {
                 key,
                 value,
                 content_type,
@@ -126,13 +126,12 @@ impl<'a> BatchExecutor<'a> {
     }
 
     /// Runs all `tasks` and returns their results in request order.
-    pub(super) async fn run(&self, tasks: &[Task]) -> Vec<BatchOpResult> {
-        let mut by_key = HashMap::<&Target, Vec<usize>>::new();
+    pub(super) async fn run(&self, tasks: &[ValidatedOp]) -> Vec<BatchOpResult> {
+        let mut by_key = HashMap::<&OpTarget, Vec<usize>>::new();
         for (index, task) in tasks.iter().enumerate() {
             by_key.entry(&task.target).or_default().push(index);
         }
-        // Order the chains by their first operation. A chain that is waiting does not block the
-        // others.
+        // A chain is the sequence of operations on one key. Order the chains by their first operation. A chain that is waiting does not block the others.
         let mut chains: Vec<Vec<usize>> = by_key.into_values().collect();
         chains.sort_unstable();
         let mut combinable = Vec::new();
@@ -164,19 +163,19 @@ impl<'a> BatchExecutor<'a> {
     async fn run_combined(
         &self,
         combinable: Vec<(usize, TxnOp)>,
-        tasks: &[Task],
+        tasks: &[ValidatedOp],
     ) -> Vec<(usize, BatchOpResult)> {
         let (combinable, then): (Vec<usize>, Vec<TxnOp>) = combinable.into_iter().unzip();
-        let one_by_one = async || {
-            let each = join_all(
+        let run_individually = async || {
+            let chain_results = join_all(
                 combinable
                     .iter()
                     .map(|index| self.run_chain(std::slice::from_ref(index), tasks)),
             );
-            each.await.into_iter().flatten().collect()
+            chain_results.await.into_iter().flatten().collect()
         };
         if combinable.len() < 2 {
-            return one_by_one().await;
+            return run_individually().await;
         }
         let txn = Op::Txn(Txn {
             then,
@@ -195,9 +194,9 @@ impl<'a> BatchExecutor<'a> {
                     TxnResult::Put { .. } | TxnResult::Deleted { existed: true } => {
                         written_result(StatusCode::OK, revision)
                     }
-                    TxnResult::Deleted { existed: false } => failed(not_found()),
+                    TxnResult::Deleted { existed: false } => failed_result(not_found()),
                     TxnResult::Get(_) | TxnResult::Added(_) => {
-                        failed(Problem::unexpected_response())
+                        failed_result(Problem::unexpected_response())
                     }
                 };
                 return combinable
@@ -209,35 +208,35 @@ impl<'a> BatchExecutor<'a> {
             Ok(CommittedWrite {
                 reply: Reply::SessionFailed(SessionError::NotHeld),
                 ..
-            }) => session::not_held(),
+            }) => session::lock_not_held(),
             Ok(_) => Problem::unexpected_response(),
             // Some of the writes may still fit individually.
-            Err(problem) if problem.code() == Code::StorageFull => return one_by_one().await,
+            Err(problem) if problem.code() == Code::StorageFull => return run_individually().await,
             Err(problem) => problem,
         };
         combinable
             .iter()
-            .map(|index| (*index, failed(problem.clone())))
+            .map(|index| (*index, failed_result(problem.clone())))
             .collect()
     }
 
     /// Runs the operations on one key sequentially. After a retryable failure or an unknown
     /// outcome, the rest are skipped.
-    async fn run_chain(&self, chain: &[usize], tasks: &[Task]) -> Vec<(usize, BatchOpResult)> {
+    async fn run_chain(&self, chain: &[usize], tasks: &[ValidatedOp]) -> Vec<(usize, BatchOpResult)> {
         let (mut results, mut min_revision, mut is_blocked) =
             (Vec::with_capacity(chain.len()), 0, false);
         for index in chain {
             let task = &tasks[*index];
             if is_blocked {
                 let detail = "skipped: an earlier operation on the same key must be retried first";
-                results.push((*index, failed(Problem::new(Code::NoLeader, detail))));
+                results.push((*index, failed_result(Problem::new(Code::NoLeader, detail))));
                 continue;
             }
             let result = match &task.write {
-                Some((op, key)) => self.write(op, key.as_ref(), &mut min_revision).await,
+                Some((op, idempotency_key)) => self.write(op, idempotency_key.as_ref(), &mut min_revision).await,
                 None => self.read(task.target.name(), min_revision).await,
             };
-            let result = result.unwrap_or_else(failed);
+            let result = result.unwrap_or_else(failed_result);
             is_blocked = result.is_inconclusive();
             results.push((*index, result));
         }
@@ -248,14 +247,14 @@ impl<'a> BatchExecutor<'a> {
     async fn write(
         &self,
         op: &Op,
-        key: Option<&IdempotencyKey>,
+        idempotency_key: Option<&IdempotencyKey>,
         min_revision: &mut u64,
     ) -> Result<BatchOpResult, Problem> {
         let CommittedWrite {
             reply,
             revision,
             replayed,
-        } = self.options.submit(self.caller, op, key).await?;
+        } = self.options.submit(self.caller, op, idempotency_key).await?;
         *min_revision = revision.max(*min_revision);
         let success = |status: StatusCode, result| {
             Ok(BatchOpResult::Written {
@@ -277,7 +276,7 @@ impl<'a> BatchExecutor<'a> {
             Reply::Added(sum) => success(StatusCode::OK, Some(sum)),
             Reply::SessionFailed(rejection) => Err(match op {
                 Op::PutInSession { session, .. } => session::rejection_problem(*session, rejection),
-                _ => session::not_held(),
+                _ => session::lock_not_held(),
             }),
             Reply::TxnFailed { reason, .. } => Err(txn::rejection_problem("", reason)),
             Reply::KeyReused => {
@@ -295,7 +294,7 @@ impl<'a> BatchExecutor<'a> {
         let revision = self.read_revision.get_or_init(linearize).await.clone()?;
         let record = self
             .caller
-            .view_from(revision.max(min_revision))
+            .view_at_least(revision.max(min_revision))
             .await?
             .keys
             .get(key)
@@ -315,7 +314,7 @@ impl<'a> BatchExecutor<'a> {
             let memory = store
                 .buffers
                 .reserve_read(
-                    self.caller.name(),
+                    self.caller.principal_name(),
                     txn::read_memory_bytes(value.len() as u64),
                 )
                 .await?;

@@ -25,7 +25,7 @@ use hearth_raft::{IdempotencyKey, Op, Precondition, TxnOp};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::http::api::batch::executor::{BatchExecutor, Target, Task};
+use crate::http::api::batch::executor::{BatchExecutor, OpTarget, ValidatedOp};
 use crate::http::api::txn::{self, Base64Text};
 use crate::http::app::pacer::Cost;
 use crate::http::format::{Format, read_cbor, read_json};
@@ -129,7 +129,7 @@ impl TryFrom<OperationFields> for BatchOperation {
     fn try_from(mut fields: OperationFields) -> Result<Self, String> {
         let operation = match fields.op.as_str() {
             "put" => Self::Put {
-                key: fields.key()?,
+                key: fields.take_key()?,
                 value: fields.value.take(),
                 text: fields.text.take(),
                 content_type: fields.content_type.take(),
@@ -140,24 +140,24 @@ impl TryFrom<OperationFields> for BatchOperation {
                 idempotency_key: fields.idempotency_key.take(),
             },
             "delete" => Self::Delete {
-                key: fields.key()?,
+                key: fields.take_key()?,
                 exists: fields.exists.take(),
                 revision: fields.revision.take(),
                 idempotency_key: fields.idempotency_key.take(),
             },
             "add" => Self::Add {
-                key: fields.key()?,
-                by: fields.by(),
+                key: fields.take_key()?,
+                by: fields.take_increment(),
                 exists: fields.exists.take(),
                 revision: fields.revision.take(),
                 idempotency_key: fields.idempotency_key.take(),
             },
             "age" => Self::Age {
-                name: fields.name()?,
-                age: fields.age()?,
+                name: fields.take_name()?,
+                age: fields.take_age()?,
                 idempotency_key: fields.idempotency_key.take(),
             },
-            "get" => Self::Get { key: fields.key()? },
+            "get" => Self::Get { key: fields.take_key()? },
             _ => return Err(fields.unknown_op_error("`put`, `delete`, `add`, `age`, `get`")),
         };
         fields.finish().map(|()| operation)
@@ -190,7 +190,7 @@ impl TryFrom<OperationFields> for BatchOperation {
 )]
 pub(crate) async fn apply(
     caller: Caller,
-    RequestHead { uri, headers, sent }: RequestHead,
+    RequestHead { uri, headers, sent_at: sent }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
@@ -200,29 +200,29 @@ pub(crate) async fn apply(
         bytes,
         mut reservation,
     } = receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
-    let tasks = parse(
+    let tasks = parse_batch(
         Format::from_header(&headers, &CONTENT_TYPE),
         &bytes,
-        options.key.as_ref(),
+        options.idempotency_key.as_ref(),
     )?;
     let accessed_keys = tasks
         .iter()
         .enumerate()
         .map(|(index, task)| (format!("operations[{index}]"), task.target.name()));
-    caller.check(accessed_keys)?;
+    caller.authorize_keys(accessed_keys)?;
 
-    if options.key.is_none()
+    if options.idempotency_key.is_none()
         && !tasks
             .iter()
             .any(|task| matches!(task.write, Some((_, Some(_)))))
     {
-        options.reject_age()?;
+        options.reject_key_age()?;
     }
 
     store
         .buffers
         .grow(
-            caller.name(),
+            caller.principal_name(),
             &mut reservation,
             tasks.len() * txn::OPERATION_BYTES,
         )
@@ -238,21 +238,21 @@ pub(crate) async fn apply(
         reservation.merge(
             store
                 .buffers
-                .reserve_read(caller.name(), txn::read_memory_bytes(read_bytes as u64))
+                .reserve_read(caller.principal_name(), txn::read_memory_bytes(read_bytes as u64))
                 .await?,
         );
     }
-    let attached = tasks
+    let session_puts = tasks
         .iter()
         .filter(|task| matches!(task.write, Some((Op::PutInSession { .. }, _))))
         .count();
     caller
         .pace(
-            Cost::of_bytes(read_bytes).max(Cost(tasks.len().max(attached * txn::SESSION_PUT_COST))),
+            Cost::of_bytes(read_bytes).max(Cost(tasks.len().max(session_puts * txn::SESSION_PUT_COST))),
         )
         .await?;
     options.context.bulk = caller.is_bulk();
-    let _permit = store.enter_batch(caller.name(), tasks.len()).await?;
+    let _permit = store.admit_batch(caller.principal_name(), tasks.len()).await?;
     let executor = BatchExecutor::new(&caller, options, reservation, read_bytes);
     let results = BatchResponse {
         results: executor.run(&tasks).await,
@@ -264,14 +264,14 @@ pub(crate) async fn apply(
 }
 
 /// Parses the operations in `body`. Writes without their own idempotency key derive one from `key`.
-fn parse(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Vec<Task>, Problem> {
+fn parse_batch(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Vec<ValidatedOp>, Problem> {
     let request: Result<BatchRequest, String> = match format {
         Format::Json => read_json(strip_bom(body)?),
         Format::Cbor => read_cbor(body),
     };
-    let request = request.map_err(|error| invalid(format!("body: invalid batch: {error}")))?;
+    let request = request.map_err(|error| invalid_body(format!("body: invalid batch: {error}")))?;
     match request.operations.count {
-        0 => return Err(invalid("operations: must not be empty".to_owned())),
+        0 => return Err(invalid_body("operations: must not be empty".to_owned())),
         1..=OPERATIONS_MAX => {}
         count => {
             let detail = format!(
@@ -281,13 +281,13 @@ fn parse(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Ve
             return Err(Problem::new(Code::BodyTooLarge, detail));
         }
     }
-    let mut keys = BTreeSet::new();
+    let mut idempotency_keys = BTreeSet::new();
     let operations = request.operations.items.into_iter().enumerate();
     let tasks = operations.map(|(index, operation)| {
         let field = format!("operations[{index}]");
         let (target, write) = operation.validate(&field)?;
         let Some((op, own_key)) = write else {
-            return Ok(Task {
+            return Ok(ValidatedOp {
                 target,
                 write: None,
             });
@@ -297,16 +297,16 @@ fn parse(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Ve
             (None, Some(key)) => Some(derive_idempotency_key(key, index)),
             (None, None) => None,
         };
-        if let Some(key) = key.as_ref().filter(|key| !keys.insert((*key).clone())) {
-            return Err(invalid(format!(
+        if let Some(key) = key.as_ref().filter(|key| !idempotency_keys.insert((*key).clone())) {
+            return Err(invalid_body(format!(
                 "{field}: idempotency_key: {key:?} is used by more than one operation"
             )));
         }
         let key = key.map(|key| {
             key.parse()
-                .map_err(|error| invalid(format!("{field}: idempotency_key: {error}")))
+                .map_err(|error| invalid_body(format!("{field}: idempotency_key: {error}")))
         });
-        Ok(Task {
+        Ok(ValidatedOp {
             target,
             write: Some((op, key.transpose()?)),
         })
@@ -326,10 +326,10 @@ fn derive_idempotency_key(key: &IdempotencyKey, index: usize) -> String {
 }
 
 /// A write and its own idempotency key, if any.
-type Write = (Op, Option<String>);
+type WriteWithIdempotencyKey = (Op, Option<String>);
 
 impl BatchOperation {
-    fn validate(self, field: &str) -> Result<(Target, Option<Write>), Problem> {
+    fn validate(self, field: &str) -> Result<(OpTarget, Option<WriteWithIdempotencyKey>), Problem> {
         let as_txn = |op: txn::TxnOperation| op.validate(field);
         Ok(match self {
             Self::Put {
@@ -343,7 +343,7 @@ impl BatchOperation {
                 revision,
                 idempotency_key,
             } => {
-                let condition = precondition(field, exists, revision)?;
+                let condition = parse_precondition(field, exists, revision)?;
                 let put = as_txn(txn::TxnOperation::Put {
                     key,
                     value,
@@ -362,7 +362,7 @@ impl BatchOperation {
                 else {
                     return Err(Problem::unexpected_response());
                 };
-                let (target, key) = (Target::Key(key.clone()), key.into());
+                let (target, key) = (OpTarget::Key(key.clone()), key.into());
                 let only_if: Vec<Precondition> = condition.into_iter().collect();
                 let op = match session {
                     Some(session) => Op::PutInSession {
@@ -377,7 +377,7 @@ impl BatchOperation {
                         value,
                         content_type,
                     },
-                    None => Op::PutWith {
+                    None => Op::PutWithOptions {
                         key,
                         value,
                         content_type,
@@ -394,8 +394,8 @@ impl BatchOperation {
                 idempotency_key,
             } => {
                 let key = txn::validate_key(field, key)?;
-                let target = Target::Key(key.clone());
-                let op = match precondition(field, exists, revision)? {
+                let target = OpTarget::Key(key.clone());
+                let op = match parse_precondition(field, exists, revision)? {
                     None => Op::Delete { key: key.into() },
                     Some(condition) => Op::DeleteIf {
                         key: key.into(),
@@ -412,8 +412,8 @@ impl BatchOperation {
                 idempotency_key,
             } => {
                 let key = txn::validate_key(field, key)?;
-                let target = Target::Key(key.clone());
-                let only_if = precondition(field, exists, revision)?.into_iter().collect();
+                let target = OpTarget::Key(key.clone());
+                let only_if = parse_precondition(field, exists, revision)?.into_iter().collect();
                 (
                     target,
                     Some((
@@ -439,16 +439,16 @@ impl BatchOperation {
                     ));
                 }
                 (
-                    Target::Ages(name.clone()),
+                    OpTarget::AgeList(name.clone()),
                     Some((Op::AgeAppend { name, age }, idempotency_key)),
                 )
             }
-            Self::Get { key } => (Target::Key(txn::validate_key(field, key)?), None),
+            Self::Get { key } => (OpTarget::Key(txn::validate_key(field, key)?), None),
         })
     }
 }
 
-fn precondition(
+fn parse_precondition(
     field: &str,
     exists: Option<bool>,
     revision: Option<JsonInteger<u64>>,
@@ -459,14 +459,14 @@ fn precondition(
         (Some(false), None) | (None, Some(JsonInteger(0))) => Some(Precondition::Absent),
         (None, Some(JsonInteger(revision))) => Some(Precondition::Revisions(vec![revision])),
         (Some(_), Some(_)) => {
-            return Err(invalid(format!(
+            return Err(invalid_body(format!(
                 "{field}: exists and revision cannot both be set"
             )));
         }
     })
 }
 
-fn invalid(detail: String) -> Problem {
+fn invalid_body(detail: String) -> Problem {
     Problem::new(Code::InvalidBody, detail)
 }
 
@@ -485,7 +485,7 @@ mod tests {
             {"op":"get","key":"a"}
         ]}"#;
         let key: IdempotencyKey = "all".parse().unwrap();
-        let tasks = parse(Format::Json, body.as_bytes(), Some(&key)).unwrap();
+        let tasks = parse_batch(Format::Json, body.as_bytes(), Some(&key)).unwrap();
         let keys: Vec<_> = tasks
             .iter()
             .map(|task| {
@@ -511,7 +511,7 @@ mod tests {
             .collect();
         assert!(matches!(ops[0], Op::Put { .. }));
         let expected = [Precondition::Revisions(vec![7])];
-        assert!(matches!(ops[1], Op::PutWith { only_if, .. } if *only_if == expected));
+        assert!(matches!(ops[1], Op::PutWithOptions { only_if, .. } if *only_if == expected));
         assert!(
             matches!(ops[2], Op::DeleteIf { only_if, .. } if *only_if == [Precondition::Exists])
         );
@@ -539,8 +539,8 @@ mod tests {
         let cbor = cbor4ii::serde::to_vec(Vec::new(), &cbor).unwrap();
         let json = br#"{"operations":[{"op":"put","key":"b","value":"AP8=","revision":7}]}"#;
         let (cbor, json) = (
-            parse(Format::Cbor, &cbor, None),
-            parse(Format::Json, json, None),
+            parse_batch(Format::Cbor, &cbor, None),
+            parse_batch(Format::Json, json, None),
         );
         assert_eq!(
             format!("{:?}", cbor.unwrap()),
@@ -627,7 +627,7 @@ mod tests {
         ] {
             let problem = format!(
                 "{:?}",
-                parse(Format::Json, body.as_bytes(), None).unwrap_err()
+                parse_batch(Format::Json, body.as_bytes(), None).unwrap_err()
             );
             assert!(problem.contains(expected), "{body:.100}: {problem}");
         }

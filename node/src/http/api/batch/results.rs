@@ -17,7 +17,7 @@ pub(super) fn precondition_failed(current: Option<u64>) -> Problem {
     Problem::new(Code::PreconditionFailed, detail)
 }
 
-pub(super) fn failed(problem: Problem) -> BatchOpResult {
+pub(super) fn failed_result(problem: Problem) -> BatchOpResult {
     let (code, detail) = problem.into_parts();
     let (status, retryable, outcome) = (code.status().as_u16(), code.retryable(), code.outcome());
     BatchOpResult::Failed {

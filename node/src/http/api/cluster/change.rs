@@ -11,7 +11,7 @@ use utoipa::IntoParams;
 use crate::audit::AuditObject;
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid};
+use crate::http::request::parameters::{Parameters, invalid_parameter};
 
 /// Query parameters of a membership change.
 #[derive(IntoParams)]
@@ -28,13 +28,13 @@ pub(crate) struct ChangeQuery {
     accept: Option<String>,
 }
 
-/// Applies or plans `change`, depending on the query parameters in `uri`.
+/// Applies `change` or performs a dry run, depending on the query parameters in `uri`.
 pub(super) async fn execute_change(
     caller: &Caller,
     uri: &Uri,
     change: MemberChange,
 ) -> Result<Response, Problem> {
-    let (mode, accepted) = parse_change_query(uri)?;
+    let (mode, accepted_risk) = parse_change_query(uri)?;
     let description = change.to_string();
     caller.revalidate_with_leader().await?;
     let outcome = caller
@@ -42,8 +42,8 @@ pub(super) async fn execute_change(
         .await?
         .change_membership(&ChangeRequest {
             change,
-            accepted,
-            step: mode,
+            accepted: accepted_risk,
+            mode: mode,
         })
         .await?;
     Ok(change_response(description, mode, outcome))
@@ -52,15 +52,15 @@ pub(super) async fn execute_change(
 fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> {
     let query = Parameters::parse(uri, &["dry_run", "accept"])?;
     let mode = if query.flag("dry_run")? {
-        ChangeMode::Plan
+        ChangeMode::DryRun
     } else {
         ChangeMode::Apply
     };
-    let accepted = match query.get("accept") {
+    let accepted_risk = match query.get("accept") {
         None => None,
         Some(name) => Some(parse_risk(name)?),
     };
-    Ok((mode, accepted))
+    Ok((mode, accepted_risk))
 }
 
 fn parse_risk(name: &str) -> Result<Risk, Problem> {
@@ -69,24 +69,24 @@ fn parse_risk(name: &str) -> Result<Risk, Problem> {
         .find(|risk| risk.name() == name)
         .ok_or_else(|| {
             let names = Risk::ALL.map(Risk::name).join(", ");
-            invalid(format!("accept: {name:?} must be one of {names}"))
+            invalid_parameter(format!("accept: {name:?} must be one of {names}"))
         })
 }
 
 fn change_response(change: String, mode: ChangeMode, outcome: ChangeOutcome) -> Response {
-    let dry_run = mode == ChangeMode::Plan;
+    let dry_run = mode == ChangeMode::DryRun;
     let object = format!("{change}{}", if dry_run { " (dry run)" } else { "" });
     let body = MembershipChangeResponse {
         change,
         dry_run,
         revision: outcome.revision,
-        before: membership(outcome.leader_before, outcome.before),
-        after: membership(outcome.leader_after, outcome.after),
+        before: summarize_membership(outcome.leader_before, outcome.before),
+        after: summarize_membership(outcome.leader_after, outcome.after),
     };
     (Extension(AuditObject(object)), Json(body)).into_response()
 }
 
-fn membership(leader: String, members: Vec<hearth_raft::MemberSummary>) -> Membership {
+fn summarize_membership(leader: String, members: Vec<hearth_raft::MemberSummary>) -> Membership {
     let voters = members.iter().filter(|member| member.is_voter);
     let reachable = voters.clone().filter(|member| member.is_reachable).count();
     let quorum = quorum(voters.count());
@@ -116,7 +116,7 @@ mod tests {
     fn parses_dry_run_and_named_risk() {
         for (uri, expected) in [
             ("/", Ok((ChangeMode::Apply, None))),
-            ("/?dry_run=true", Ok((ChangeMode::Plan, None))),
+            ("/?dry_run=true", Ok((ChangeMode::DryRun, None))),
             (
                 "/?dry_run=false&accept=quorum",
                 Ok((ChangeMode::Apply, Some(Risk::Quorum))),
@@ -192,7 +192,7 @@ mod tests {
                 0,
             ),
         ] {
-            let summary = membership("n1".to_owned(), members);
+            let summary = summarize_membership("n1".to_owned(), members);
             assert_eq!(
                 (summary.quorum, summary.failures_left),
                 (quorum, left),

@@ -9,7 +9,7 @@ use crate::http::api::cluster::change::{ChangeQuery, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::RequestHead;
-use crate::http::request::body::read;
+use crate::http::request::body::receive_json;
 use crate::http::request::caller::Caller;
 
 errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, Pointless, Impossible,
@@ -34,6 +34,6 @@ pub(crate) async fn transfer(
     head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    let NewLeader { to } = read(&caller, &head, body).await?;
+    let NewLeader { to } = receive_json(&caller, &head, body).await?;
     execute_change(&caller, &head.uri, MemberChange::Transfer { to }).await
 }

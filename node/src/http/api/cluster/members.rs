@@ -12,7 +12,7 @@ use crate::http::api::cluster::change::{ChangeQuery, execute_change};
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::RequestHead;
-use crate::http::request::body::read;
+use crate::http::request::body::receive_json;
 use crate::http::request::caller::Caller;
 use crate::http::request::path::percent_decode;
 
@@ -54,14 +54,14 @@ pub(crate) async fn add(
         http,
         role,
         replaces,
-    } = read(&caller, &head, body).await?;
+    } = receive_json(&caller, &head, body).await?;
     let peer = peer
         .map(|peer| parse_address_field("peer", &peer))
         .transpose()?;
     if let Some(http) = http {
         let members = caller.store().await?.members().await;
         let members = members.iter().map(|status| (status.id, &status.member));
-        check_http(members, &http, replaces.as_deref())?;
+        check_http_address_unused(members, &http, replaces.as_deref())?;
     }
     let role = match role {
         NewRole::Voter => Role::Voter,
@@ -77,7 +77,7 @@ pub(crate) async fn add(
 }
 
 /// Rejects an HTTP address that is already used by a member, other than the one being replaced.
-fn check_http<'a>(
+fn check_http_address_unused<'a>(
     mut members: impl Iterator<Item = (u64, &'a Member)>,
     http: &str,
     replaces: Option<&str>,
@@ -177,7 +177,7 @@ pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem
 
 /// Update a member's addresses
 ///
-/// Members advertise their own addresses at startup. Use this only for a member that cannot do so.
+/// Members advertise their own addresses at startup. Use this endpoint only to correct the addresses of a member that cannot advertise them.
 #[utoipa::path(
     put, path = "/v1/cluster/members/{member}/address", tag = "cluster",
     operation_id = "cluster_member_address",
@@ -197,7 +197,7 @@ pub(crate) async fn update_address(
     body: Body,
 ) -> Result<Response, Problem> {
     let member = member_from_path(&head.uri, "/address")?;
-    let NewAddress { peer, http } = read(&caller, &head, body).await?;
+    let NewAddress { peer, http } = receive_json(&caller, &head, body).await?;
     let peer = peer
         .map(|peer| parse_address_field("peer", &peer))
         .transpose()?;
@@ -225,7 +225,7 @@ fn member_from_path(uri: &Uri, suffix: &str) -> Result<String, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::request::body::parse;
+    use crate::http::request::body::parse_json;
 
     #[test]
     fn extracts_member_from_path() {
@@ -276,7 +276,7 @@ mod tests {
             ("h3:00", None, Some("http: the port must not be 0")),
         ] {
             let members = members.iter().map(|(id, member)| (*id, member));
-            let error = check_http(members, http, replaces)
+            let error = check_http_address_unused(members, http, replaces)
                 .err()
                 .map(|problem| format!("{problem:?}"));
             assert_eq!(error.is_some(), expected.is_some(), "{http}: {error:?}");
@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn body_errors_name_the_problem() {
-        let new = parse::<NewMember>(br#"{"name":"n4","role":"learner","replaces":"n2"}"#).unwrap();
+        let new = parse_json::<NewMember>(br#"{"name":"n4","role":"learner","replaces":"n2"}"#).unwrap();
         let expected = NewMember {
             name: "n4".to_owned(),
             peer: None,
@@ -311,7 +311,7 @@ mod tests {
             ("[]", "body: "),
             ("{", "EOF"),
         ] {
-            let problem = format!("{:?}", parse::<NewMember>(body.as_bytes()).unwrap_err());
+            let problem = format!("{:?}", parse_json::<NewMember>(body.as_bytes()).unwrap_err());
             assert!(problem.contains(reason), "{body}: {problem}");
         }
     }

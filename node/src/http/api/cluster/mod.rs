@@ -105,11 +105,11 @@ pub(crate) async fn status(
     let store = app.store().await?;
     let ClusterStatus {
         node,
-        level,
-        is_changing,
+        feature_level: level,
+        is_change_in_progress: is_changing,
         members: reports,
-    } = store.cluster().await;
-    let voters = reports.iter().filter(|member| member.voter);
+    } = store.cluster_status().await;
+    let voters = reports.iter().filter(|member| member.is_voter);
     let reachable = voters
         .clone()
         .filter(|member| member.report.is_ok())
@@ -134,7 +134,7 @@ pub(crate) async fn status(
         quorum,
         failures_left: reachable.saturating_sub(quorum),
         changing: is_changing,
-        removed: node.removed,
+        removed: node.removal_reason,
         members: reports
             .into_iter()
             .map(|report| to_member_json(report, highest_applied, &names))
@@ -151,14 +151,14 @@ fn to_member_json(
     let base = Member {
         id: status.id,
         name: status.member.name,
-        role: if status.voter { "voter" } else { "learner" },
+        role: if status.is_voter { "voter" } else { "learner" },
         wanted_role: match status.member.role {
             Role::Voter => "voter",
             Role::Learner => "learner",
         },
         awaited: status.member.reserved,
         replaces: status.member.replaces.map(name),
-        level_max: status.level_max,
+        level_max: status.feature_level_max,
         peer: status.member.peer,
         last_contact_ms: status
             .last_contact

@@ -18,14 +18,14 @@ pub(super) fn system_report() -> String {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let mut out = format!("cores: {cores}\n");
     for path in sys::DIAGNOSTIC_FILES {
-        let contents = read(path).unwrap_or_else(|error| format!("{error}\n"));
+        let contents = read_truncated(path).unwrap_or_else(|error| format!("{error}\n"));
         // Writing to a string does not fail.
         let _ = write!(out, "\n== {path}\n{contents}");
     }
     out
 }
 
-fn read(path: &str) -> io::Result<String> {
+fn read_truncated(path: &str) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?
         .take(FILE_BYTES_MAX)
@@ -55,14 +55,14 @@ pub(super) fn disk_report(data_dir: &Path) -> String {
     let _ = writeln!(out, "mounted: {mount}");
     out.push_str("\n== files: bytes, path\n");
     let mut remaining = FILES_MAX;
-    list(data_dir, &mut remaining, &mut out);
+    list_files(data_dir, &mut remaining, &mut out);
     if remaining == 0 {
         let _ = writeln!(out, "… more than {FILES_MAX}");
     }
     out
 }
 
-fn list(directory: &Path, remaining: &mut usize, out: &mut String) {
+fn list_files(directory: &Path, remaining: &mut usize, out: &mut String) {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) => {
@@ -79,7 +79,7 @@ fn list(directory: &Path, remaining: &mut usize, out: &mut String) {
         }
         *remaining -= 1;
         match path.symlink_metadata() {
-            Ok(metadata) if metadata.is_dir() => list(&path, remaining, out),
+            Ok(metadata) if metadata.is_dir() => list_files(&path, remaining, out),
             Ok(metadata) => {
                 let _ = writeln!(out, "{:>12} {}", metadata.len(), path.display());
             }

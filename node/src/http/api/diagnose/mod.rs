@@ -58,10 +58,10 @@ pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Probl
     let node = app
         .selected_member(&params)?
         .unwrap_or_else(|| app.name.clone());
-    let _permit = app.diagnostics.enter()?;
+    let _permit = app.diagnostics.try_acquire()?;
     let reservation = app
         .diagnostic_buffers
-        .reserve(caller.name(), 2 * LOGS_BYTES_MAX)
+        .reserve(caller.principal_name(), 2 * LOGS_BYTES_MAX)
         .await?;
     let response = match node == app.name {
         true => collect_local(app).await,
@@ -94,7 +94,7 @@ pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Probl
 pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
     let uri = Uri::from_static("/v1/cluster");
     let cluster = match cluster::status(State(Arc::clone(app)), uri).await {
-        Ok(Json(cluster)) => pretty(&cluster),
+        Ok(Json(cluster)) => to_pretty_json(&cluster),
         Err(problem) => problem.to_json(""),
     };
     let data_dir = app.diagnostics.data_dir.clone();
@@ -102,7 +102,7 @@ pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
         (machine::system_report(), machine::disk_report(&data_dir))
     });
     let (machine, disk) = reports.await.map_err(|error| error.to_string())?;
-    let newest = LogQuery {
+    let log_query = LogQuery {
         after: None,
         level: tracing::Level::TRACE,
         since: None,
@@ -113,7 +113,7 @@ pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
     let files = BTreeMap::from([
         ("node.json", node_json(app)),
         ("cluster.json", cluster),
-        ("ready.txt", health::readiness(app).await),
+        ("ready.txt", health::readiness_report(app).await),
         ("config.toml", app.diagnostics.config.clone()),
         (
             "metrics.txt",
@@ -121,7 +121,7 @@ pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
         ),
         (
             "logs.ndjson",
-            app.diagnostics.recent_logs.select(&newest).lines,
+            app.diagnostics.recent_logs.select(&log_query).lines,
         ),
         ("machine.txt", machine),
         ("disk.txt", disk),
@@ -148,7 +148,7 @@ struct NodeSummary<'a> {
 fn node_json(app: &App) -> String {
     let store = app.store.get();
     let status = store.map(|store| store.status());
-    pretty(&NodeSummary {
+    to_pretty_json(&NodeSummary {
         name: &app.name,
         version: env!("CARGO_PKG_VERSION"),
         running_seconds: app.diagnostics.started.elapsed().as_secs(),
@@ -164,6 +164,6 @@ fn node_json(app: &App) -> String {
 }
 
 /// Formats `value` as indented JSON, or returns the serialization error as text.
-fn pretty(value: &impl Serialize) -> String {
+fn to_pretty_json(value: &impl Serialize) -> String {
     serde_json::to_string_pretty(value).unwrap_or_else(|error| error.to_string()) + "\n"
 }

@@ -20,7 +20,7 @@ use crate::http::request::write::WriteOptions;
 /// A cancellation that failed is retried in the background for this long.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
 const CANCEL_RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// A request that is read this long after its wait would have ended is considered abandoned.
+/// A request is considered abandoned if the node first processes it this long after its wait would have expired.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 
 /// A validated request for a lock.
@@ -32,18 +32,18 @@ pub(super) struct AcquireRequest {
     /// Zero if the request does not wait.
     pub(super) wait: Duration,
     /// Whether the queue entry outlives the request.
-    pub(super) keep: bool,
+    pub(super) keep_queue_entry: bool,
 }
 
 /// A queue entry as of `revision`.
 #[derive(Clone, Copy)]
-pub(super) struct Ticket {
+pub(super) struct QueueTicket {
     pub(super) token: u64,
     pub(super) revision: u64,
 }
 
 /// The ticket of a granted lock, or the error response.
-type AcquireResult = Result<Ticket, Problem>;
+type AcquireResult = Result<QueueTicket, Problem>;
 
 /// Acquires a lock, waiting for up to `request.wait`.
 pub(super) async fn acquire(
@@ -65,15 +65,14 @@ pub(super) async fn acquire(
             )),
         };
     }
-    // The client may have retried the request on another node, and been told that its wait was
-    // cancelled.
-    if options.sent.elapsed() > waiter.request.wait + ABANDONED_AFTER {
+    // The client may already have retried the request on another node, which reported its wait as cancelled.
+    if options.sent_at.elapsed() > waiter.request.wait + ABANDONED_AFTER {
         return Err(Problem::new(
             Code::NoLeader,
             "this node was paused for longer than the requested wait. Retry the request",
         ));
     }
-    let permit = waiter.caller.app.streams.acquire(waiter.caller.name())?;
+    let permit = waiter.caller.app.streams.acquire(waiter.caller.principal_name())?;
     let (respond, response) = oneshot::channel();
     // A disconnect drops the handler, even while its write is in flight. The task survives to
     // cancel the wait.
@@ -83,7 +82,7 @@ pub(super) async fn acquire(
     });
     response
         .await
-        .unwrap_or_else(|_| Err(interrupted("this node is stopping")))
+        .unwrap_or_else(|_| Err(wait_interrupted("this node is stopping")))
 }
 
 struct Waiter {
@@ -97,7 +96,7 @@ impl Waiter {
     async fn run(&self, options: WriteOptions, mut respond: oneshot::Sender<AcquireResult>) {
         // Retries under an idempotency key share this wait, so a broken connection must not cancel
         // it.
-        let may_be_retried = options.key.is_some();
+        let may_be_retried = options.idempotency_key.is_some();
         let enqueued = async { Ok((self.caller.store().await?, self.enqueue(options).await?)) };
         let (store, ticket) = match enqueued.await {
             Ok((store, (ticket, false))) => (store, ticket),
@@ -109,8 +108,8 @@ impl Waiter {
             () = sleep_until(self.deadline) => None,
             () = respond.closed(), if !may_be_retried => None,
         };
-        if self.request.keep && unauthorized.is_none() {
-            return drop(respond.send(Err(self.timed_out("the queue entry is kept"))));
+        if self.request.keep_queue_entry && unauthorized.is_none() {
+            return drop(respond.send(Err(self.timeout_problem("the queue entry is kept"))));
         }
 
         let mut cancelled = self.cancel(store, ticket).await;
@@ -123,23 +122,23 @@ impl Waiter {
                     },
                 revision,
                 ..
-            }) => Ok(Ticket {
+            }) => Ok(QueueTicket {
                 token: *token,
                 revision: *revision,
             }),
             Ok(CommittedWrite {
                 reply: Reply::Lock { .. },
                 ..
-            }) => Err(interrupted(
+            }) => Err(wait_interrupted(
                 "a later request of the session has taken over the wait",
             )),
-            Ok(_) => Err(unauthorized.unwrap_or_else(|| self.timed_out("the wait was cancelled"))),
-            Err(error) => Err(interrupted(&format!("failed to cancel the wait: {error}"))),
+            Ok(_) => Err(unauthorized.unwrap_or_else(|| self.timeout_problem("the wait was cancelled"))),
+            Err(error) => Err(wait_interrupted(&format!("failed to cancel the wait: {error}"))),
         }));
         let deadline = Instant::now() + CANCEL_TIMEOUT;
         while let Err(error) = cancelled {
             if Instant::now() >= deadline {
-                tracing::warn!(%error, "failed to cancel a lock wait; it ends with its session");
+                tracing::warn!(%error, "failed to cancel a lock wait; the queue entry is removed when its session closes or expires");
                 return;
             }
             sleep(CANCEL_RETRY_PAUSE).await;
@@ -148,7 +147,7 @@ impl Waiter {
     }
 
     /// Joins the queue, and returns the entry and whether it is granted.
-    async fn enqueue(&self, mut options: WriteOptions) -> Result<(Ticket, bool), Problem> {
+    async fn enqueue(&self, mut options: WriteOptions) -> Result<(QueueTicket, bool), Problem> {
         let AcquireRequest {
             ref lock,
             session,
@@ -181,9 +180,9 @@ impl Waiter {
                 let granted = view
                     .holds_lock(lock, token)
                     .ok_or_else(|| Problem::new(Code::LockLost, detail))?;
-                Ok((Ticket { token, revision }, granted))
+                Ok((QueueTicket { token, revision }, granted))
             }
-            Reply::Lock { token, granted } => Ok((Ticket { token, revision }, granted)),
+            Reply::Lock { token, granted } => Ok((QueueTicket { token, revision }, granted)),
             Reply::SessionFailed(rejection) => Err(session::rejection_problem(session, rejection)),
             _ => Err(Problem::unexpected_response()),
         }
@@ -193,24 +192,24 @@ impl Waiter {
     async fn wait_for_decision(
         &self,
         store: &Store,
-        Ticket { token, .. }: Ticket,
+        QueueTicket { token, .. }: QueueTicket,
     ) -> AcquireResult {
         let AcquireRequest {
             ref lock, session, ..
         } = self.request;
         loop {
             let watcher = store.watch(&lock_entry_key(lock, token), None).await;
-            let mut watcher = watcher.map_err(|error| interrupted(&error.to_string()))?;
+            let mut watcher = watcher.map_err(|error| wait_interrupted(&error.to_string()))?;
             if store.unchecked_view().holds_lock(lock, token) != Some(false) {
                 // The local state may be stale. Waiters are bounded as streams, not by the read
                 // budget.
                 let view = store
                     .linearizable_view()
                     .await
-                    .map_err(|error| interrupted(&error.to_string()))?;
+                    .map_err(|error| wait_interrupted(&error.to_string()))?;
                 match view.holds_lock(lock, token) {
                     Some(true) => {
-                        return Ok(Ticket {
+                        return Ok(QueueTicket {
                             token,
                             revision: view.revision(),
                         });
@@ -227,10 +226,10 @@ impl Waiter {
             match watcher.changed().await {
                 WatchOutcome::Events | WatchOutcome::Overflow => {}
                 WatchOutcome::Stopped => {
-                    return Err(interrupted("this node is stopping or quarantined"));
+                    return Err(wait_interrupted("this node is stopping or quarantined"));
                 }
                 WatchOutcome::Stale => {
-                    return Err(interrupted(
+                    return Err(wait_interrupted(
                         "this node cannot confirm that it is up to date",
                     ));
                 }
@@ -250,7 +249,7 @@ impl Waiter {
 
     /// Cancels the wait. It needs neither credentials nor admission, so it works after a revocation
     /// and under load.
-    async fn cancel(&self, store: &Store, ticket: Ticket) -> Result<CommittedWrite, WriteError> {
+    async fn cancel(&self, store: &Store, ticket: QueueTicket) -> Result<CommittedWrite, WriteError> {
         let (lock, session) = (self.request.lock.clone(), self.request.session);
         store
             .write(&Op::CancelWait {
@@ -261,7 +260,7 @@ impl Waiter {
             .await
     }
 
-    fn timed_out(&self, consequence: &str) -> Problem {
+    fn timeout_problem(&self, consequence: &str) -> Problem {
         Problem::new(
             Code::LockTaken,
             format!(
@@ -272,7 +271,7 @@ impl Waiter {
     }
 }
 
-fn interrupted(reason: &str) -> Problem {
+fn wait_interrupted(reason: &str) -> Problem {
     let detail = format!(
         "{reason}. The session may still acquire the lock: retry the request on any node, or \
          release the lock"

@@ -42,7 +42,7 @@ errors!(GetErrors: InvalidParameter, InvalidName, NotElected, Overloaded, NoLead
     reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct CampaignQuery {
-    /// The session that campaigns. Its leadership ends when the session ends.
+    /// The session that campaigns. It loses leadership when it closes or expires.
     #[param(minimum = 1)]
     session: u64,
     /// Maximum time to wait for leadership, up to 1 hour, such as `30s`. Candidates are served in
@@ -156,19 +156,19 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let name = path::lock(&uri)?;
     let permit = params
         .flag("watch")?
-        .then(|| caller.app.streams.acquire(caller.name()))
+        .then(|| caller.app.streams.acquire(caller.principal_name()))
         .transpose()?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let mut headers = data_headers(store, view.revision());
-    let current = leader(&view, &name);
+    let current = current_leader(&view, &name);
     drop(view);
     let Some(permit) = permit else {
         return match current {
             Some(leader) => {
                 let bytes =
                     128 + json_string_bytes(&leader.name) + json_string_bytes(&leader.value);
-                let reservation = store.buffers.reserve_read(caller.name(), bytes).await?;
+                let reservation = store.buffers.reserve_read(caller.principal_name(), bytes).await?;
                 Ok((headers, reservation.into_response(&leader, Format::Json)?).into_response())
             }
             None => {
@@ -185,18 +185,18 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
     let leaders = LeaderStream {
         name,
-        sent: None,
+        last_sent: None,
         watcher: Some(watcher),
         app: Arc::clone(&caller.app),
         _permit: permit,
     };
     let events = stream::unfold(leaders, |mut leaders| async {
-        Some((Ok::<_, Infallible>(leaders.next().await?), leaders))
+        Some((Ok::<_, Infallible>(leaders.next_event().await?), leaders))
     });
     Ok((headers, Extension(IsStream), Body::from_stream(events)).into_response())
 }
 
-fn leader(view: &hearth_raft::State, name: &str) -> Option<ElectionLeader> {
+fn current_leader(view: &hearth_raft::State, name: &str) -> Option<ElectionLeader> {
     let LockEntry { token, request, .. } = view.lock_entries(name).next()?;
     let value = String::from_utf8_lossy(request.value).into_owned();
     Some(ElectionLeader {
@@ -211,7 +211,7 @@ fn leader(view: &hearth_raft::State, name: &str) -> Option<ElectionLeader> {
 struct LeaderStream {
     name: String,
     /// The state that was sent last; `None` before the first event.
-    sent: Option<Option<ElectionLeader>>,
+    last_sent: Option<Option<ElectionLeader>>,
     /// `None` after the last event.
     watcher: Option<Watcher>,
     app: Arc<App>,
@@ -220,13 +220,13 @@ struct LeaderStream {
 
 impl LeaderStream {
     /// Returns the next event or heartbeat, or `None` at the end.
-    async fn next(&mut self) -> Option<String> {
+    async fn next_event(&mut self) -> Option<String> {
         let app = Arc::clone(&self.app);
         let store = app.store.get()?;
         let mut watcher = self.watcher.take()?;
         let heartbeat = tokio::time::Instant::now() + app.streams.heartbeat_interval();
         let text = loop {
-            if let Some(event) = self.event(&store.unchecked_view()) {
+            if let Some(event) = self.change_event(&store.unchecked_view()) {
                 break event;
             }
             match tokio::time::timeout_at(heartbeat, watcher.changed()).await {
@@ -249,20 +249,20 @@ impl LeaderStream {
     }
 
     /// Returns an event if the leader in `view` differs from the one that was sent last.
-    fn event(&mut self, view: &hearth_raft::State) -> Option<String> {
-        let current = leader(view, &self.name);
-        let opening = match &self.sent {
+    fn change_event(&mut self, view: &hearth_raft::State) -> Option<String> {
+        let current = current_leader(view, &self.name);
+        let preamble = match &self.last_sent {
             None => format!("retry: {RETRY_MS}\n: watching\n\n"),
             Some(sent) if *sent == current => return None,
             Some(_) => String::new(),
         };
-        let (event, data) = match self.sent.insert(current) {
+        let (event, data) = match self.last_sent.insert(current) {
             // Serializing strings and numbers cannot fail.
             Some(leader) => ("leader", serde_json::to_string(leader).unwrap_or_default()),
             None => ("vacant", "{}".to_owned()),
         };
         Some(format!(
-            "{opening}event: {event}\nid: {}\ndata: {data}\n\n",
+            "{preamble}event: {event}\nid: {}\ndata: {data}\n\n",
             view.revision()
         ))
     }

@@ -24,12 +24,12 @@ use hearth_api::schema::TimeToLive;
 use hearth_raft::{LOCK_PERMITS_MAX, LockEntry, Op, Reply, State};
 use utoipa::IntoParams;
 
-use crate::http::api::locks::acquire::{AcquireRequest, Ticket, acquire, lock_lost};
+use crate::http::api::locks::acquire::{AcquireRequest, QueueTicket, acquire, lock_lost};
 use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid, reject_query};
+use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
 use crate::http::request::session::parse_id;
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
@@ -56,7 +56,7 @@ errors!(ReleaseErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, I
     reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct AcquireQuery {
-    /// The session that will hold the lock. The lock is released when the session ends.
+    /// The session that will hold the lock. The lock is released when the session closes or expires.
     #[param(minimum = 1)]
     session: u64,
     /// Maximum time to wait in the queue, such as `30s`, up to 1 hour. Without it, the request
@@ -189,27 +189,27 @@ async fn request_lock(
 ) -> Result<Response, Problem> {
     let wait = query.duration("wait")?;
     if wait.is_some_and(|wait| wait.is_zero() || wait > WAIT_MAX) {
-        return Err(invalid("wait: must be between 1ms and 1h".to_owned()));
+        return Err(invalid_parameter("wait: must be between 1ms and 1h".to_owned()));
     }
-    let (name, session, keep) = (path::lock(&head.uri)?, session(query)?, query.flag("keep")?);
+    let (name, session, keep) = (path::lock(&head.uri)?, parse_session_parameter(query)?, query.flag("keep")?);
     if keep && wait.is_none() {
-        return Err(invalid(
+        return Err(invalid_parameter(
             "keep: requires wait. Add wait=30s, or remove keep".to_owned(),
         ));
     }
-    let options = WriteOptions::new(&caller, &head.headers, head.sent)?;
+    let options = WriteOptions::new(&caller, &head.headers, head.sent_at)?;
     let request = AcquireRequest {
         lock: name.clone(),
         session,
         permits,
         value,
         wait: wait.unwrap_or_default(),
-        keep,
+        keep_queue_entry: keep,
     };
     let (app, start) = (Arc::clone(&caller.app), Instant::now());
     let acquired = acquire(caller, options, request).await;
     let waited = RequestedWait(start.elapsed().min(wait.unwrap_or_default()));
-    let Ticket { token, revision } = acquired.map_err(|problem| problem.with_wait_time(waited))?;
+    let QueueTicket { token, revision } = acquired.map_err(|problem| problem.with_wait_time(waited))?;
     let headers = data_headers(app.store().await?, revision);
     Ok((
         headers,
@@ -223,10 +223,10 @@ async fn request_lock(
         .into_response())
 }
 
-fn session(query: &Parameters) -> Result<u64, Problem> {
+fn parse_session_parameter(query: &Parameters) -> Result<u64, Problem> {
     match query.get("session") {
         Some(id) => parse_id("session", id),
-        None => Err(invalid(
+        None => Err(invalid_parameter(
             "session: this parameter is required. Open a session with POST /v1/sessions".to_owned(),
         )),
     }
@@ -284,9 +284,9 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     ),
 )]
 pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
-    let RequestHead { uri, headers, sent } = head;
+    let RequestHead { uri, headers, sent_at: sent } = head;
     let query = Parameters::parse(&uri, &["session"])?;
-    let (lock, session) = (path::lock(&uri)?, session(&query)?);
+    let (lock, session) = (path::lock(&uri)?, parse_session_parameter(&query)?);
     let op = Op::ReleaseLock { lock, session };
     let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
         .write(&caller, &op)
@@ -310,7 +310,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let query = Parameters::parse(&uri, &["prefix", "after", "limit"])?;
     let prefix = query.get("prefix").unwrap_or_default();
     if prefix.len() > hearth_raft::NAME_BYTES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_parameter(format!(
             "prefix: {} bytes; the limit is 256",
             prefix.len()
         )));
@@ -325,20 +325,20 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let view = caller.linearizable_view().await?;
     let after = query.get("after");
     let (view, reservation) = caller
-        .reserve_response(view, |view| page(view, prefix, after, limit).1)
+        .reserve_response(view, |view| build_page(view, prefix, after, limit).1)
         .await?;
-    let response = reservation.into_response(&page(&view, prefix, after, limit).0, Format::Json)?;
+    let response = reservation.into_response(&build_page(&view, prefix, after, limit).0, Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
 /// Returns a page of locks, and its size in bytes.
-fn page<'a>(
+fn build_page<'a>(
     view: &'a State,
     prefix: &'a str,
     after: Option<&str>,
     limit: usize,
 ) -> (LockPage<'a>, usize) {
-    let mut names = view.locks(prefix, after);
+    let mut names = view.lock_names(prefix, after);
     let (items, bytes) = take_page(
         names.by_ref().map(|name| lock_info(view, name)),
         limit,

@@ -32,7 +32,7 @@ const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(5);
 const CHUNK_LINES_MAX: usize = 10_000;
 
 /// Returns the current time in the format of log timestamps.
-fn now() -> String {
+fn now_timestamp() -> String {
     humantime::format_rfc3339_micros(SystemTime::now()).to_string()
 }
 
@@ -50,7 +50,7 @@ pub(super) struct LogReader {
     app: Arc<App>,
     _permit: OwnedSemaphorePermit,
     /// The only member to read, if any.
-    only: Option<String>,
+    member_filter: Option<String>,
     filter: Filter,
     /// Maximum number of lines in the first chunk.
     limit: usize,
@@ -98,7 +98,7 @@ impl LogReader {
     pub(super) fn new(
         app: Arc<App>,
         permit: OwnedSemaphorePermit,
-        only: Option<String>,
+        member_filter: Option<String>,
         filter: Filter,
         limit: usize,
         mode: StreamMode,
@@ -106,7 +106,7 @@ impl LogReader {
         Self {
             app,
             _permit: permit,
-            only,
+            member_filter,
             filter,
             limit,
             mode,
@@ -117,15 +117,15 @@ impl LogReader {
     }
 
     /// Returns the next chunk of lines, or `None` at the end of the stream.
-    pub(super) async fn next(&mut self) -> Option<String> {
+    pub(super) async fn next_chunk(&mut self) -> Option<String> {
         let Some(last_sent) = self.last_sent else {
-            let chunk = self.read(self.limit, self.limit).await;
+            let chunk = self.poll_members(self.limit, self.limit).await;
             self.last_sent = Some(Instant::now());
             return Some(chunk);
         };
         while self.mode == StreamMode::Follow && !self.app.is_stopping() {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let mut chunk = self.read(CHUNK_LINES_MAX, usize::MAX).await;
+            let mut chunk = self.poll_members(CHUNK_LINES_MAX, usize::MAX).await;
             if chunk.is_empty() && last_sent.elapsed() >= self.app.streams.heartbeat_interval() {
                 chunk.push('\n');
             }
@@ -137,16 +137,15 @@ impl LogReader {
         None
     }
 
-    /// Returns the new lines in time order: at most `each_max` per member, and the newest `all_max`
-    /// overall.
-    async fn read(&mut self, each_max: usize, all_max: usize) -> String {
+    /// Returns the new lines in time order: at most `member_lines_max` per member, and the newest `total_lines_max` overall.
+    async fn poll_members(&mut self, member_lines_max: usize, total_lines_max: usize) -> String {
         self.refresh_members();
-        let polled_at = now();
+        let polled_at = now_timestamp();
         let (app, filter) = (&self.app, &self.filter);
         let reads = self
             .sources
             .iter_mut()
-            .map(|source| source.read(app, filter, each_max));
+            .map(|source| source.poll_lines(app, filter, member_lines_max));
         let results = join_all(reads).await;
         let lines = results
             .iter()
@@ -159,7 +158,7 @@ impl LogReader {
         due.extend(std::mem::replace(&mut self.deferred, later));
         // Stable: lines of one member stay in their order.
         due.sort_by(|left, right| timestamp(left).cmp(timestamp(right)));
-        due.drain(..due.len().saturating_sub(all_max));
+        due.drain(..due.len().saturating_sub(total_lines_max));
         // Notices are exempt from the limit, and are newer than all other lines.
         due.extend(results.into_iter().flat_map(|result| result.notices));
         due.concat()
@@ -167,7 +166,7 @@ impl LogReader {
 
     /// Updates the sources, because the membership can change while logs are followed.
     fn refresh_members(&mut self) {
-        let names = match &self.only {
+        let names = match &self.member_filter {
             Some(name) => vec![name.clone()],
             None => self.app.member_names(),
         };
@@ -185,7 +184,7 @@ impl LogReader {
 }
 
 impl MemberLog {
-    async fn read(&mut self, app: &Arc<App>, filter: &Filter, lines_max: usize) -> PollResult {
+    async fn poll_lines(&mut self, app: &Arc<App>, filter: &Filter, lines_max: usize) -> PollResult {
         if self
             .failed_at
             .is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF)
@@ -243,7 +242,7 @@ impl MemberLog {
         };
         PollResult {
             lines,
-            notices: notices.iter().map(Notice::line).collect(),
+            notices: notices.iter().map(Notice::to_json_line).collect(),
         }
     }
 }
@@ -251,7 +250,7 @@ impl MemberLog {
 impl<'a> Notice<'a> {
     fn new(level: &'static str, node: &'a str, message: String) -> Self {
         Self {
-            timestamp: now(),
+            timestamp: now_timestamp(),
             level,
             target: "crate::logs",
             node,
@@ -261,7 +260,7 @@ impl<'a> Notice<'a> {
         }
     }
 
-    fn line(&self) -> String {
+    fn to_json_line(&self) -> String {
         // Serializing strings and numbers cannot fail.
         serde_json::to_string(self).unwrap_or_default() + "\n"
     }

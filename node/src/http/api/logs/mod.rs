@@ -23,7 +23,7 @@ use crate::http::api::logs::rpc::{Filter, Level};
 use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
-use crate::http::request::parameters::{Parameters, invalid};
+use crate::http::request::parameters::{Parameters, invalid_parameter};
 use crate::http::response::X_ACCEL_BUFFERING;
 
 /// Maximum and default number of lines per request.
@@ -64,10 +64,7 @@ pub(crate) struct LogsQuery {
 
 /// Read logs
 ///
-/// Returns the recent lines that the members keep in memory (`log.recent_lines_max`,
-/// `log.recent_bytes_max`), merged by time. Each line is a JSON object with `timestamp`, `level`,
-/// `target`, `node`, `message` and any other logged fields. A line with `unreachable` explains why
-/// the lines of `node` are missing. A line with `missed` gives the number of lines lost.
+/// Returns the recent lines that the members keep in memory (`log.recent_lines_max`, `log.recent_bytes_max`), merged by time. Each line is a JSON object with `timestamp`, `level`, `target`, `node`, `message` and any other logged fields. A line with an `unreachable` field gives the reason that a node's logs are missing. A line with a `missed` field gives the number of dropped lines.
 ///
 /// With `follow`, the stream continues until the client or the node closes it. An idle stream sends
 /// an empty line every 15 seconds.
@@ -99,23 +96,23 @@ pub(crate) async fn logs(State(app): State<Arc<App>>, uri: Uri) -> Result<Respon
         "limit",
     ];
     let query = Parameters::parse(&uri, &known)?;
-    let only = match (query.get("scope"), app.selected_member(&query)?) {
+    let member_filter = match (query.get("scope"), app.selected_member(&query)?) {
         (None | Some("cluster"), selected) => selected,
         (Some("node"), None) => Some(app.name.clone()),
         (Some("node"), Some(_)) => {
-            return Err(invalid(
+            return Err(invalid_parameter(
                 "scope and node cannot be combined. Remove one".to_owned(),
             ));
         }
         (Some(other), _) => {
-            return Err(invalid(format!(
+            return Err(invalid_parameter(format!(
                 "scope: expected cluster or node, got {other:?}"
             )));
         }
     };
     let level = match query.get("level") {
         Some(name) => Level::parse(name).ok_or_else(|| {
-            invalid(format!(
+            invalid_parameter(format!(
                 "level: expected error, warn, info, debug or trace, got {name:?}"
             ))
         })?,
@@ -140,15 +137,15 @@ pub(crate) async fn logs(State(app): State<Arc<App>>, uri: Uri) -> Result<Respon
 
     let reader = LogReader::new(
         Arc::clone(&app),
-        app.diagnostics.enter()?,
-        only,
+        app.diagnostics.try_acquire()?,
+        member_filter,
         filter,
         limit,
         mode,
     );
     let chunks = stream::unfold(reader, |mut reader| async move {
         reader
-            .next()
+            .next_chunk()
             .await
             .map(|chunk| (Ok::<_, Infallible>(chunk), reader))
     });
@@ -171,7 +168,7 @@ fn parse_since(text: &str) -> Result<String, Problem> {
         .or_else(|| humantime::parse_rfc3339_weak(text).ok())
         .filter(|time| *time >= SystemTime::UNIX_EPOCH);
     let invalid_time = || {
-        invalid(format!(
+        invalid_parameter(format!(
             "since: expected a time such as 2026-01-31T12:00:00Z or a duration such as 10m, got \
              {text:?}"
         ))

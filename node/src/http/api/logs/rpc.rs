@@ -79,7 +79,7 @@ pub(super) fn encode_request(
     after: Option<LogPosition>,
     lines_max: usize,
 ) -> Result<Bytes, String> {
-    let after = after.map(|LogPosition { process, next }| (process, next));
+    let after = after.map(|LogPosition { process_started_us: process, next_line: next }| (process, next));
     let request = LogRequest {
         filter: filter.clone(),
         after,
@@ -90,11 +90,11 @@ pub(super) fn encode_request(
         .map_err(|error| error.to_string())
 }
 
-/// Handles a request with the lines in `recent`.
+/// Handles a request using the lines in `recent_logs`.
 ///
 /// # Errors
 /// Fails if the request is malformed.
-pub(crate) fn handle_request(recent: &RecentLogs, request: &[u8]) -> Result<Bytes, String> {
+pub(crate) fn handle_request(recent_logs: &RecentLogs, request: &[u8]) -> Result<Bytes, String> {
     let LogRequest {
         filter,
         after,
@@ -104,8 +104,8 @@ pub(crate) fn handle_request(recent: &RecentLogs, request: &[u8]) -> Result<Byte
         lines,
         position,
         missed,
-    } = recent.select(&LogQuery {
-        after: after.map(|(process, next)| LogPosition { process, next }),
+    } = recent_logs.select(&LogQuery {
+        after: after.map(|(process, next)| LogPosition { process_started_us: process, next_line: next }),
         level: filter.level.into(),
         since: filter.since.as_deref(),
         request_id: filter.request_id.as_deref(),
@@ -113,7 +113,7 @@ pub(crate) fn handle_request(recent: &RecentLogs, request: &[u8]) -> Result<Byte
         bytes_max: RESPONSE_BYTES_MAX,
     });
     let header = ResponseHeader {
-        position: (position.process, position.next),
+        position: (position.process_started_us, position.next_line),
         missed,
     };
     let mut response = serde_json::to_string(&header).map_err(|error| error.to_string())?;
@@ -139,7 +139,7 @@ pub(super) fn decode_response(response: &[u8]) -> Result<LogSelection, String> {
     } = serde_json::from_str(header).map_err(|error| invalid(error.to_string()))?;
     Ok(LogSelection {
         lines: lines.to_owned(),
-        position: LogPosition { process, next },
+        position: LogPosition { process_started_us: process, next_line: next },
         missed,
     })
 }

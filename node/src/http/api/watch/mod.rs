@@ -24,7 +24,7 @@ use crate::http::app::streams::IsStream;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid};
+use crate::http::request::parameters::{Parameters, invalid_parameter};
 use crate::http::request::{RequestHead, path};
 use crate::http::response::{X_ACCEL_BUFFERING, data_headers};
 
@@ -109,8 +109,8 @@ pub(crate) async fn watch(
         parameters.get("prefix").unwrap_or_default().to_owned(),
     )?;
     let after = resume_after(&parameters, &headers)?;
-    let values = parameters.get("values").is_none() || parameters.flag("values")?;
-    let permit = caller.app.streams.acquire(caller.name())?;
+    let include_values = parameters.get("values").is_none() || parameters.flag("values")?;
+    let permit = caller.app.streams.acquire(caller.principal_name())?;
     let store = caller.store().await?;
     if after.is_none() {
         caller.linearizable_view().await?;
@@ -121,14 +121,14 @@ pub(crate) async fn watch(
     let mut headers = data_headers(store, after.last_complete_revision());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
-    let stream = EventStream::new(Arc::clone(&caller.app), watcher, after, values, permit);
+    let stream = EventStream::new(Arc::clone(&caller.app), watcher, after, include_values, permit);
     Ok((headers, Extension(IsStream), Body::new(stream)).into_response())
 }
 
 /// Returns the position after which the stream starts, if the client specified one.
 fn resume_after(parameters: &Parameters, headers: &HeaderMap) -> Result<Option<EventId>, Problem> {
     let after = parameters.get("after").map(str::parse).transpose();
-    let after = after.map_err(|reason: String| invalid(format!("after: {reason}")))?;
+    let after = after.map_err(|reason: String| invalid_parameter(format!("after: {reason}")))?;
     match headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
         Some(id) => {
             let id = id

@@ -41,7 +41,7 @@ struct PendingEvent {
     preamble: String,
     value: Option<ValueSource>,
     /// Number of value bytes written so far.
-    written: usize,
+    written_bytes: usize,
 }
 
 enum ValueSource {
@@ -64,7 +64,7 @@ enum Phase {
 pub(super) struct EventStream {
     app: Arc<App>,
     watcher: Watcher,
-    values: bool,
+    include_values: bool,
     phase: Phase,
     /// Events that have been read but not yet written.
     events: VecDeque<PendingEvent>,
@@ -77,7 +77,7 @@ impl EventStream {
         app: Arc<App>,
         watcher: Watcher,
         after: EventId,
-        values: bool,
+        include_values: bool,
         permit: StreamPermit,
     ) -> Self {
         let heartbeat = Box::pin(tokio::time::sleep(app.streams.heartbeat_interval()));
@@ -85,7 +85,7 @@ impl EventStream {
         Self {
             app,
             watcher,
-            values,
+            include_values,
             phase,
             events,
             heartbeat,
@@ -93,7 +93,7 @@ impl EventStream {
         }
     }
 
-    fn prepare(&self, Event { id, key, change }: Event) -> PendingEvent {
+    fn prepare_event(&self, Event { id, key, change }: Event) -> PendingEvent {
         let (mut preamble, mut value) = (String::new(), None);
         let deletion = DeleteEventData {
             key: (&*key).into(),
@@ -105,9 +105,9 @@ impl EventStream {
                     &mut preamble,
                     "put",
                     id,
-                    &self.put_event(&key, record, *created),
+                    &self.put_event_data(&key, record, *created),
                 );
-                value = self.values.then(|| match change.is_large() {
+                value = self.include_values.then(|| match change.is_large() {
                     true => ValueSource::History(id, key.to_string()),
                     false => ValueSource::Retained(record.clone()),
                 });
@@ -125,7 +125,7 @@ impl EventStream {
         PendingEvent {
             preamble,
             value,
-            written: 0,
+            written_bytes: 0,
         }
     }
 
@@ -135,7 +135,7 @@ impl EventStream {
         let record = match &event.value {
             None => return,
             Some(ValueSource::Retained(record)) => Some(record.clone()),
-            Some(ValueSource::History(id, key)) => self.watcher.record(*id, key),
+            Some(ValueSource::History(id, key)) => self.watcher.large_record(*id, key),
         };
         let Some(record) = record else {
             // No event can follow a partial one. The client discards the partial event, resumes,
@@ -145,17 +145,17 @@ impl EventStream {
             self.phase = Phase::Closed;
             return;
         };
-        let rest = &record.value()[event.written..];
+        let rest = &record.value()[event.written_bytes..];
         BASE64_STANDARD.encode_string(&rest[..rest.len().min(VALUE_PART_BYTES)], out);
         if rest.len() > VALUE_PART_BYTES {
-            event.written += VALUE_PART_BYTES;
+            event.written_bytes += VALUE_PART_BYTES;
             self.events.push_front(event);
         } else {
             out.push_str("\"}\n\n");
         }
     }
 
-    fn put_event<'a>(&self, key: &'a str, record: &'a Record, created: bool) -> PutEventData<'a> {
+    fn put_event_data<'a>(&self, key: &'a str, record: &'a Record, created: bool) -> PutEventData<'a> {
         let now_ms = || self.app.store.get().map_or(0, |store| store.now_ms());
         PutEventData {
             key: key.into(),
@@ -192,12 +192,12 @@ impl EventStream {
         if out.len() < CHUNK_BYTES
             && let Phase::Closing(outcome) = self.phase
         {
-            self.write_end(outcome, out);
+            self.write_final_event(outcome, out);
             self.phase = Phase::Closed;
         }
     }
 
-    fn write_end(&mut self, outcome: WatchOutcome, out: &mut String) {
+    fn write_final_event(&mut self, outcome: WatchOutcome, out: &mut String) {
         match outcome {
             WatchOutcome::Overflow => {
                 self.app.streams.record_overflow();
@@ -208,7 +208,7 @@ impl EventStream {
                         .into(),
                     resume_after: Some(self.watcher.position().to_string()),
                 };
-                let _ = write!(out, "event: overflow\ndata: {}\n\n", json(&data));
+                let _ = write!(out, "event: overflow\ndata: {}\n\n", to_json(&data));
             }
             WatchOutcome::Stopped | WatchOutcome::Stale => out.push_str(INTERRUPTED_EVENT),
             // This outcome does not end the stream.
@@ -230,11 +230,11 @@ impl EventStream {
             let outcome = self.watcher.poll_events(cx, EVENT_BATCH_MAX, &mut events);
             self.events = events
                 .into_iter()
-                .map(|event| self.prepare(event))
+                .map(|event| self.prepare_event(event))
                 .collect();
             match outcome {
                 Poll::Ready(WatchOutcome::Events) => {}
-                Poll::Ready(ended) => self.phase = Phase::Closing(ended),
+                Poll::Ready(final_outcome) => self.phase = Phase::Closing(final_outcome),
                 Poll::Pending => {
                     ready!(self.heartbeat.as_mut().poll(cx));
                     write_comment(&mut out, "heartbeat", self.watcher.position());
@@ -268,7 +268,7 @@ impl Body for EventStream {
 /// Writes the lines of an event, without the newline after its data.
 fn write_event_fields(out: &mut String, event: &str, id: EventId, data: &impl Serialize) {
     // Writing to a `String` cannot fail.
-    let _ = write!(out, "event: {event}\nid: {id}\ndata: {}", json(data));
+    let _ = write!(out, "event: {event}\nid: {id}\ndata: {}", to_json(data));
 }
 
 /// Writes a comment, which clients ignore, and an ID that they can resume after.
@@ -277,7 +277,7 @@ fn write_comment(out: &mut String, text: &str, id: EventId) {
 }
 
 /// Serializes `data` as single-line JSON.
-fn json(data: &impl Serialize) -> String {
+fn to_json(data: &impl Serialize) -> String {
     // Serializing strings and numbers cannot fail.
     serde_json::to_string(data).unwrap_or_default()
 }

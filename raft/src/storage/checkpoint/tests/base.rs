@@ -32,7 +32,7 @@ fn write_sample_bases(dir: &Path) -> State {
 fn avoids_blob_files_and_write_amplification() {
     let dir = TempDir::new().unwrap();
     let state = write_sample_bases(dir.path());
-    let files = files(dir.path());
+    let files = read_files(dir.path());
     assert!(
         files
             .keys()
@@ -61,10 +61,10 @@ fn reading_changes_no_byte() {
     }
     let dir = TempDir::new().unwrap();
     let state = write_sample_bases(dir.path());
-    let before = files(dir.path());
+    let before = read_files(dir.path());
     for _ in 0..3 {
-        assert_eq!(content(&reopen(dir.path()).unwrap().1), content(&state));
-        assert!(files(dir.path()) == before);
+        assert_eq!(dump_state(&reopen(dir.path()).unwrap().1), dump_state(&state));
+        assert!(read_files(dir.path()) == before);
     }
     let mut rng = StdRng::seed_from_u64(seed());
     for _ in 0..15 {
@@ -91,7 +91,7 @@ fn reading_changes_no_byte() {
         reader.kill().unwrap();
         reader.wait().unwrap();
         // sled may have left additional, unfinished files.
-        let after = files(dir.path());
+        let after = read_files(dir.path());
         for (path, content) in &before {
             assert!(
                 after.get(path) == Some(content),
@@ -100,8 +100,8 @@ fn reading_changes_no_byte() {
             );
         }
     }
-    assert_eq!(content(&reopen(dir.path()).unwrap().1), content(&state));
-    assert!(files(dir.path()) == before);
+    assert_eq!(dump_state(&reopen(dir.path()).unwrap().1), dump_state(&state));
+    assert!(read_files(dir.path()) == before);
 }
 
 /// sled would treat the unfinished file as finished, and report it as corrupt.
@@ -109,8 +109,8 @@ fn reading_changes_no_byte() {
 fn removes_unfinished_sled_file_on_startup() {
     let dir = TempDir::new().unwrap();
     let state = write_sample_bases(dir.path());
-    let before = files(dir.path());
-    let base = names(dir.path())
+    let before = read_files(dir.path());
+    let base = file_names(dir.path())
         .into_iter()
         .find(|name| name.starts_with("base-"))
         .unwrap();
@@ -121,6 +121,6 @@ fn removes_unfinished_sled_file_on_startup() {
         b"half",
     )
     .unwrap();
-    assert_eq!(content(&reopen(dir.path()).unwrap().1), content(&state));
-    assert!(files(dir.path()) == before);
+    assert_eq!(dump_state(&reopen(dir.path()).unwrap().1), dump_state(&state));
+    assert!(read_files(dir.path()) == before);
 }

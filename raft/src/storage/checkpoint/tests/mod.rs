@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::command::op::Op;
 use crate::state::record::Record;
-use crate::state::tests::{age, apply, content, put, sample_state, state_after};
+use crate::state::tests::{age, apply, dump_state, put, sample_state, state_after};
 use crate::storage::checkpoint::compaction::CompactionSource;
 use crate::storage::snapshot::items::{ItemKindV1, ItemWriter, StreamKind};
 use crate::storage::snapshot::transfer;
@@ -35,24 +35,24 @@ fn restart(checkpoints: Checkpoints, dir: &TempDir) -> (Checkpoints, View) {
 impl Checkpoints {
     /// Compacts every base from `view`, which must be the view of the newest journal.
     pub(crate) fn compact_all(&self, view: &State) {
-        let mut source = self.source(view);
+        let mut source = self.compaction_source(view);
         while self.compact_base(&mut source).unwrap() {}
     }
 
-    fn source(&self, view: &State) -> CompactionSource {
-        let journal = lock(&self.live).as_ref().unwrap().newest_journal();
+    fn compaction_source(&self, view: &State) -> CompactionSource {
+        let journal = lock(&self.live_files).as_ref().unwrap().newest_journal();
         CompactionSource::new(Arc::new(view.clone()), journal)
     }
 
     fn base_and_journal_counts(&self) -> (usize, usize) {
-        let live = lock(&self.live);
+        let live = lock(&self.live_files);
         let live = live.as_ref().unwrap();
         (live.manifest.bases.len(), live.journals.len())
     }
 }
 
 /// Returns the sorted names of the entries in `dir`.
-fn names(dir: &Path) -> Vec<String> {
+fn file_names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -62,12 +62,12 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 /// Returns the contents of every file under `dir`, by path.
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         match path.is_dir() {
-            true => found.extend(files(&path)),
+            true => found.extend(read_files(&path)),
             false => drop(found.insert(path.clone(), fs::read(path).unwrap())),
         }
     }
@@ -99,7 +99,7 @@ fn checkpoints_round_trip() {
     let mut state = sample_state();
     checkpoints.write_blocking(state.freeze()).unwrap();
     let (checkpoints, loaded) = restart(checkpoints, &dir);
-    assert_eq!(content(&loaded), content(&state));
+    assert_eq!(dump_state(&loaded), dump_state(&state));
 
     let ops = [
         put("large", &[1; 5000]),
@@ -116,7 +116,7 @@ fn checkpoints_round_trip() {
         checkpoints.write_blocking(state.freeze()).unwrap();
     }
     let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(content(&loaded), content(&state));
+    assert_eq!(dump_state(&loaded), dump_state(&state));
 }
 
 #[test]
@@ -127,15 +127,15 @@ fn journals_only_new_entries_of_an_age_list() {
     checkpoints.write_blocking(state.freeze()).unwrap();
     apply(&mut state, 150_001, age("n", 5));
     checkpoints.write_blocking(state.freeze()).unwrap();
-    let journals = lock(&checkpoints.live).as_ref().unwrap().journals.clone();
+    let journals = lock(&checkpoints.live_files).as_ref().unwrap().journals.clone();
     assert!(
         journals[0].bytes > 150_000 && journals[1].bytes < 500,
         "{journals:?}"
     );
-    assert_eq!(content(&restart(checkpoints, &dir).1), content(&state));
+    assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&state));
 }
 
-/// Otherwise journals would silently grow without bound.
+/// If the panic were ignored, journals would silently grow without bound.
 #[test]
 fn compaction_panic_fails_next_checkpoint() {
     let dir = TempDir::new().unwrap();
@@ -184,7 +184,7 @@ fn journals_stay_bounded_under_random_writes() {
             panic!("round {round}: {error}");
         }
         let (_, journals) = checkpoints.base_and_journal_counts();
-        let bytes: usize = files(dir.path())
+        let bytes: usize = read_files(dir.path())
             .iter()
             .filter(|(path, _)| {
                 path.file_name()
@@ -201,7 +201,7 @@ fn journals_stay_bounded_under_random_writes() {
         );
         if round % 20 == 19 {
             let (restarted, loaded) = restart(checkpoints, &dir);
-            assert_eq!(content(&loaded), content(&state), "round {round}");
+            assert_eq!(dump_state(&loaded), dump_state(&state), "round {round}");
             (checkpoints, state) = (restarted, State::from_checkpointed(&loaded));
         }
     }
@@ -236,10 +236,10 @@ fn small_journals_are_compacted() {
         "{:?}",
         checkpoints.base_and_journal_counts()
     );
-    assert_eq!(content(&restart(checkpoints, &dir).1), content(&state));
+    assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&state));
 }
 
-fn stream(state: &State) -> Vec<u8> {
+fn snapshot_bytes(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
     transfer::write(state, &mut bytes).unwrap();
     bytes
@@ -251,10 +251,10 @@ fn received_snapshot_takes_effect_only_when_installed() {
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut old = state_after([put("old", b"1")]);
     checkpoints.write_blocking(old.freeze()).unwrap();
-    let (new, before) = (large_state(), names(dir.path()));
+    let (new, before) = (large_state(), file_names(dir.path()));
 
     // A corrupt or truncated snapshot leaves no files behind.
-    let good = stream(&new);
+    let good = snapshot_bytes(&new);
     let mut flipped = good.clone();
     flipped[100] ^= 1;
     for bad in [&good[..good.len() - 1], &flipped] {
@@ -262,14 +262,14 @@ fn received_snapshot_takes_effect_only_when_installed() {
             checkpoints.receive(bad).unwrap_err().kind(),
             io::ErrorKind::InvalidData
         );
-        assert_eq!(names(dir.path()), before);
+        assert_eq!(file_names(dir.path()), before);
     }
 
     // Neither does a complete snapshot that is never installed.
     drop(checkpoints.receive(&good[..]).unwrap());
-    assert_eq!(names(dir.path()), before);
+    assert_eq!(file_names(dir.path()), before);
     let (checkpoints, loaded) = restart(checkpoints, &dir);
-    assert_eq!(content(&loaded), content(&old));
+    assert_eq!(dump_state(&loaded), dump_state(&old));
 
     // Checkpoints continue while a snapshot is received, and stay valid until it is installed.
     let snapshot = checkpoints.receive(&good[..]).unwrap();
@@ -277,12 +277,12 @@ fn received_snapshot_takes_effect_only_when_installed() {
     apply(&mut later, 2, put("later", b"2"));
     checkpoints.write_blocking(later.freeze()).unwrap();
     checkpoints.install(snapshot).unwrap();
-    assert_eq!(checkpoints.last().meta(), new.meta());
+    assert_eq!(checkpoints.last_position().meta(), new.snapshot_meta());
     let mut next = State::from_checkpointed(&new);
     apply(&mut next, 1000, put("next", b"3"));
     checkpoints.write_blocking(next.freeze()).unwrap();
     let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(content(&loaded), content(&next));
+    assert_eq!(dump_state(&loaded), dump_state(&next));
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn reports_snapshot_being_received() {
         !checkpoints.is_receiving(),
         "still set after a failed receive"
     );
-    drop(checkpoints.receive(&stream(&sample_state())[..]).unwrap());
+    drop(checkpoints.receive(&snapshot_bytes(&sample_state())[..]).unwrap());
     assert!(
         !checkpoints.is_receiving(),
         "still set after a successful receive"
@@ -315,15 +315,15 @@ fn stale_snapshot_is_ignored() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let older = state_after([put("k", b"1")]);
-    let snapshot = checkpoints.receive(&stream(&older)[..]).unwrap();
+    let snapshot = checkpoints.receive(&snapshot_bytes(&older)[..]).unwrap();
     let newer = sample_state();
-    checkpoints.replace(Arc::new(newer.clone())).unwrap();
+    checkpoints.write_full(Arc::new(newer.clone())).unwrap();
     checkpoints.install(snapshot).unwrap();
     let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(content(&loaded), content(&newer));
+    assert_eq!(dump_state(&loaded), dump_state(&newer));
 }
 
-/// Otherwise the view would keep every overwritten value until the last base is written.
+/// If written items were not released, the view would keep every overwritten value until the last base is written.
 #[test]
 fn compaction_releases_written_items() {
     let dir = TempDir::new().unwrap();
@@ -354,7 +354,7 @@ fn compaction_stops_at_already_compacted_range() {
     // Compact only the first base, so that all others lag more than it does next time.
     assert!(
         checkpoints
-            .compact_base(&mut checkpoints.source(&state))
+            .compact_base(&mut checkpoints.compaction_source(&state))
             .unwrap()
     );
     for key in 0..30 {
@@ -368,7 +368,7 @@ fn compaction_stops_at_already_compacted_range() {
     }
     checkpoints.write_blocking(state.freeze()).unwrap();
     checkpoints.compact_all(&state);
-    assert_eq!(content(&restart(checkpoints, &dir).1), content(&state));
+    assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&state));
 }
 
 /// Ranges grow and shrink, and only some of them are compacted before the next change.
@@ -396,7 +396,7 @@ fn partial_compaction_loses_no_data() {
             let index = state.revision() + 1;
             apply(&mut state, index, age("long", 1));
             checkpoints.write_blocking(state.freeze()).unwrap();
-            let mut source = checkpoints.source(&state);
+            let mut source = checkpoints.compaction_source(&state);
             let mut bases = rng.random_range(0..6);
             while bases > 0 && checkpoints.compact_base(&mut source).unwrap() {
                 bases -= 1;
@@ -409,10 +409,10 @@ fn partial_compaction_loses_no_data() {
             if rng.random_bool(0.3) {
                 let loaded;
                 (checkpoints, loaded) = restart(checkpoints, &dir);
-                assert_eq!(content(&loaded), content(&state));
+                assert_eq!(dump_state(&loaded), dump_state(&state));
             }
         }
-        assert_eq!(content(&restart(checkpoints, &dir).1), content(&state));
+        assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&state));
     }
 }
 
@@ -424,7 +424,7 @@ fn snapshot_aborts_compaction_of_old_state() {
     let mut old = large_state();
     checkpoints.write_blocking(old.freeze()).unwrap();
     let snapshot = checkpoints
-        .receive(&stream(&state_after((0..999).map(|_| put("k", b"new"))))[..])
+        .receive(&snapshot_bytes(&state_after((0..999).map(|_| put("k", b"new"))))[..])
         .unwrap();
     let new = Arc::clone(snapshot.view());
     checkpoints.install(snapshot).unwrap();
@@ -433,7 +433,7 @@ fn snapshot_aborts_compaction_of_old_state() {
             .compact_base(&mut CompactionSource::new(Arc::new(old), 1))
             .unwrap()
     );
-    assert_eq!(content(&restart(checkpoints, &dir).1), content(&new));
+    assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&new));
 }
 
 #[test]
@@ -460,7 +460,7 @@ fn detects_and_names_corrupt_files() {
         checkpoints.write_blocking(state.freeze()).unwrap();
     }
     drop(checkpoints);
-    let good = files(dir.path());
+    let good = read_files(dir.path());
     assert!(good.len() > 10, "{:?}", good.keys());
     for (path, content) in &good {
         // Only sample the other files: they are checked after all bases have been read, which is
@@ -470,14 +470,14 @@ fn detects_and_names_corrupt_files() {
         } else {
             content.len() / 12 + 1
         };
-        for at in (0..content.len()).step_by(step) {
+        for offset in (0..content.len()).step_by(step) {
             let mut flipped = content.clone();
-            flipped[at] ^= 1 << (at % 8);
-            for corrupted in [&content[..at], &flipped] {
+            flipped[offset] ^= 1 << (offset % 8);
+            for corrupted in [&content[..offset], &flipped] {
                 fs::write(path, corrupted).unwrap();
                 let error = reopen(dir.path())
                     .err()
-                    .unwrap_or_else(|| panic!("{path:?} at {at}: corruption was not detected"));
+                    .unwrap_or_else(|| panic!("{path:?} at {offset}: corruption was not detected"));
                 assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
                 assert!(
                     error.to_string().contains(path.to_str().unwrap()),
@@ -500,8 +500,8 @@ fn detects_and_names_corrupt_files() {
         fs::write(path, content).unwrap();
     }
     assert_eq!(
-        crate::state::tests::content(&reopen(dir.path()).unwrap().1),
-        crate::state::tests::content(&state)
+        crate::state::tests::dump_state(&reopen(dir.path()).unwrap().1),
+        crate::state::tests::dump_state(&state)
     );
 }
 
@@ -535,7 +535,7 @@ fn checkpoint_waits_for_disk_space() {
     );
     let (_, loaded) = restart(checkpoints, &dir);
     assert_eq!(loaded.revision(), 7);
-    assert_eq!(names(dir.path()), ["journal-00000001", "manifest"]);
+    assert_eq!(file_names(dir.path()), ["journal-00000001", "manifest"]);
 }
 
 /// Any other error is returned to the caller, which stops the node.

@@ -14,7 +14,7 @@ async fn bit_flip_is_never_mistaken_for_torn_write() {
         append(&mut log, vec![entry(index, 20)]).await.unwrap();
     }
     // Longer than a sector.
-    append(&mut log, vec![zeros(6, 700)]).await.unwrap();
+    append(&mut log, vec![zero_filled_entry(6, 700)]).await.unwrap();
     drop(log);
     let file = oldest_wal_file(dir.path());
     let mut good = std::fs::read(&file).unwrap();
@@ -50,7 +50,7 @@ async fn discards_truncated_last_frame() {
         .await
         .unwrap();
     let before = written_len(dir.path());
-    append(&mut log, vec![zeros(2, 1200)]).await.unwrap();
+    append(&mut log, vec![zero_filled_entry(2, 1200)]).await.unwrap();
     let after = written_len(dir.path());
     drop(log);
     let good = std::fs::read(oldest_wal_file(dir.path())).unwrap();
@@ -84,7 +84,7 @@ async fn missing_sectors_are_torn_write_or_corruption() {
         .await
         .unwrap();
     let start = written_len(dir.path());
-    append(&mut log, vec![zeros(2, 1000), entry(3, 900), zeros(4, 600)])
+    append(&mut log, vec![zero_filled_entry(2, 1000), entry(3, 900), zero_filled_entry(4, 600)])
         .await
         .unwrap();
     let end = written_len(dir.path());
@@ -156,7 +156,7 @@ async fn recovered_frame_is_never_treated_as_torn_later() {
     );
 }
 
-type Damage<'a> = &'a dyn Fn(&Path);
+type CorruptFn<'a> = &'a dyn Fn(&Path);
 
 /// A segment that is missing, or shorter than its known length, is detected, and no file is
 /// modified.
@@ -165,7 +165,7 @@ async fn detects_missing_files() {
     let dir = TempDir::new().unwrap();
     let options = LogOptions {
         segment_bytes: 16 << 10,
-        memory_bytes: 0,
+        cache_bytes_max: 0,
         ..LogOptions::default()
     };
     let mut log = open_log(dir.path(), &options).unwrap();
@@ -195,7 +195,7 @@ async fn detects_missing_files() {
             );
         }
         let newest = files.len() - 1;
-        let cases: [(&str, Damage<'_>, &str); 4] = [
+        let cases: [(&str, CorruptFn<'_>, &str); 4] = [
             (
                 "the newest file is empty",
                 &|dir| std::fs::write(&wal_files(dir)[newest], "").unwrap(),

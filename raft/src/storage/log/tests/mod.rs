@@ -29,7 +29,7 @@ struct Builder;
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = TempDir::new().unwrap();
-        let (log, machine) = open(dir.path());
+        let (log, machine) = open_storage(dir.path());
         Ok((dir, log, machine))
     }
 }
@@ -51,7 +51,7 @@ async fn wait_for_writer(log: &mut LogStore) {
     }
 }
 
-fn open(dir: &Path) -> (LogStore, StateMachine) {
+fn open_storage(dir: &Path) -> (LogStore, StateMachine) {
     let registry = Registry::new();
     let log = open_log(dir, &LogOptions::default()).unwrap();
     let metrics = StateMetrics::register(&registry).unwrap();
@@ -78,7 +78,7 @@ async fn openraft_suite() {
     Suite::test_all(Builder).await.unwrap();
 }
 
-fn put(index: u64, value: Vec<u8>) -> Entry {
+fn put_entry(index: u64, value: Vec<u8>) -> Entry {
     let op = Op::Put {
         key: format!("k{index}").into(),
         value: value.into(),
@@ -91,12 +91,12 @@ fn put(index: u64, value: Vec<u8>) -> Entry {
 }
 
 fn entry(index: u64, value_bytes: usize) -> Entry {
-    put(index, vec![b'x'; value_bytes])
+    put_entry(index, vec![b'x'; value_bytes])
 }
 
 /// Like [`entry`], with a value of zeros.
-fn zeros(index: u64, value_bytes: usize) -> Entry {
-    put(index, vec![0; value_bytes])
+fn zero_filled_entry(index: u64, value_bytes: usize) -> Entry {
+    put_entry(index, vec![0; value_bytes])
 }
 
 async fn append(log: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
@@ -200,7 +200,7 @@ async fn purged_files_are_removed() {
     let dir = TempDir::new().unwrap();
     let options = LogOptions {
         segment_bytes: 64 << 10,
-        memory_bytes: 0,
+        cache_bytes_max: 0,
         ..LogOptions::default()
     };
     let mut log = open_log(dir.path(), &options).unwrap();
@@ -261,7 +261,7 @@ async fn reappearing_purged_segment_is_removed_again() {
     let dir = TempDir::new().unwrap();
     let options = LogOptions {
         segment_bytes: 8 << 10,
-        memory_bytes: 0,
+        cache_bytes_max: 0,
         ..LogOptions::default()
     };
     let mut log = open_log(dir.path(), &options).unwrap();
@@ -323,7 +323,7 @@ async fn log_matches_model_under_random_operations() {
     let dir = TempDir::new().unwrap();
     let options = LogOptions {
         segment_bytes: 6 << 10,
-        memory_bytes: 3000,
+        cache_bytes_max: 3000,
         read_bytes_max: 4000,
     };
     let mut log = open_log(dir.path(), &options).unwrap();
@@ -359,12 +359,12 @@ async fn log_matches_model_under_random_operations() {
             }
             3 => {
                 // Simulate a kill. Only durable data is guaranteed to survive.
-                let killed = Vote::new(step, 9);
+                let last_vote = Vote::new(step, 9);
                 // Save twice: once the second save returns, segments purged before the first have
                 // been deleted.
-                log.save_vote(&killed).await.unwrap();
-                log.save_vote(&killed).await.unwrap();
-                vote = Some(killed);
+                log.save_vote(&last_vote).await.unwrap();
+                log.save_vote(&last_vote).await.unwrap();
+                vote = Some(last_vote);
                 let copy = copy_log(&dir);
                 let mut copied = open_log(copy.path(), &options).unwrap();
                 assert!(
@@ -376,21 +376,21 @@ async fn log_matches_model_under_random_operations() {
                 log = open_log(dir.path(), &options).unwrap();
             }
             _ => {
-                let more: Vec<Entry> = (0..1 + random(4))
+                let new_entries: Vec<Entry> = (0..1 + random(4))
                     .map(|at| {
                         let bytes = usize::try_from(random(1500)).unwrap();
                         if random(2) == 0 {
-                            zeros(next + at, bytes)
+                            zero_filled_entry(next + at, bytes)
                         } else {
                             entry(next + at, bytes)
                         }
                     })
                     .collect();
-                entries.extend(more.clone());
+                entries.extend(new_entries.clone());
                 if random(3) == 0 {
-                    append(&mut log, more).await.unwrap();
+                    append(&mut log, new_entries).await.unwrap();
                 } else {
-                    log.append(more, IOFlushed::noop()).await.unwrap();
+                    log.append(new_entries, IOFlushed::noop()).await.unwrap();
                 }
             }
         }
@@ -446,7 +446,7 @@ fn copy_log(dir: &TempDir) -> TempDir {
 }
 
 fn wal_files(dir: &Path) -> Vec<PathBuf> {
-    segment::files(&dir.join("log"))
+    segment::list_files(&dir.join("log"))
         .unwrap()
         .into_values()
         .collect()
@@ -485,8 +485,8 @@ async fn marker_is_updated_before_new_segment_is_reported_durable() {
         ..LogOptions::default()
     };
     let mut log = open_log(dir.path(), &options).unwrap();
-    let mut early = copy_log(&dir);
-    let mut files = 1;
+    let mut previous_copy = copy_log(&dir);
+    let mut segment_count = 1;
     for index in 0..40 {
         append(&mut log, vec![entry(index, 1000)]).await.unwrap();
         let newest = SegmentMarker::read(&dir.path().join("log-newest"))
@@ -495,12 +495,12 @@ async fn marker_is_updated_before_new_segment_is_reported_durable() {
             .segment;
         assert_eq!(
             Some(&newest),
-            segment::files(&dir.path().join("log"))
+            segment::list_files(&dir.path().join("log"))
                 .unwrap()
                 .keys()
                 .next_back()
         );
-        if newest > files {
+        if newest > segment_count {
             // Simulate crashes at several points before the marker is updated. A complete frame is
             // kept and an incomplete one is discarded.
             let new = segment::path(&dir.path().join("log"), newest);
@@ -509,7 +509,7 @@ async fn marker_is_updated_before_new_segment_is_reported_durable() {
             for (len, complete) in [(0, false), (20, false), (600, false), (written, true)] {
                 let copy = copy_log(&dir);
                 std::fs::copy(
-                    early.path().join("log-newest"),
+                    previous_copy.path().join("log-newest"),
                     copy.path().join("log-newest"),
                 )
                 .unwrap();
@@ -527,9 +527,9 @@ async fn marker_is_updated_before_new_segment_is_reported_durable() {
                 );
                 append(&mut log, vec![entry(found, 1000)]).await.unwrap();
             }
-            files = newest;
+            segment_count = newest;
         }
-        early = copy_log(&dir);
+        previous_copy = copy_log(&dir);
     }
-    assert!(files > 3);
+    assert!(segment_count > 3);
 }

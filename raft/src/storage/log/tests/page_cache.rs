@@ -9,7 +9,7 @@ use super::*;
 
 /// Mounts an ext4 file system in `parent` and checks that it reports dirty pages.
 fn mount(parent: &TempDir) -> Volume {
-    let volume = Volume::mount_disk(&parent.path().join("disk"), 256 << 20).unwrap();
+    let volume = Volume::mount_ext4(&parent.path().join("disk"), 256 << 20).unwrap();
     let probe = volume.path().join("probe");
     std::fs::write(&probe, [1; 5000]).unwrap();
     assert_ne!(
@@ -34,7 +34,7 @@ async fn startup_syncs_dirty_pages_left_by_killed_process() {
         .unwrap();
     drop(log);
     let files = || {
-        segment::files(&dir.path().join("log"))
+        segment::list_files(&dir.path().join("log"))
             .unwrap()
             .into_values()
     };

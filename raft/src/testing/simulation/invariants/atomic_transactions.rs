@@ -8,16 +8,16 @@ use crate::testing::simulation::invariants::Invariant;
 pub(super) struct AtomicTransactions {
     acknowledged: i64,
     /// Number of transactions that may have been applied, including the acknowledged ones.
-    possible: i64,
+    possibly_applied: i64,
 }
 
 impl Invariant for AtomicTransactions {
     fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
         match entry.op {
-            ClientOp::LinkedAddSent => self.possible += 1,
+            ClientOp::LinkedAddSent => self.possibly_applied += 1,
             ClientOp::LinkedAdd {
                 result: Err(WriteFailure::NotApplied),
-            } => self.possible -= 1,
+            } => self.possibly_applied -= 1,
             ClientOp::LinkedAdd {
                 result: Ok((sums, revision)),
             } => {
@@ -44,13 +44,13 @@ impl Invariant for AtomicTransactions {
         });
         match sums {
             [Ok(a), Ok(b), Ok(c)]
-                if a == b && b == c && (self.acknowledged..=self.possible).contains(&a) =>
+                if a == b && b == c && (self.acknowledged..=self.possibly_applied).contains(&a) =>
             {
                 Ok(())
             }
             _ => Err(format!(
                 "atomic transactions: {LINKED_COUNTERS:?} are {sums:?} after {} to {} additions",
-                self.acknowledged, self.possible
+                self.acknowledged, self.possibly_applied
             )),
         }
     }

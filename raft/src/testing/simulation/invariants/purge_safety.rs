@@ -16,8 +16,8 @@ impl Invariant for PurgeSafety {
         _: Duration,
     ) -> Result<(), String> {
         let NodeInternals {
-            purged,
-            checkpointed,
+            purged_index: purged,
+            checkpoint_index: checkpointed,
             ..
         } = internals;
         match purged <= checkpointed {

@@ -1,4 +1,4 @@
-//! A renewed session lives for its full TTL, even across leader changes.
+//! A renewed session stays alive for its full TTL, even across leader changes.
 
 use crate::testing::simulation::history::{ClientOp, HistoryEntry};
 use crate::testing::simulation::invariants::Invariant;
@@ -11,7 +11,7 @@ impl Invariant for SessionTtl {
         match &entry.op {
             ClientOp::Renewed {
                 session,
-                until,
+                earliest_expiry: until,
                 is_alive: false,
             } if entry.ended < *until => Err(format!(
                 "session TTL: {session} expired at least {:?} early",

@@ -20,13 +20,13 @@ impl Invariant for StateMachineSafety {
     ) -> Result<(), String> {
         let (hash, other) = *self
             .hashes
-            .entry(internals.applied)
+            .entry(internals.applied_index)
             .or_insert((internals.hash, node));
         match hash == internals.hash {
             true => Ok(()),
             false => Err(format!(
                 "state machine safety: {other} and {node} differ at log index {}",
-                internals.applied
+                internals.applied_index
             )),
         }
     }

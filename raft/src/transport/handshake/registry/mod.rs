@@ -22,8 +22,7 @@
 //! can reach the other. The configured address and the address in the current membership are tried
 //! as well, because an openraft replication stream keeps the member record that it started with.
 //!
-//! **A member only acts as itself.** It may only request votes for itself, and may only send
-//! entries and snapshots under its own leadership. See [`check_candidate`] and [`check_leader`].
+//! **A member cannot act on behalf of another.** It may only request votes for itself, and may only send entries and snapshots under its own leadership. See [`check_candidate`] and [`check_leader`].
 //!
 //! **One process per member.** Copying a data directory, by cloning a machine or a volume snapshot,
 //! creates two processes that vote as the same member. Each startup therefore generates a random
@@ -51,7 +50,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::command::level::LEVEL_OLDEST;
-use crate::transport::frame::{READ_TIMEOUT, invalid};
+use crate::transport::frame::{READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::client::{ConnectError, Connection, connect, request_admission};
 use crate::transport::handshake::message::{
     Channel, HandshakeRejection, HandshakeV1, IntroductionV1, ProcessV1,
@@ -65,43 +64,42 @@ use crate::types::raft::StoredMembership;
 /// Timeout for probing a member's address. Shorter than the time a caller waits for admission.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent connections from one member. A member needs only a few.
-const CONNECTIONS_MAX: usize = 64;
+const CONNECTIONS_PER_MEMBER_MAX: usize = 64;
 /// Maximum distance by which a vote's term may exceed the local term. Each election increments the
 /// term by one, so a vote beyond this is corrupt and would exhaust the term space.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 /// Tracks the process and addresses of each member, and admits or rejects peer connections.
 pub(crate) struct PeerRegistry {
-    pub(crate) own: ProcessV1,
+    pub(crate) local_process: ProcessV1,
     /// The peer and HTTP addresses that this process advertises.
     local_addresses: NodeAddresses,
     /// Peer authentication settings. If `None`, anyone who can reach the port is treated as a peer.
     security: Option<Arc<PeerSecurity>>,
     /// One plus the log index of the latest membership in this node's log, or 0 if there is none.
     /// The offset is needed because the first membership has index 0.
-    membership: AtomicU64,
+    membership_index_plus_one: AtomicU64,
     /// Throttles repeated log messages about peers.
     pub(crate) log_throttle: LogThrottle,
     /// The current process of each member. This and the following std mutexes are never held across
     /// an await.
-    known: Mutex<HashMap<u64, watch::Sender<Option<ProcessV1>>>>,
+    processes: Mutex<HashMap<u64, watch::Sender<Option<ProcessV1>>>>,
     /// The addresses that each member has advertised.
-    advertised: Mutex<HashMap<u64, NodeAddresses>>,
+    advertised_addresses: Mutex<HashMap<u64, NodeAddresses>>,
     /// Name and peer address of each member, from the latest membership in this node's log.
-    listed: Mutex<HashMap<u64, (String, String)>>,
+    listed_members: Mutex<HashMap<u64, (String, String)>>,
     /// The address of each member according to this node's configuration.
-    configured: Mutex<HashMap<u64, String>>,
+    configured_addresses: Mutex<HashMap<u64, String>>,
     /// Names of the members that reject this node as a non-member, by ID.
     rejected_by: Mutex<BTreeMap<u64, String>>,
     /// For each member whose process appears to have changed, the time at which probes of its
     /// address started timing out.
     unresponsive_since: Mutex<HashMap<u64, Instant>>,
     /// Processes that are missing log entries that their member had acknowledged to this node.
-    regressed: Mutex<HashMap<u64, ProcessV1>>,
+    regressed_processes: Mutex<HashMap<u64, ProcessV1>>,
     /// The member that detected a log regression in this process, if any.
     regression_reported_by: watch::Sender<Option<u64>>,
-    /// The last node that called this address for a cluster that this process is not in, and the
-    /// ID of the member that it expected.
+    /// The last node that connected to this address on behalf of a cluster that this process does not belong to, and the ID of the member that it expected.
     pub(crate) foreign_caller: watch::Sender<Option<(String, u64)>>,
 }
 
@@ -114,16 +112,16 @@ pub(crate) struct NodeAddresses {
 
 /// Permit held by each admitted connection from a member.
 pub(crate) struct ConnectionPermit {
-    known: watch::Receiver<Option<ProcessV1>>,
+    current_process: watch::Receiver<Option<ProcessV1>>,
     process: ProcessV1,
 }
 
 impl ConnectionPermit {
     /// Resolves when a different process takes over as this member.
-    pub(crate) async fn superseded(mut self) {
+    pub(crate) async fn wait_until_superseded(mut self) {
         // The sender is only dropped together with the store.
         drop(
-            self.known
+            self.current_process
                 .wait_for(|known| *known != Some(self.process))
                 .await,
         );
@@ -137,18 +135,18 @@ impl PeerRegistry {
         security: Option<Arc<PeerSecurity>>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            own: ProcessV1::start(),
+            local_process: ProcessV1::generate(),
             local_addresses,
             security,
-            membership: AtomicU64::new(0),
+            membership_index_plus_one: AtomicU64::new(0),
             log_throttle: LogThrottle::default(),
-            known: Mutex::default(),
-            advertised: Mutex::default(),
-            listed: Mutex::default(),
-            configured: Mutex::default(),
+            processes: Mutex::default(),
+            advertised_addresses: Mutex::default(),
+            listed_members: Mutex::default(),
+            configured_addresses: Mutex::default(),
             rejected_by: Mutex::default(),
             unresponsive_since: Mutex::default(),
-            regressed: Mutex::default(),
+            regressed_processes: Mutex::default(),
             regression_reported_by: watch::Sender::new(None),
             foreign_caller: watch::Sender::new(None),
         })
@@ -162,9 +160,9 @@ impl PeerRegistry {
     /// Returns the introduction that this process sends to peers.
     pub(crate) fn introduction(&self) -> IntroductionV1 {
         let NodeAddresses { peer, http } = self.local_addresses.clone();
-        let membership = self.membership.load(Ordering::Relaxed).saturating_sub(1);
+        let membership = self.membership_index_plus_one.load(Ordering::Relaxed).saturating_sub(1);
         IntroductionV1 {
-            process: self.own,
+            process: self.local_process,
             membership,
             peer,
             http,
@@ -179,10 +177,10 @@ impl PeerRegistry {
         handshake: &HandshakeV1,
     ) -> Result<Connection, ConnectError> {
         let mut connection = self.dial_any(address, handshake).await?;
-        let expected_name = lock(&self.listed)
+        let expected_name = lock(&self.listed_members)
             .get(&handshake.to)
             .map(|(name, _)| name.clone());
-        if let Some(name) = expected_name.filter(|name| !connection.proof.allows_name(name)) {
+        if let Some(name) = expected_name.filter(|name| !connection.peer_identity.allows_name(name)) {
             return Err(ConnectError::CertificateMismatch {
                 address: address.to_owned(),
                 name,
@@ -193,7 +191,7 @@ impl PeerRegistry {
             self.record_admission_result(handshake.to, admission.as_ref().err());
         }
         admission?;
-        if let Some(remote) = &connection.process {
+        if let Some(remote) = &connection.introduction {
             self.set_process(handshake.to, remote.process);
             self.record_advertised_addresses(handshake.to, remote);
         }
@@ -218,29 +216,29 @@ impl PeerRegistry {
         let known = std::iter::once(address).filter(|address| !address.is_empty());
         let all = known.chain(others.iter().map(String::as_str));
         let mut attempts: FuturesUnordered<_> = all
-            .map(|at| connect(at, handshake, self.security()))
+            .map(|candidate| connect(candidate, handshake, self.security()))
             .collect();
-        let mut failed = Vec::new();
+        let mut errors = Vec::new();
         while let Some(attempt) = attempts.next().await {
             match attempt {
                 Ok(connection) => return Ok(connection),
-                Err(error) => failed.push(error),
+                Err(error) => errors.push(error),
             }
         }
         // Report the error for the listed address, which is the one that operators see.
-        let listed_position = failed.iter().position(|error| error.address() == address);
-        Err(failed.swap_remove(listed_position.unwrap_or(0)))
+        let listed_position = errors.iter().position(|error| error.address() == address);
+        Err(errors.swap_remove(listed_position.unwrap_or(0)))
     }
 
     /// Returns the known addresses of member `id` other than `address`.
     fn other_addresses(&self, id: u64, address: &str) -> Vec<String> {
-        let advertised = lock(&self.advertised)
+        let advertised = lock(&self.advertised_addresses)
             .get(&id)
             .map(|addresses| addresses.peer.clone());
-        let listed = lock(&self.listed)
+        let listed = lock(&self.listed_members)
             .get(&id)
             .map(|(_, address)| address.clone());
-        let configured = lock(&self.configured).get(&id).cloned();
+        let configured = lock(&self.configured_addresses).get(&id).cloned();
         let mut others = Vec::new();
         for other in [advertised, listed, configured].into_iter().flatten() {
             if !other.is_empty() && other != address && !others.contains(&other) {
@@ -252,7 +250,7 @@ impl PeerRegistry {
 
     /// Records the address of member `id` from this node's configuration.
     pub(crate) fn record_configured_address(&self, id: u64, address: &str) {
-        lock(&self.configured).insert(id, address.to_owned());
+        lock(&self.configured_addresses).insert(id, address.to_owned());
     }
 
     /// Records the addresses that member `id` advertises.
@@ -262,24 +260,24 @@ impl PeerRegistry {
                 peer: introduction.peer.clone(),
                 http: introduction.http.clone(),
             };
-            lock(&self.advertised).insert(id, addresses);
+            lock(&self.advertised_addresses).insert(id, addresses);
         }
     }
 
     /// Returns the addresses that member `id` has advertised to this process, if any.
     pub(crate) fn advertised_addresses(&self, id: u64) -> Option<NodeAddresses> {
-        lock(&self.advertised).get(&id).cloned()
+        lock(&self.advertised_addresses).get(&id).cloned()
     }
 
     /// Records the latest membership in this node's log, which is empty if there is none.
     pub(crate) fn record_membership(&self, stored: &StoredMembership) {
-        self.membership.store(
+        self.membership_index_plus_one.store(
             stored.log_id().map_or(0, |id| id.index + 1),
             Ordering::Relaxed,
         );
         let listed =
             |(id, member): (&u64, &Member)| (*id, (member.name.clone(), member.peer.clone()));
-        *lock(&self.listed) = stored.nodes().map(listed).collect();
+        *lock(&self.listed_members) = stored.nodes().map(listed).collect();
     }
 
     fn record_admission_result(&self, id: u64, error: Option<&ConnectError>) {
@@ -289,7 +287,7 @@ impl PeerRegistry {
             Some(ConnectError::Rejected {
                 rejection: HandshakeRejection::NotMember { name },
                 ..
-            }) if self.membership.load(Ordering::Relaxed) > 0 => {
+            }) if self.membership_index_plus_one.load(Ordering::Relaxed) > 0 => {
                 lock(&self.rejected_by).insert(id, name.clone());
             }
             Some(ConnectError::Rejected {
@@ -305,11 +303,11 @@ impl PeerRegistry {
     /// Records that the current process of `member`, whose ID is `id`, is missing log entries that
     /// it had acknowledged.
     pub(crate) fn record_log_regression(&self, id: u64, member: &Member) {
-        let process = lock(&self.known)
+        let process = lock(&self.processes)
             .get(&id)
             .and_then(|process| *process.borrow());
         if let Some(process) = process {
-            lock(&self.regressed).insert(id, process);
+            lock(&self.regressed_processes).insert(id, process);
         }
         if self
             .log_throttle
@@ -352,7 +350,7 @@ impl PeerRegistry {
 
     /// Returns the current process of member `id`, or `None` if it has not introduced itself.
     pub(crate) fn process(&self, id: u64) -> Option<ProcessV1> {
-        lock(&self.known)
+        lock(&self.processes)
             .get(&id)
             .and_then(|process| *process.borrow())
     }
@@ -360,7 +358,7 @@ impl PeerRegistry {
     /// Returns whether member `id` has open connections to this node. The kernel closes the
     /// connections of a dead process.
     pub(crate) fn is_connected(&self, id: u64) -> bool {
-        lock(&self.known)
+        lock(&self.processes)
             .get(&id)
             .is_some_and(|process| process.receiver_count() > 0)
     }
@@ -372,12 +370,12 @@ impl PeerRegistry {
     }
 
     /// Returns whether member `id` might not support feature level `level`.
-    pub(crate) fn may_lack_level(&self, level: u16, id: u64) -> bool {
+    pub(crate) fn may_not_support_level(&self, level: u16, id: u64) -> bool {
         self.level_max(id).unwrap_or(LEVEL_OLDEST) < level
     }
 
-    fn with<T>(&self, id: u64, f: impl FnOnce(&watch::Sender<Option<ProcessV1>>) -> T) -> T {
-        let mut known = lock(&self.known);
+    fn with_process_watch<T>(&self, id: u64, f: impl FnOnce(&watch::Sender<Option<ProcessV1>>) -> T) -> T {
+        let mut known = lock(&self.processes);
         f(known.entry(id).or_insert_with(|| watch::Sender::new(None)))
     }
 
@@ -400,7 +398,7 @@ impl PeerRegistry {
     /// Makes `process` the current process of member `id`. Connections from any other process are
     /// closed.
     fn set_process(&self, id: u64, process: ProcessV1) {
-        self.with(id, |known| {
+        self.with_process_watch(id, |known| {
             known.send_if_modified(|known| known.replace(process) != Some(process))
         });
     }
@@ -417,12 +415,12 @@ impl PeerRegistry {
         probe: &HandshakeV1,
     ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
         let process = introduction.process;
-        if lock(&self.regressed).get(&id) == Some(&process) {
+        if lock(&self.regressed_processes).get(&id) == Some(&process) {
             return Ok(Err(HandshakeRejection::EmptyNode {
                 name: member.name.clone(),
             }));
         }
-        if self.with(id, |known| *known.borrow() != Some(process)) {
+        if self.with_process_watch(id, |known| *known.borrow() != Some(process)) {
             let probed =
                 tokio::time::timeout(PROBE_TIMEOUT, connect(&member.peer, probe, self.security()))
                     .await;
@@ -434,7 +432,7 @@ impl PeerRegistry {
             match probed {
                 Ok(Ok(remote))
                     if remote
-                        .process
+                        .introduction
                         .as_ref()
                         .is_some_and(|remote| remote.process == process) => {}
                 Ok(Ok(_)) => {
@@ -442,7 +440,7 @@ impl PeerRegistry {
                         address: member.peer.clone(),
                     }));
                 }
-                Ok(Err(_)) | Err(_) if self.with(id, |known| known.receiver_count() > 0) => {
+                Ok(Err(_)) | Err(_) if self.with_process_watch(id, |known| known.receiver_count() > 0) => {
                     return Err(io::Error::other(
                         "another process of this member may still be connected",
                     ));
@@ -477,15 +475,15 @@ impl PeerRegistry {
             self.set_process(id, process);
         }
         self.record_advertised_addresses(id, introduction);
-        let permit = self.with(id, |known| {
-            (known.receiver_count() < CONNECTIONS_MAX).then(|| ConnectionPermit {
-                known: known.subscribe(),
+        let permit = self.with_process_watch(id, |known| {
+            (known.receiver_count() < CONNECTIONS_PER_MEMBER_MAX).then(|| ConnectionPermit {
+                current_process: known.subscribe(),
                 process,
             })
         });
         permit.map(Ok).ok_or_else(|| {
             io::Error::other(format!(
-                "{member} already has the maximum of {CONNECTIONS_MAX} open connections"
+                "{member} already has the maximum of {CONNECTIONS_PER_MEMBER_MAX} open connections"
             ))
         })
     }
@@ -503,7 +501,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Builds the handshake that probes which process listens at a member's address. The probe does not
 /// request admission.
-pub(crate) fn probe(cluster_id: u128, own_id: u64, own_name: &str, id: u64) -> HandshakeV1 {
+pub(crate) fn probe_handshake(cluster_id: u128, own_id: u64, own_name: &str, id: u64) -> HandshakeV1 {
     HandshakeV1::new(Channel::Control, cluster_id, own_id, own_name, id)
 }
 
@@ -514,11 +512,11 @@ pub(crate) fn probe(cluster_id: u128, own_id: u64, own_name: &str, id: u64) -> H
 /// reached.
 pub(crate) fn check_candidate(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
     if vote.committed {
-        return Err(invalid(format!(
+        return Err(invalid_data(format!(
             "node {from} requested a vote that is already committed"
         )));
     }
-    check_own_vote(from, vote, current)
+    check_sender_vote(from, vote, current)
 }
 
 /// Validates the claim of member `from` to be the leader under `vote`. `current` is this node's
@@ -528,16 +526,16 @@ pub(crate) fn check_candidate(from: u64, vote: VoteV1, current: VoteV1) -> io::R
 /// Same as [`check_candidate`].
 pub(crate) fn check_leader(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
     if !vote.committed {
-        return Err(invalid(format!(
+        return Err(invalid_data(format!(
             "node {from} acts as leader with an uncommitted vote"
         )));
     }
-    check_own_vote(from, vote, current)
+    check_sender_vote(from, vote, current)
 }
 
-fn check_own_vote(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
+fn check_sender_vote(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
     if vote.node_id != from {
-        return Err(invalid(format!(
+        return Err(invalid_data(format!(
             "node {from} sent a vote that belongs to node {}",
             vote.node_id
         )));
@@ -551,7 +549,7 @@ fn check_own_vote(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
 /// Returns `InvalidData` for a term that no election could have reached.
 pub(crate) fn check_term(vote: VoteV1, term: u64) -> io::Result<()> {
     if vote.term > term.saturating_add(TERMS_AHEAD_MAX) {
-        return Err(invalid(format!(
+        return Err(invalid_data(format!(
             "term {} is implausibly far ahead of the current term {term}",
             vote.term
         )));

@@ -18,7 +18,7 @@ async fn spawn_member(incarnation: u64) -> (Member, tokio::task::JoinHandle<()>)
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let member = Member::new("n2", listener.local_addr().unwrap().to_string());
     let mut registry = PeerRegistry::new(NodeAddresses::default(), None);
-    Arc::get_mut(&mut registry).unwrap().own = process(incarnation);
+    Arc::get_mut(&mut registry).unwrap().local_process = process(incarnation);
     let task = tokio::spawn(async move {
         let local = LocalIdentity {
             cluster_id: 7,
@@ -45,7 +45,7 @@ async fn admit(
         http: String::new(),
     };
     registry
-        .admit(2, member, &introduction, &probe(7, 1, "n1", 2))
+        .admit(2, member, &introduction, &probe_handshake(7, 1, "n1", 2))
         .await
 }
 
@@ -71,7 +71,7 @@ async fn admits_process_at_listed_address_and_rejects_copy() {
     let permit = admit(&registry, &peer, 6).await.unwrap().unwrap();
     let (restarted, _original) = spawn_member(5).await;
     drop(admit(&registry, &restarted, 5).await.unwrap().unwrap());
-    permit.superseded().await;
+    permit.wait_until_superseded().await;
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn limits_connections_per_member() {
     let (peer, _task) = spawn_member(5).await;
     let registry = PeerRegistry::new(NodeAddresses::default(), None);
     let mut permits = Vec::new();
-    for _ in 0..CONNECTIONS_MAX {
+    for _ in 0..CONNECTIONS_PER_MEMBER_MAX {
         permits.push(admit(&registry, &peer, 5).await.unwrap().unwrap());
     }
     assert!(admit(&registry, &peer, 5).await.is_err());
@@ -121,7 +121,7 @@ async fn limits_connections_per_member() {
 async fn dials_address_from_current_membership() {
     let (peer, _task) = spawn_member(5).await;
     let registry = PeerRegistry::new(NodeAddresses::default(), None);
-    let handshake = probe(7, 1, "n1", 2);
+    let handshake = probe_handshake(7, 1, "n1", 2);
     assert!(registry.dial_any("", &handshake).await.is_err());
     let membership = Membership::new(vec![[2].into()], BTreeMap::from([(2, peer)])).unwrap();
     registry.record_membership(&StoredMembership::new(
@@ -160,7 +160,7 @@ fn tracks_feature_level_per_member() {
     ] {
         let level = LEVEL_OLDEST + level;
         assert_eq!(
-            registry.may_lack_level(level, id),
+            registry.may_not_support_level(level, id),
             expected,
             "level {level}, member {id}"
         );

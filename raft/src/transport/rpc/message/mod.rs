@@ -13,7 +13,7 @@ use crate::clock::cluster_clock::ClockV1;
 use crate::codec::CodecError;
 use crate::command::reply::Reply;
 use crate::storage::hash_check::StateDigest;
-use crate::transport::handshake::message::VERSION_OLDEST;
+use crate::transport::handshake::message::PROTOCOL_VERSION_MIN;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::join_message::{JoinRequest, JoinResponse};
 use crate::types::member_change::{ChangeOutcome, ChangeRequest};
@@ -74,7 +74,7 @@ pub(crate) enum RequestV1<'a> {
     StateHash {
         index: u64,
     },
-    /// Reports that the recipient's state hash at `index` differs from the majority's, `agreed`.
+    /// Reports that the recipient's state hash at `index` differs from `agreed`, the hash of the majority.
     StateDiffers {
         index: u64,
         agreed: DigestV1,
@@ -265,7 +265,7 @@ impl From<ProposeError> for WriteRejectionV1 {
             ProposeError::StorageFull { data_bytes_max } => Self::StorageFull { data_bytes_max },
             ProposeError::Overloaded => Self::Overloaded,
             ProposeError::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
-            ProposeError::DiskLow {
+            ProposeError::LowDiskSpace {
                 free_bytes,
                 free_min,
             } => Self::DiskLow {
@@ -296,7 +296,7 @@ impl From<WriteRejectionV1> for ProposeError {
             WriteRejectionV1::DiskLow {
                 free_bytes,
                 free_min,
-            } => Self::DiskLow {
+            } => Self::LowDiskSpace {
                 free_bytes,
                 free_min,
             },
@@ -368,7 +368,7 @@ pub(crate) enum StateHashV1 {
     Hashed(DigestV1),
     /// The hash is being computed.
     Hashing,
-    /// The node has only applied entries up to `applied`.
+    /// The node has not reached the requested index. It has applied entries up to `applied`.
     Behind {
         applied: u64,
     },
@@ -396,8 +396,7 @@ pub(crate) struct BootstrapRequestV1 {
 pub(crate) enum BootstrapResponseV1 {
     /// The responder belongs to no cluster and has the same `initial_cluster`.
     Empty,
-    /// The responder durably belongs to this cluster. The ID is 0 unless the caller already knew
-    /// it.
+    /// The responder durably belongs to this cluster. The cluster ID is reported as 0 unless the caller already knew it.
     Member { cluster_id: u128 },
     /// The responder belongs to no cluster but has a different `initial_cluster`, given here.
     ListMismatch(String),
@@ -405,11 +404,9 @@ pub(crate) enum BootstrapResponseV1 {
     Invited { cluster_id: u128 },
     /// The bootstrap node has durably recorded that the caller joined.
     Admitted { cluster_id: u128 },
-    /// The caller joined earlier and has since lost its disk. The ID may be 0, as in
-    /// [`Self::Member`].
+    /// The caller joined the cluster earlier and has since lost its data. The cluster ID may be 0, as in [`Self::Member`].
     Lost { cluster_id: u128 },
-    /// The responder's cluster was bootstrapped with a member list that differs from the caller's.
-    /// The ID may be 0, as in [`Self::Member`].
+    /// The responder's cluster was bootstrapped with a member list that differs from the caller's. The cluster ID may be 0, as in [`Self::Member`].
     FormedWith { cluster_id: u128, members: String },
     /// The responder created its cluster by a restore or recovery, and empty nodes should join it.
     Restored,
@@ -478,7 +475,7 @@ impl From<VoteResponseV1> for VoteResponse<TypeConfig> {
 
 impl RequestV1<'_> {
     /// Returns the first protocol version that supports this request.
-    pub(crate) fn version(&self) -> u16 {
+    pub(crate) fn min_protocol_version(&self) -> u16 {
         match self {
             Self::Vote(_)
             | Self::PreVote(_)
@@ -499,12 +496,12 @@ impl RequestV1<'_> {
             | Self::StateHash { .. }
             | Self::StateDiffers { .. }
             | Self::RenewSessions { .. }
-            | Self::WriteTraced { .. } => VERSION_OLDEST,
+            | Self::WriteTraced { .. } => PROTOCOL_VERSION_MIN,
         }
     }
 
     /// Encodes `request` as one frame. Entry bodies are copied only once, into the frame.
-    pub(crate) fn append_frame(
+    pub(crate) fn encode_append_frame(
         id: u64,
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> io::Result<Bytes> {
@@ -617,7 +614,7 @@ impl From<StreamAppendV1> for StreamAppendResult<TypeConfig> {
 }
 
 /// Builds openraft's leadership transfer request.
-pub(crate) fn transfer_request(
+pub(crate) fn transfer_leader_request(
     from: VoteV1,
     to: u64,
     last_log_id: Option<LogIdV1>,

@@ -35,7 +35,7 @@ const DIGEST: DigestV1 = DigestV1 {
     recomputed: 1,
     incremental: 2,
 };
-const ID: Option<LogIdV1> = Some(LogIdV1 {
+const LOG_ID: Option<LogIdV1> = Some(LogIdV1 {
     term: 3,
     index: 258,
 });
@@ -43,7 +43,7 @@ const ID: Option<LogIdV1> = Some(LogIdV1 {
 fn requests() -> Vec<RequestV1<'static>> {
     let vote = VoteRequestV1 {
         vote: VOTE,
-        last_log_id: ID,
+        last_log_id: LOG_ID,
         leadership_transfer: true,
     };
     let members = vec![(
@@ -60,14 +60,14 @@ fn requests() -> Vec<RequestV1<'static>> {
     let membership =
         Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, voter)])).unwrap();
     let membership = StoredMembershipV2 {
-        log_id: ID,
+        log_id: LOG_ID,
         membership: (&membership).into(),
     };
     let change = |change| {
         RequestV1::Change(ChangeRequest {
             change,
             accepted: None,
-            step: ChangeMode::Apply,
+            mode: ChangeMode::Apply,
         })
     };
     let member = || "a".to_owned();
@@ -99,14 +99,14 @@ fn requests() -> Vec<RequestV1<'static>> {
         }),
         RequestV1::Append(AppendV1 {
             vote: VOTE,
-            prev_log_id: ID,
+            prev_log_id: LOG_ID,
             committed: None,
             entries: vec![entry(0, b""), entry(1, b"a command")],
         }),
         RequestV1::TransferLeader {
             from: VOTE,
             to: 1,
-            last_log_id: ID,
+            last_log_id: LOG_ID,
         },
         RequestV1::ReadIndex { sender_vote: VOTE },
         RequestV1::Status,
@@ -115,7 +115,7 @@ fn requests() -> Vec<RequestV1<'static>> {
         },
         RequestV1::SnapshotBegin {
             vote: VOTE,
-            last_log_id: ID,
+            last_log_id: LOG_ID,
             membership,
         },
         RequestV1::SnapshotChunk {
@@ -214,13 +214,13 @@ fn responses() -> Vec<ResponseV1> {
         ResponseV1::Vote(VoteResponseV1 {
             vote: VOTE,
             granted: true,
-            last_log_id: ID,
+            last_log_id: LOG_ID,
         }),
         ResponseV1::Append(AppendResultV1::Success),
-        ResponseV1::Append(AppendResultV1::PartialSuccess(ID)),
+        ResponseV1::Append(AppendResultV1::PartialSuccess(LOG_ID)),
         ResponseV1::Append(AppendResultV1::Conflict),
         ResponseV1::Append(AppendResultV1::HigherVote(VOTE)),
-        ResponseV1::StreamAppend(StreamAppendV1::Matched(ID)),
+        ResponseV1::StreamAppend(StreamAppendV1::Matched(LOG_ID)),
         ResponseV1::StreamAppend(StreamAppendV1::Conflict(LogIdV1 { term: 1, index: 2 })),
         ResponseV1::StreamAppend(StreamAppendV1::HigherVote(VOTE)),
         ResponseV1::TransferLeader,
@@ -629,7 +629,7 @@ fn handshake_response_name(response: &HandshakeResponseV1) -> &'static str {
 
 /// Returns the name and encoding of every sample message.
 fn encoded_messages() -> Vec<(String, Vec<u8>)> {
-    fn line(
+    fn golden_entry(
         kind: &str,
         name: impl std::fmt::Display,
         message: &impl Serialize,
@@ -639,41 +639,41 @@ fn encoded_messages() -> Vec<(String, Vec<u8>)> {
             codec::encode("message", message).unwrap(),
         )
     }
-    let mut all = Vec::new();
-    all.extend(
+    let mut messages = Vec::new();
+    messages.extend(
         requests()
             .iter()
-            .map(|message| line("request", request_name(message), message)),
+            .map(|message| golden_entry("request", request_name(message), message)),
     );
-    all.extend(
+    messages.extend(
         responses()
             .iter()
-            .map(|message| line("response", response_name(message), message)),
+            .map(|message| golden_entry("response", response_name(message), message)),
     );
-    all.extend(
+    messages.extend(
         handshakes()
             .iter()
-            .map(|message| line("handshake", message.channel, message)),
+            .map(|message| golden_entry("handshake", message.channel, message)),
     );
-    all.extend(handshake_responses().iter().map(|message| {
-        line(
+    messages.extend(handshake_responses().iter().map(|message| {
+        golden_entry(
             "handshake-response",
             handshake_response_name(message),
             message,
         )
     }));
-    all.push(line("introduction", "of a member", &introduction()));
-    all.extend(
+    messages.push(golden_entry("introduction", "of a member", &introduction()));
+    messages.extend(
         admissions()
             .iter()
-            .map(|(name, message)| line("admission", name, message)),
+            .map(|(name, message)| golden_entry("admission", name, message)),
     );
-    all
+    messages
 }
 
 /// Decodes and re-encodes `bytes` as the message kind that `name` starts with. Returns `None` if
 /// decoding fails.
-fn recode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
+fn reencode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
     let encode = |message: &dyn erased::Encode| message.encode();
     match name.split(' ').next() {
         Some("request") => codec::decode::<RequestV1<'_>>("request", bytes)
@@ -711,13 +711,13 @@ mod erased {
 
 #[test]
 fn golden_bytes() {
-    let all = encoded_messages();
-    let names: BTreeSet<&str> = all.iter().map(|(name, _)| name.as_str()).collect();
-    assert_eq!(names.len(), all.len(), "duplicate message name");
-    golden::check(golden::PEER, "", &all);
-    for (name, bytes) in &all {
+    let messages = encoded_messages();
+    let names: BTreeSet<&str> = messages.iter().map(|(name, _)| name.as_str()).collect();
+    assert_eq!(names.len(), messages.len(), "duplicate message name");
+    golden::check(golden::PEER, "", &messages);
+    for (name, bytes) in &messages {
         assert_eq!(
-            recode(name, bytes).as_ref(),
+            reencode(name, bytes).as_ref(),
             Some(bytes),
             "{name} does not round-trip"
         );
@@ -746,9 +746,9 @@ fn append_requests_round_trip() {
         leader_commit: Some(LogId::new_term_index(1, 3)),
         entries: entries.clone(),
     };
-    let mut gap = request.clone();
-    gap.entries.remove(1);
-    let frame = RequestV1::append_frame(9, &gap).unwrap();
+    let mut request_with_gap = request.clone();
+    request_with_gap.entries.remove(1);
+    let frame = RequestV1::encode_append_frame(9, &request_with_gap).unwrap();
     let RequestV1::Append(append) = codec::decode("request", &frame[12..]).unwrap() else {
         panic!()
     };
@@ -757,7 +757,7 @@ fn append_requests_round_trip() {
         "a gap in the entries must be rejected before it reaches openraft"
     );
 
-    let frame = RequestV1::append_frame(9, &request).unwrap();
+    let frame = RequestV1::encode_append_frame(9, &request).unwrap();
     let RequestV1::Append(append) = codec::decode("request", &frame[12..]).unwrap() else {
         panic!()
     };
@@ -776,13 +776,13 @@ fn append_requests_round_trip() {
 fn decoders_never_panic_or_overallocate() {
     const ALLOCATION_BYTES_MAX: usize = (1 << 20) + (64 << 10);
     let mut rng = StdRng::seed_from_u64(seed());
-    let mut good: Vec<Vec<u8>> = encoded_messages()
+    let mut valid_messages: Vec<Vec<u8>> = encoded_messages()
         .into_iter()
         .map(|(_, bytes)| bytes)
         .collect();
     let mut stream = Vec::new();
     transfer::write(&sample_state(), &mut stream).unwrap();
-    good.push(
+    valid_messages.push(
         Command::encode(&Op::Delete { key: "k".into() })
             .unwrap()
             .bytes()
@@ -790,7 +790,7 @@ fn decoders_never_panic_or_overallocate() {
     );
     allocations::reset();
     for _ in 0..20_000 {
-        let mut bytes = good[rng.random_range(0..good.len())].clone();
+        let mut bytes = valid_messages[rng.random_range(0..valid_messages.len())].clone();
         mutate(&mut bytes, &mut rng);
         drop(codec::decode::<HandshakeV1>("handshake", &bytes));
         drop(codec::decode::<HandshakeResponseV1>(
@@ -836,13 +836,13 @@ fn decoders_never_panic_or_overallocate() {
 
 fn mutate(bytes: &mut Vec<u8>, rng: &mut StdRng) {
     for _ in 0..rng.random_range(1..4) {
-        let at = rng.random_range(0..=bytes.len());
+        let offset = rng.random_range(0..=bytes.len());
         match rng.random_range(0..6) {
-            0 => bytes.truncate(at),
-            1 => bytes.insert(at, rng.random()),
-            2 if at + 8 <= bytes.len() => bytes[at..at + 8].fill(0xff),
+            0 => bytes.truncate(offset),
+            1 => bytes.insert(offset, rng.random()),
+            2 if offset + 8 <= bytes.len() => bytes[offset..offset + 8].fill(0xff),
             3 => {
-                let tail = bytes[at..].to_vec();
+                let tail = bytes[offset..].to_vec();
                 bytes.extend(tail);
             }
             4 => {
@@ -852,7 +852,7 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut StdRng) {
                     *format = 1;
                 }
             }
-            _ if at < bytes.len() => bytes[at] ^= 1 << rng.random_range(0..8),
+            _ if offset < bytes.len() => bytes[offset] ^= 1 << rng.random_range(0..8),
             _ => {}
         }
     }

@@ -60,11 +60,11 @@ const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 /// Salt for domain separation: the same secret yields a different key in any other use.
 const KEY_SALT: &[u8] = b"hearth peers, version 1";
 /// The PKCS #8 prefix that precedes the 32 bytes of an Ed25519 key (RFC 8410, section 7).
-const ED25519_PKCS8: [u8; 16] = [
+const ED25519_PKCS8_PREFIX: [u8; 16] = [
     0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
 ];
 /// The first byte of a TLS connection. A plaintext peer frame starts with 0.
-const TLS_HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// Placeholder server name. rustls requires one for every connection, but it is never resolved or
 /// verified.
 const PLACEHOLDER_SERVER_NAME: &str = "peer.invalid";
@@ -87,7 +87,7 @@ pub enum PeerCredentials {
 
 /// Peer authentication settings. The credentials can be replaced at runtime.
 pub struct PeerSecurity {
-    tls: ArcSwap<TlsEndpoints>,
+    tls: ArcSwap<TlsContexts>,
     /// Whether plaintext peer connections are also accepted and dialed, for use during a migration
     /// to TLS.
     allow_plaintext: bool,
@@ -102,7 +102,7 @@ impl fmt::Debug for PeerSecurity {
 }
 
 /// The server and client TLS configurations of a node.
-struct TlsEndpoints {
+struct TlsContexts {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
     uses_certificates: bool,
@@ -135,9 +135,9 @@ impl PeerIdentity {
 
 /// An established peer connection, after any TLS handshake.
 pub(crate) struct PeerStream {
-    pub(crate) input: PeerReader,
-    pub(crate) output: PeerWriter,
-    pub(crate) proof: PeerIdentity,
+    pub(crate) reader: PeerReader,
+    pub(crate) writer: PeerWriter,
+    pub(crate) peer_identity: PeerIdentity,
 }
 
 /// The result of accepting a connection.
@@ -157,7 +157,7 @@ impl PeerSecurity {
     /// unusable.
     pub fn new(credentials: PeerCredentials, allow_plaintext: bool) -> Result<Arc<Self>, String> {
         Ok(Arc::new(Self {
-            tls: ArcSwap::from_pointee(TlsEndpoints::new(credentials)?),
+            tls: ArcSwap::from_pointee(TlsContexts::new(credentials)?),
             allow_plaintext,
         }))
     }
@@ -172,7 +172,7 @@ impl PeerSecurity {
     /// # Errors
     /// Same as [`PeerSecurity::new`]. On error, the previous credentials stay in use.
     pub fn replace(&self, credentials: PeerCredentials) -> Result<(), String> {
-        self.tls.store(Arc::new(TlsEndpoints::new(credentials)?));
+        self.tls.store(Arc::new(TlsContexts::new(credentials)?));
         Ok(())
     }
 
@@ -213,15 +213,15 @@ pub(crate) async fn accept(
     mut stream: TcpStream,
     security: Option<&PeerSecurity>,
 ) -> io::Result<AcceptOutcome> {
-    options::prepare(&stream, options::SEND_TIMEOUT)?;
+    options::configure_socket(&stream, options::SEND_TIMEOUT)?;
     let Some(security) = security else {
         return plaintext_stream(stream).map(AcceptOutcome::Allowed);
     };
-    let mut first = [0];
-    if stream.peek(&mut first).await? == 0 {
+    let mut first_byte = [0];
+    if stream.peek(&mut first_byte).await? == 0 {
         return Err(io::ErrorKind::ConnectionAborted.into());
     }
-    match first == [TLS_HANDSHAKE] {
+    match first_byte == [TLS_HANDSHAKE_BYTE] {
         true => security.accept(stream).await.map(AcceptOutcome::Allowed),
         false if security.allow_plaintext => plaintext_stream(stream).map(AcceptOutcome::Allowed),
         false => plaintext_stream(stream).map(AcceptOutcome::TlsRequired),
@@ -240,7 +240,7 @@ pub(crate) async fn connect(
 ) -> io::Result<PeerStream> {
     let dial = async || {
         let stream = TcpStream::connect(address).await?;
-        options::prepare(&stream, send_timeout)?;
+        options::configure_socket(&stream, send_timeout)?;
         io::Result::Ok(stream)
     };
     let Some(security) = security else {
@@ -253,11 +253,11 @@ pub(crate) async fn connect(
 }
 
 fn plaintext_stream(stream: TcpStream) -> io::Result<PeerStream> {
-    let (input, output) = stream::plain(stream)?;
+    let (input, output) = stream::split_plaintext(stream)?;
     Ok(PeerStream {
-        input,
-        output,
-        proof: PeerIdentity::Anonymous,
+        reader: input,
+        writer: output,
+        peer_identity: PeerIdentity::Anonymous,
     })
 }
 
@@ -295,16 +295,16 @@ pub(crate) fn explain_tls_error(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{cause} ({error})"))
 }
 
-impl TlsEndpoints {
+impl TlsContexts {
     fn new(credentials: PeerCredentials) -> Result<Self, String> {
-        let text = |error: Error| error.to_string();
+        let to_message = |error: Error| error.to_string();
         match credentials {
             PeerCredentials::Secrets(secrets) => {
                 let keys: Vec<_> = secrets
                     .iter()
                     .map(|secret| derive_key(secret))
                     .collect::<Result<_, _>>()?;
-                Self::from_secret_keys(&keys).map_err(text)
+                Self::from_secret_keys(&keys).map_err(to_message)
             }
             PeerCredentials::Certificate { chain, key, roots } => {
                 let mut store = RootCertStore::empty();
@@ -324,13 +324,13 @@ impl TlsEndpoints {
             .cloned()
             .ok_or_else(|| Error::General("no secret is configured".to_owned()))?;
         let provider = provider();
-        let known = keys
+        let accepted_keys = keys
             .iter()
             .flat_map(|key| &key.cert)
             .map(|key| key.to_vec())
             .collect();
         let verifier = Arc::new(SharedSecretVerifier {
-            known,
+            accepted_keys,
             algorithms: provider.signature_verification_algorithms,
         });
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -405,14 +405,14 @@ impl TlsEndpoints {
         let certificate = certificates
             .and_then(<[_]>::first)
             .filter(|_| self.uses_certificates);
-        let proof = certificate.map_or(PeerIdentity::Anonymous, |presented| {
+        let peer_identity = certificate.map_or(PeerIdentity::Anonymous, |presented| {
             PeerIdentity::Certificate(presented.clone().into_owned())
         });
-        let (input, output) = stream::encrypted(stream)?;
+        let (input, output) = stream::split_tls(stream)?;
         Ok(PeerStream {
-            input,
-            output,
-            proof,
+            reader: input,
+            writer: output,
+            peer_identity,
         })
     }
 }
@@ -435,9 +435,9 @@ fn derive_key(secret: &str) -> Result<Arc<CertifiedKey>, String> {
             "the secret has {chars} characters, but at least {SECRET_CHARS_MIN} are required"
         ));
     }
-    let mut pkcs8 = [0; ED25519_PKCS8.len() + 32];
-    let (prefix, seed) = pkcs8.split_at_mut(ED25519_PKCS8.len());
-    prefix.copy_from_slice(&ED25519_PKCS8);
+    let mut pkcs8 = [0; ED25519_PKCS8_PREFIX.len() + 32];
+    let (prefix, seed) = pkcs8.split_at_mut(ED25519_PKCS8_PREFIX.len());
+    prefix.copy_from_slice(&ED25519_PKCS8_PREFIX);
     ring::pbkdf2::derive(
         ring::pbkdf2::PBKDF2_HMAC_SHA256,
         PBKDF2_ITERATIONS,
@@ -461,13 +461,13 @@ fn derive_key(secret: &str) -> Result<Arc<CertifiedKey>, String> {
 #[derive(Debug)]
 struct SharedSecretVerifier {
     /// The accepted public keys.
-    known: Vec<Vec<u8>>,
+    accepted_keys: Vec<Vec<u8>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl SharedSecretVerifier {
-    fn check(&self, presented: &[u8]) -> Result<(), Error> {
-        match self.known.iter().any(|known| known == presented) {
+    fn check_key(&self, presented: &[u8]) -> Result<(), Error> {
+        match self.accepted_keys.iter().any(|known| known == presented) {
             true => Ok(()),
             false => Err(CertificateError::UnknownIssuer.into()),
         }
@@ -485,7 +485,7 @@ impl SharedSecretVerifier {
 }
 
 /// Rejects TLS 1.2, because raw public keys are only used with TLS 1.3.
-fn no_tls12<T>() -> Result<T, Error> {
+fn reject_tls12<T>() -> Result<T, Error> {
     Err(Error::General(
         "TLS 1.2 is not supported between peers".to_owned(),
     ))
@@ -500,7 +500,7 @@ impl ServerCertVerifier for SharedSecretVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check(end_entity)
+        self.check_key(end_entity)
             .map(|()| ServerCertVerified::assertion())
     }
 
@@ -510,7 +510,7 @@ impl ServerCertVerifier for SharedSecretVerifier {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        no_tls12()
+        reject_tls12()
     }
 
     fn verify_tls13_signature(
@@ -542,7 +542,7 @@ impl ClientCertVerifier for SharedSecretVerifier {
         _: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check(end_entity)
+        self.check_key(end_entity)
             .map(|()| ClientCertVerified::assertion())
     }
 
@@ -552,7 +552,7 @@ impl ClientCertVerifier for SharedSecretVerifier {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        no_tls12()
+        reject_tls12()
     }
 
     fn verify_tls13_signature(

@@ -53,17 +53,17 @@ async fn exchange(
             return Err(io::Error::other("TLS is required"));
         };
         let mut message = [0; 4];
-        secured.input.read_exact(&mut message).await?;
-        secured.output.write_all(&message).await?;
-        io::Result::Ok(secured.proof)
+        secured.reader.read_exact(&mut message).await?;
+        secured.writer.write_all(&message).await?;
+        io::Result::Ok(secured.peer_identity)
     });
     let client = async {
         let mut secured = connect(&address, caller.as_deref(), SEND_TIMEOUT).await?;
-        secured.output.write_all(b"ping").await?;
+        secured.writer.write_all(b"ping").await?;
         let mut message = [0; 4];
-        secured.input.read_exact(&mut message).await?;
+        secured.reader.read_exact(&mut message).await?;
         assert_eq!(&message, b"ping");
-        io::Result::Ok(secured.proof)
+        io::Result::Ok(secured.peer_identity)
     };
     let client_result = client
         .await
@@ -145,7 +145,7 @@ async fn allows_plaintext_only_during_migration() {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut first = [0];
             stream.read_exact(&mut first).await.unwrap();
-            if first != [TLS_HANDSHAKE] {
+            if first != [TLS_HANDSHAKE_BYTE] {
                 return first[0];
             }
         }
@@ -154,7 +154,7 @@ async fn allows_plaintext_only_during_migration() {
     connect(&address, secrets(&[OLD], true).as_deref(), SEND_TIMEOUT)
         .await
         .unwrap()
-        .output
+        .writer
         .write_all(b"w")
         .await
         .unwrap();

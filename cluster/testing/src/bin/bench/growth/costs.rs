@@ -30,7 +30,7 @@ const CHANGED_BATCHES: u32 = 31;
 /// Number of watch events measured, one at a time.
 const EVENTS: u32 = 100;
 /// Number of ages appended per request.
-const AGES: u32 = 1000;
+const AGES_PER_REQUEST: u32 = 1000;
 /// Interval between checkpoints.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time for the nodes to finish background work after a bulk load.
@@ -42,7 +42,7 @@ const IDLE_WINDOW: Duration = Duration::from_millis(500);
 
 /// The size of a cluster and of its data set.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
+pub struct ClusterSize {
     pub nodes: usize,
     pub keys: u32,
     pub value_bytes: usize,
@@ -51,7 +51,7 @@ pub struct Size {
 /// A cluster populated with keys.
 pub struct PopulatedCluster {
     cluster: Cluster,
-    size: Size,
+    size: ClusterSize,
     /// Number of distinct key numbers. Each identifies one key or one batch of keys.
     key_numbers: u32,
     window: Duration,
@@ -59,7 +59,7 @@ pub struct PopulatedCluster {
 
 impl PopulatedCluster {
     /// Starts a cluster and writes its keys.
-    pub async fn start(servers: &ServerArguments, size: Size, window: Duration) -> Result<Self> {
+    pub async fn start(servers: &ServerArguments, size: ClusterSize, window: Duration) -> Result<Self> {
         let interval = format!(
             "--storage-checkpoint-interval={}s",
             CHECKPOINT_INTERVAL.as_secs()
@@ -78,17 +78,17 @@ impl PopulatedCluster {
             window,
         };
         let writers = if is_batched {
-            populated.batches().await?
+            populated.connect_batch_writers().await?
         } else {
-            populated.open(&populated.put()).await?
+            populated.connect_requesters(&populated.put_request()).await?
         };
         requests::send_each(writers, 0..key_numbers).await?;
-        populated.settle().await?;
+        populated.wait_idle().await?;
         Ok(populated)
     }
 
     /// Returns the HTTP address of one of the nodes.
-    pub fn node(&self) -> SocketAddr {
+    pub fn node_address(&self) -> SocketAddr {
         self.cluster.node(0).http
     }
 
@@ -99,7 +99,7 @@ impl PopulatedCluster {
         Ok(vec![
             (
                 "put µs".to_owned(),
-                self.cpu_per_request(&self.put()).await?,
+                self.cpu_per_request(&self.put_request()).await?,
             ),
             (
                 "get µs".to_owned(),
@@ -117,12 +117,12 @@ impl PopulatedCluster {
     /// usage.
     pub async fn maintenance_costs(&mut self) -> Result<Costs> {
         let keys = f64::from(self.size.keys);
-        let mut watcher = Watchers::open(self.node(), 1).await?;
+        let mut watcher = Watchers::open(self.node_address(), 1).await?;
         let mut events = Vec::new();
         for event in 0..EVENTS {
             events.push(
                 watcher
-                    .measure_fanout(self.node(), event, self.size.value_bytes)
+                    .measure_fanout(self.node_address(), event, self.size.value_bytes)
                     .await?,
             );
         }
@@ -130,8 +130,8 @@ impl PopulatedCluster {
         events.sort_unstable();
         let event = events[events.len() / 2];
 
-        let checkpoint = self.checkpoint().await?;
-        let backup = self.backup().await? / keys;
+        let checkpoint = self.measure_checkpoint().await?;
+        let backup = self.measure_backup().await? / keys;
         let resident_bytes = self.cluster.node(0).process()?.resident_bytes()?;
         let restarted = (self.cluster.leader().await? + 1) % self.size.nodes;
         self.cluster.kill(restarted)?;
@@ -148,7 +148,7 @@ impl PopulatedCluster {
     }
 
     /// Measures the checkpoint time per changed key.
-    async fn checkpoint(&self) -> Result<f64> {
+    async fn measure_checkpoint(&self) -> Result<f64> {
         let clients: Vec<_> = self
             .cluster
             .nodes()
@@ -156,11 +156,11 @@ impl PopulatedCluster {
             .map(|node| node.client.clone())
             .collect();
         let checkpoints = CheckpointMonitor::start(&clients);
-        checkpoints.wait_written(SETTLE_TIMEOUT).await?;
+        checkpoints.wait_checkpointed(SETTLE_TIMEOUT).await?;
         let before = checkpoints.completed().len();
         let batches = self.key_numbers.min(CHANGED_BATCHES);
-        requests::send_each(self.batches().await?, 0..batches).await?;
-        checkpoints.wait_written(SETTLE_TIMEOUT).await?;
+        requests::send_each(self.connect_batch_writers().await?, 0..batches).await?;
+        checkpoints.wait_checkpointed(SETTLE_TIMEOUT).await?;
         // Give the monitor time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
         let completed = checkpoints.completed();
@@ -173,11 +173,11 @@ impl PopulatedCluster {
 
     /// Measures the time to download a backup. A follower that is far behind receives the same
     /// stream.
-    async fn backup(&self) -> Result<f64> {
-        let client = Client::new(vec![self.node().into()], Options::default())?;
+    async fn measure_backup(&self) -> Result<f64> {
+        let client = Client::new(vec![self.node_address().into()], Options::default())?;
         let started = Instant::now();
         let (mut download, mut bytes) = (client.backup(Consistency::Linearizable).await?, 0);
-        while let Some(chunk) = download.next().await.map_err(Error::msg)? {
+        while let Some(chunk) = download.next_chunk().await.map_err(Error::msg)? {
             bytes += chunk.len();
         }
         let bytes_min = self.size.keys as usize * self.size.value_bytes;
@@ -188,7 +188,7 @@ impl PopulatedCluster {
         Ok(micros(started.elapsed()))
     }
 
-    fn put(&self) -> Request {
+    fn put_request(&self) -> Request {
         Request::new(
             http1::put(
                 &format!("/v1/kv/{KEY_PLACEHOLDER}/0"),
@@ -198,9 +198,9 @@ impl PopulatedCluster {
         )
     }
 
-    async fn batches(&self) -> Result<Vec<PreparedRequester>> {
+    async fn connect_batch_writers(&self) -> Result<Vec<PreparedRequester>> {
         requests::connect(
-            &setup::addresses(&self.cluster),
+            &setup::client_addresses(&self.cluster),
             CONNECTIONS,
             Operation::Batch,
             self.size.value_bytes,
@@ -209,28 +209,28 @@ impl PopulatedCluster {
     }
 
     /// Opens connections that send `request`.
-    async fn open(&self, request: &Request) -> Result<Vec<PreparedRequester>> {
-        requests::connect_with(&setup::addresses(&self.cluster), CONNECTIONS, request).await
+    async fn connect_requesters(&self, request: &Request) -> Result<Vec<PreparedRequester>> {
+        requests::connect_with(&setup::client_addresses(&self.cluster), CONNECTIONS, request).await
     }
 
     /// Measures the CPU time per request, summed over all nodes, in microseconds.
     async fn cpu_per_request(&self, request: &Request) -> Result<f64> {
-        self.settle().await?;
-        let mut load = Load::start(self.open(request).await?, self.key_numbers);
+        self.wait_idle().await?;
+        let mut load = Load::start(self.connect_requesters(request).await?, self.key_numbers);
         let before = setup::cpu_time(&self.cluster)?;
         tokio::time::sleep(self.window).await;
         load.stop().await?;
-        let window = load.take().ensure_no_errors()?;
+        let window = load.take_window().ensure_no_errors()?;
         ensure!(
             window.results.successes() > 0,
             "no request completed in {:?}",
             self.window
         );
-        Ok(window.per_success_us(setup::cpu_time(&self.cluster)? - before))
+        Ok(window.cpu_per_success_us(setup::cpu_time(&self.cluster)? - before))
     }
 
     /// Waits until the nodes have finished the background work caused by earlier writes.
-    async fn settle(&self) -> Result<()> {
+    async fn wait_idle(&self) -> Result<()> {
         wait::until(SETTLE_TIMEOUT, "the nodes are idle", async || {
             let cpu_time = || setup::cpu_time(&self.cluster).map_err(|error| format!("{error:#}"));
             let (started, before) = (Instant::now(), cpu_time()?);
@@ -248,22 +248,22 @@ impl PopulatedCluster {
 
 /// Measures the cost of appending to an age list that already has `ages` entries. If `ages` is 0,
 /// each append goes to a different name.
-pub async fn age_appends(populated: &PopulatedCluster, ages: u32) -> Result<Costs> {
+pub async fn age_append_costs(populated: &PopulatedCluster, ages: u32) -> Result<Costs> {
     let name = if ages == 0 { KEY_PLACEHOLDER } else { "long" };
     if ages > 0 {
-        let appends: Vec<_> = (0..AGES).map(|_| batch::Operation::age(name, 40)).collect();
-        let request = requests::with_body(
+        let appends: Vec<_> = (0..AGES_PER_REQUEST).map(|_| batch::Operation::append_age(name, 40)).collect();
+        let request = requests::encode_with_body(
             "POST /v1/batch",
             "application/cbor",
             &batch::to_cbor(&appends)?,
         );
         let writers = populated
-            .open(&Request::new(request, None).with_forbidden_text(Some("dcode")))
+            .connect_requesters(&Request::new(request, None).with_forbidden_text(Some("dcode")))
             .await?;
-        requests::send_each(writers, 0..ages / AGES).await?;
+        requests::send_each(writers, 0..ages / AGES_PER_REQUEST).await?;
     }
     let body = format!(r#"{{"name": "{name}", "age": 40}}"#);
-    let append = requests::with_body("PUT /age", "application/json", body.as_bytes());
+    let append = requests::encode_with_body("PUT /age", "application/json", body.as_bytes());
     Ok(vec![(
         "append µs".to_owned(),
         populated

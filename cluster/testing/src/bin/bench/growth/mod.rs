@@ -21,7 +21,7 @@ use comfy_table::Table;
 use hearth_testing::streams;
 use serde_json::{Value, json};
 
-use self::costs::{PopulatedCluster, Size, age_appends};
+use self::costs::{PopulatedCluster, ClusterSize, age_append_costs};
 use crate::output;
 use crate::setup::{self, ServerArguments};
 
@@ -30,7 +30,7 @@ const VALUE_BYTES: usize = 64;
 /// Number of keys while another dimension is scaled.
 const KEYS: u32 = 10_000;
 /// Maximum total size of all values while the value size is scaled, in bytes.
-const VALUES_BYTES_MAX: usize = 64 << 20;
+const TOTAL_VALUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum cost of a put or a get at the largest key count, as a multiple of the cost at [`KEYS`].
 const RATIO_MAX: f64 = 1.5;
 
@@ -86,7 +86,7 @@ enum Dimension {
 
 impl Dimension {
     /// Returns the heading of this dimension's column, which also identifies it in JSON.
-    fn unit(self) -> &'static str {
+    fn heading(self) -> &'static str {
         match self {
             Self::Keys => "keys, one node",
             Self::Replicated => "keys, three nodes",
@@ -120,7 +120,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         results
             .iter()
             .for_each(|series| println!("\n{}", table(series)));
-        return draw(&arguments, &results);
+        return write_plot(&arguments, &results);
     }
     let machine = setup::print_machine()?;
     let mut results = Vec::new();
@@ -140,12 +140,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let all = json!({ "machine": machine.to_string(), "series": series });
         write(path, &format!("{all:#}\n"))?;
     }
-    draw(&arguments, &results)
+    write_plot(&arguments, &results)
 }
 
-fn draw(arguments: &Arguments, results: &[Series]) -> Result<()> {
+fn write_plot(arguments: &Arguments, results: &[Series]) -> Result<()> {
     match &arguments.svg {
-        Some(path) => write(path, &plot::svg(results).context("draw the plot")?),
+        Some(path) => write(path, &plot::render_svg(results).context("draw the plot")?),
         None => Ok(()),
     }
 }
@@ -163,7 +163,7 @@ async fn measure_dimension(
     let powers_of_ten = |from: u32, to: u32| {
         std::iter::successors(Some(from), |n| n.checked_mul(10)).take_while(move |n| *n <= to)
     };
-    let default_size = Size {
+    let default_size = ClusterSize {
         nodes: 1,
         keys: KEYS,
         value_bytes: VALUE_BYTES,
@@ -178,7 +178,7 @@ async fn measure_dimension(
             for keys in powers_of_ten(1000, keys_max) {
                 let mut populated = PopulatedCluster::start(
                     servers,
-                    Size {
+                    ClusterSize {
                         nodes,
                         keys,
                         ..default_size
@@ -193,10 +193,10 @@ async fn measure_dimension(
         }
         Dimension::Values => {
             for value_bytes in [16, 256, 4 << 10, 64 << 10, 1 << 20] {
-                let keys = KEYS.min(u32::try_from(VALUES_BYTES_MAX / value_bytes)?);
+                let keys = KEYS.min(u32::try_from(TOTAL_VALUE_BYTES_MAX / value_bytes)?);
                 let populated = PopulatedCluster::start(
                     servers,
-                    Size {
+                    ClusterSize {
                         keys,
                         value_bytes,
                         ..default_size
@@ -214,7 +214,7 @@ async fn measure_dimension(
             for nodes in [1, 3, 5, 7] {
                 let populated = PopulatedCluster::start(
                     servers,
-                    Size {
+                    ClusterSize {
                         nodes,
                         ..default_size
                     },
@@ -227,7 +227,7 @@ async fn measure_dimension(
         Dimension::Watchers => {
             for watchers in [0, 100, 1000, 10_000] {
                 let populated = PopulatedCluster::start(servers, default_size, window).await?;
-                let streams = streams::open_idle(populated.node(), watchers).await?;
+                let streams = streams::open_idle_watches(populated.node_address(), watchers).await?;
                 steps.push((u32::try_from(watchers)?, populated.request_costs().await?));
                 drop(streams);
             }
@@ -235,7 +235,7 @@ async fn measure_dimension(
         Dimension::Ages => {
             let populated = PopulatedCluster::start(servers, default_size, window).await?;
             for ages in [0, 1_000_000] {
-                steps.push((ages, age_appends(&populated, ages).await?));
+                steps.push((ages, age_append_costs(&populated, ages).await?));
             }
         }
     }
@@ -249,7 +249,7 @@ fn table(series: &Series) -> Table {
         .into_iter()
         .flat_map(|(_, costs)| costs)
         .map(|(name, _)| name.as_str());
-    let mut table = output::table(0, std::iter::once(series.dimension.unit()).chain(names));
+    let mut table = output::table(0, std::iter::once(series.dimension.heading()).chain(names));
     for (step, costs) in &series.steps {
         let costs = costs
             .iter()
@@ -277,7 +277,7 @@ fn scaling_summary(series: &Series) -> Option<String> {
 
 impl Series {
     fn to_json(&self) -> Value {
-        json!({ "growing": self.dimension.unit(), "steps": self.steps })
+        json!({ "growing": self.dimension.heading(), "steps": self.steps })
     }
 }
 
@@ -287,7 +287,7 @@ fn from_json(text: &str) -> Result<Vec<Series>> {
         .as_array()
         .context("the field `series` is missing")?;
     let read = series.iter().map(|series| {
-        let is_match = |dimension: &&Dimension| series["growing"] == dimension.unit();
+        let is_match = |dimension: &&Dimension| series["growing"] == dimension.heading();
         let dimension = *Dimension::value_variants()
             .iter()
             .find(is_match)

@@ -22,7 +22,7 @@ const COLOURS: [RGBColor; 7] = [
 ];
 
 /// Renders the key-count series as vertically stacked charts. The image is empty if there are none.
-pub fn svg(results: &[Series]) -> anyhow::Result<String> {
+pub fn render_svg(results: &[Series]) -> anyhow::Result<String> {
     let is_key_series =
         |series: &&Series| matches!(series.dimension, Dimension::Keys | Dimension::Replicated);
     let series: Vec<&Series> = results.iter().filter(is_key_series).collect();
@@ -38,14 +38,14 @@ fn draw(series: &[&Series]) -> Result<String, Box<dyn Error>> {
         .iter()
         .zip(root.split_evenly((series.len().max(1), 1)))
     {
-        chart(series, &area)?;
+        draw_chart(series, &area)?;
     }
     root.present()?;
     drop(root);
     Ok(svg)
 }
 
-fn chart(series: &Series, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(), Box<dyn Error>> {
+fn draw_chart(series: &Series, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(), Box<dyn Error>> {
     let in_micros = |name: &str| name.contains("µs");
     let all = series
         .steps
@@ -62,7 +62,7 @@ fn chart(series: &Series, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(
     let keys = f64::from(*first)..f64::from(*last) * 1.01;
     let mut chart = ChartBuilder::on(area)
         .caption(
-            format!("Microseconds, by {}", series.dimension.unit()),
+            format!("Microseconds, by {}", series.dimension.heading()),
             ("sans-serif", 18),
         )
         .margin(10)

@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 /// Maximum number of operations in a batch.
-pub const BATCH_OPERATIONS: usize = 1000;
+pub const BATCH_OPERATIONS_MAX: usize = 1000;
 /// Appears in a batch response only if an operation failed.
-pub const FAILED_OPERATION: &str = r#""code":"#;
+pub const FAILED_OPERATION_MARKER: &str = r#""code":"#;
 /// Maximum wait for a response, including retries.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause before a request is repeated.
-pub const PAUSE: Duration = Duration::from_millis(10);
+pub const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A request with a prebuilt body.
 #[derive(Clone)]
@@ -74,7 +74,7 @@ impl Request {
 }
 
 /// Comma-separated puts to `data/NUMBER`. `fields` is appended to each JSON object.
-pub fn puts(numbers: impl Iterator<Item = usize>, value_bytes: usize, fields: &str) -> String {
+pub fn put_operations(numbers: impl Iterator<Item = usize>, value_bytes: usize, fields: &str) -> String {
     let value = "v".repeat(value_bytes);
     let put = |number| format!(r#"{{"op":"put","key":"data/{number}","text":"{value}"{fields}}}"#);
     numbers.map(put).collect::<Vec<_>>().join(",")
@@ -82,13 +82,13 @@ pub fn puts(numbers: impl Iterator<Item = usize>, value_bytes: usize, fields: &s
 
 /// A connection pool and a token.
 #[derive(Clone)]
-pub struct Api {
+pub struct ApiClient {
     client: Client,
     /// Value of the `Authorization` header.
     pub authorization: String,
 }
 
-impl Api {
+impl ApiClient {
     pub fn new(client: Client, token: &str) -> Self {
         Self {
             client,
@@ -102,7 +102,7 @@ impl Api {
             "v1/tokens",
             json!({ "name": name, "role": role }).to_string(),
         );
-        let created = self.json(&request).await?;
+        let created = self.send_for_json(&request).await?;
         Ok(Self::new(
             self.client.clone(),
             created["token"]
@@ -117,7 +117,7 @@ impl Api {
         Request { method, path, body }: &Request,
     ) -> Result<Response<Incoming>> {
         self.client
-            .open(
+            .send_streaming(
                 method.clone(),
                 path,
                 &[("authorization", &self.authorization)],
@@ -138,7 +138,7 @@ impl Api {
                 .await?;
             let (status, text) = (reply.status, reply.text());
             if statuses.contains(&status)
-                && !(request.is_batch() && text.contains(FAILED_OPERATION))
+                && !(request.is_batch() && text.contains(FAILED_OPERATION_MARKER))
             {
                 return Ok(reply);
             }
@@ -147,19 +147,19 @@ impl Api {
                 retryable && start.elapsed() < TIMEOUT,
                 "{method} {path} failed: {status} {text:.300}"
             );
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Sends a request that must succeed, and parses the response.
-    pub async fn json(&self, request: &Request) -> Result<Value> {
+    pub async fn send_for_json(&self, request: &Request) -> Result<Value> {
         self.send(request, &[200, 201]).await?.json()
     }
 
     /// Creates a session and returns its ID.
     pub async fn create_session(&self, query: &str) -> Result<u64> {
         let created = self
-            .json(&Request::post(format!("v1/sessions?{query}"), ""))
+            .send_for_json(&Request::post(format!("v1/sessions?{query}"), ""))
             .await?;
         created["session"]
             .as_u64()
@@ -190,16 +190,16 @@ impl Api {
     }
 
     /// Writes `count` keys in batches over one connection. `fields` is called for each batch; see
-    /// [`puts`].
-    pub async fn fill(
+    /// [`put_operations`].
+    pub async fn put_keys(
         &self,
         count: usize,
         value_bytes: usize,
         fields: impl Fn() -> String,
     ) -> Result<()> {
-        let step = BATCH_OPERATIONS.min((2 << 20) / value_bytes);
+        let step = BATCH_OPERATIONS_MAX.min((2 << 20) / value_bytes);
         for first in (0..count).step_by(step) {
-            let batch = Request::batch(&puts((first..count).take(step), value_bytes, &fields()));
+            let batch = Request::batch(&put_operations((first..count).take(step), value_bytes, &fields()));
             self.send(&batch, &[200]).await?;
         }
         Ok(())

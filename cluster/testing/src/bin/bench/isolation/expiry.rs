@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use hearth_testing::http::Reply;
 
-use super::api::{Api, PAUSE, Request};
-use super::scenarios::SMALL_BYTES;
+use super::api::{ApiClient, RETRY_DELAY, Request};
+use super::scenarios::SMALL_VALUE_BYTES;
 
 /// Time between the deadline of the bulk items and that of the probes.
 const PROBE_DELAY: Duration = Duration::from_millis(300);
@@ -31,17 +31,17 @@ pub enum ItemKind {
     Keys,
 }
 
-/// Creates `count` items that all expire after `lead`, and prints one table row.
-pub async fn measure(api: &Api, kind: ItemKind, count: usize, lead: Duration) -> Result<()> {
-    let due = Instant::now() + lead;
-    let list = match kind {
+/// Creates `count` items that all expire after `lead_time`, and prints one table row.
+pub async fn measure(api: &ApiClient, kind: ItemKind, count: usize, lead_time: Duration) -> Result<()> {
+    let due = Instant::now() + lead_time;
+    let list_path = match kind {
         ItemKind::Sessions => {
             let create = |_| Request::post(format!("v1/sessions?ttl={}", ttl_until(due)), "");
             api.send_all(64, &[201], (0..count).map(create)).await?;
             "v1/sessions?limit=1"
         }
         ItemKind::Keys => {
-            api.fill(count, SMALL_BYTES, || {
+            api.put_keys(count, SMALL_VALUE_BYTES, || {
                 format!(r#","ttl":"{}""#, ttl_until(due))
             })
             .await?;
@@ -52,15 +52,15 @@ pub async fn measure(api: &Api, kind: ItemKind, count: usize, lead: Duration) ->
     let session = api
         .create_session(&format!("ttl={}", ttl_until(probe_due)))
         .await?;
-    api.json(&Request::put(
+    api.send_for_json(&Request::put(
         format!("v1/kv/probe?ttl={}", ttl_until(probe_due)),
         "",
     ))
     .await?;
-    let needed = (due - lead).elapsed() + TTL_MIN;
+    let needed = (due - lead_time).elapsed() + TTL_MIN;
     ensure!(
-        needed < lead,
-        "creating {count} items needs {needed:.1?}, more than {lead:?}. Increase --expiry-lead"
+        needed < lead_time,
+        "creating {count} items needs {needed:.1?}, more than {lead_time:?}. Increase --expiry-lead"
     );
 
     let is_missing = |reply: &Reply| Ok(reply.status == 404);
@@ -79,7 +79,7 @@ pub async fn measure(api: &Api, kind: ItemKind, count: usize, lead: Duration) ->
             is_missing
         ),
         lateness_ms(api, Request::get("v1/kv/probe"), probe_due, is_missing),
-        lateness_ms(api, Request::get(list), due, is_drained),
+        lateness_ms(api, Request::get(list_path), due, is_drained),
     )?;
     println!("| {kind:?} | {count} | {session_ms} | {key_ms} | {bulk_ms} |");
     Ok(())
@@ -96,7 +96,7 @@ fn ttl_until(due: Instant) -> String {
 
 /// Polls from `due` until the response shows the expiry.
 async fn lateness_ms(
-    api: &Api,
+    api: &ApiClient,
     request: Request,
     due: Instant,
     has_expired: impl Fn(&Reply) -> Result<bool>,
@@ -107,7 +107,7 @@ async fn lateness_ms(
             due.elapsed() < EXPIRY_TIMEOUT,
             "an expiry is more than {EXPIRY_TIMEOUT:?} late"
         );
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Ok(due.elapsed().as_millis())
 }

@@ -1,11 +1,7 @@
 //! `bench isolation`: how much one client's most expensive requests slow down another client's
 //! puts.
 //!
-//! A victim sends small puts on one connection from its own thread, while another client with
-//! another token loops a scenario. Both use the leader. Each scenario gets a new three-node
-//! cluster, so that it inherits neither a backlog nor allocated memory. The baseline runs at the
-//! start, in the middle and at the end. Rows go to stderr as they are measured, relative to the
-//! baselines so far. The final table on stdout uses the median of all three.
+//! A victim client sends small puts on one connection from its own thread, while a noisy client with a different token repeats a scenario. Both use the leader. Each scenario gets a new three-node cluster, so that it inherits neither a backlog nor allocated memory. The baseline runs at the start, in the middle and at the end. Rows go to stderr as they are measured, relative to the baselines so far. The final table on stdout uses the median of all three.
 //!
 //! Known limitations: clients and nodes share this machine's CPUs. Without `--rate`, a stall delays
 //! only one put, so it shows in the maximum but rarely in the p99. Failed puts are counted but have
@@ -31,10 +27,10 @@ use hearth_workload::load::request::KEY_PLACEHOLDER;
 use hearth_workload::load::{KeyDistribution, LoadRunner, Pace, Plan, Requester, request};
 use tokio::task::JoinSet;
 
-use self::api::{Api, Request, TIMEOUT};
+use self::api::{ApiClient, Request, TIMEOUT};
 use self::expiry::ItemKind;
-use self::other::{OtherClient, Outcome, Tally};
-use self::scenarios::{SMALL_BYTES, Scenario};
+use self::other::{NoisyClient, Outcome, OutcomeCounts};
+use self::scenarios::{SMALL_VALUE_BYTES, Scenario};
 use crate::output::{median, mib};
 use crate::setup::{self, ServerArguments};
 
@@ -55,11 +51,10 @@ pub struct Arguments {
     /// Duration of each measurement, such as 3s or 0.5s.
     #[arg(long, default_value = "3s", value_parser = parse_seconds)]
     duration: Duration,
-    /// Number of connections of the other client.
+    /// Number of connections used by the noisy client.
     #[arg(long, default_value = "1")]
     connections: NonZeroUsize,
-    /// Victim puts per second, with latency measured from the scheduled time. Without it, the loop
-    /// is closed.
+    /// Rate of the measured puts per second, with latency measured from the scheduled time. By default, each put is sent when the previous one completes.
     #[arg(long)]
     rate: Option<NonZeroU32>,
     /// Instead of the scenarios, measure how much a mass expiry delays other expiries.
@@ -127,7 +122,7 @@ async fn run_scenarios(arguments: &Arguments, secrets: &Path) -> Result<()> {
         selected.insert(position, baseline.clone());
     }
 
-    eprintln!("\n{}", Row::HEADER);
+    eprintln!("\n{}", ScenarioResult::HEADER);
     let (mut rows, mut baselines, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
     for scenario in &selected {
         match measure(arguments, secrets, scenario).await {
@@ -144,7 +139,7 @@ async fn run_scenarios(arguments: &Arguments, secrets: &Path) -> Result<()> {
         }
     }
     let baseline_ms = median(baselines);
-    println!("\n{}", Row::HEADER);
+    println!("\n{}", ScenarioResult::HEADER);
     for row in &rows {
         println!("{}", row.markdown(baseline_ms));
     }
@@ -165,12 +160,11 @@ async fn run_scenarios(arguments: &Arguments, secrets: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns a cluster that requires tokens, its leader's address, and an administrator's client of
-/// the leader.
+/// Starts a cluster that requires tokens. Returns the cluster, its leader's address, and an admin client connected to the leader.
 async fn start_cluster(
     arguments: &Arguments,
     secrets: &Path,
-) -> Result<(Cluster, SocketAddr, Api)> {
+) -> Result<(Cluster, SocketAddr, ApiClient)> {
     let flag = format!(
         "--security-tokens={}",
         secrets.join("tokens.toml").display()
@@ -183,11 +177,11 @@ async fn start_cluster(
     Ok((
         cluster,
         address,
-        Api::new(Client::with_timeout(address, TIMEOUT)?, token.trim()),
+        ApiClient::new(Client::with_timeout(address, TIMEOUT)?, token.trim()),
     ))
 }
 
-async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> Result<Row> {
+async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> Result<ScenarioResult> {
     let (cluster, leader, admin) = start_cluster(arguments, secrets).await?;
     let victim = admin.with_new_token("victim", "write").await?;
     let other = admin.with_new_token("other", "admin").await?;
@@ -195,14 +189,14 @@ async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> 
     let mut clients = Vec::new();
     for _ in 0..arguments.connections.get() {
         clients.push(
-            OtherClient::new(other.clone(), scenario.clone(), arguments.connections.get()).await?,
+            NoisyClient::new(other.clone(), scenario.clone(), arguments.connections.get()).await?,
         );
     }
 
     let begin = Instant::now() + WARMUP;
     let mut victim = Victim::start(arguments, leader, &victim.authorization, begin)?;
     tokio::time::sleep_until(begin.into()).await;
-    let mut memory = Memory {
+    let mut memory = MemoryPeaks {
         resident_before: resident_bytes(&cluster)?,
         buffer_bytes: 0,
         growth_bytes: 0,
@@ -217,15 +211,15 @@ async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> 
     };
     let elapsed = begin.elapsed();
     victim.join().await;
-    let mut other = Tally::default();
+    let mut other = OutcomeCounts::default();
     for tally in tallies {
-        other.add(tally?);
+        other.merge(tally?);
     }
-    Ok(Row {
+    Ok(ScenarioResult {
         name: scenario.name,
         victim: Window {
             elapsed,
-            results: victim.take(),
+            results: victim.take_samples(),
         },
         other,
         memory,
@@ -251,14 +245,14 @@ impl Victim {
             "PUT /v1/kv/{KEY_PLACEHOLDER} HTTP/1.1\r\n\
              Host: node\r\n\
              Authorization: {authorization}\r\n\
-             Content-Length: {SMALL_BYTES}\r\n\
+             Content-Length: {SMALL_VALUE_BYTES}\r\n\
              \r\n\
              {}",
-            "v".repeat(SMALL_BYTES)
+            "v".repeat(SMALL_VALUE_BYTES)
         );
         let pace = match arguments.rate {
             Some(rate) => Pace::Open {
-                next: Instant::now(),
+                next_due: Instant::now(),
                 interval: Duration::from_secs(1) / rate.get(),
             },
             None => Pace::Closed,
@@ -295,7 +289,7 @@ impl Requester for Victim {
 }
 
 /// Peak memory use during one scenario.
-struct Memory {
+struct MemoryPeaks {
     /// RSS of each node at the start, in bytes.
     resident_before: Vec<u64>,
     /// Peak of the leader's buffer gauge.
@@ -304,9 +298,9 @@ struct Memory {
     growth_bytes: u64,
 }
 
-impl Memory {
+impl MemoryPeaks {
     /// Returns only on failure.
-    async fn sample_forever(&mut self, cluster: &Cluster, admin: &Api) -> Result<()> {
+    async fn sample_forever(&mut self, cluster: &Cluster, admin: &ApiClient) -> Result<()> {
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             for (now, before) in resident_bytes(cluster)?.iter().zip(&self.resident_before) {
@@ -329,14 +323,14 @@ fn resident_bytes(cluster: &Cluster) -> Result<Vec<u64>> {
 }
 
 /// The results of one scenario.
-struct Row {
+struct ScenarioResult {
     name: &'static str,
     victim: Window,
-    other: Tally,
-    memory: Memory,
+    other: OutcomeCounts,
+    memory: MemoryPeaks,
 }
 
-impl Row {
+impl ScenarioResult {
     const HEADER: &str = "| scenario | p50 ms | p99 ms | max ms | p99 ratio | errors | \
         other req/s | other fastest ms | buffers MiB | RSS growth MiB | other outcomes |\n\
         |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";

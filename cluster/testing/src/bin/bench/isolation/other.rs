@@ -1,4 +1,4 @@
-//! The client that repeats a scenario concurrently with the victim.
+//! The noisy client, which repeats a scenario concurrently with the victim.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -8,8 +8,8 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::time::{timeout, timeout_at};
 
-use super::api::{Api, FAILED_OPERATION, Request, TIMEOUT};
-use super::scenarios::{self, Action, PREFIX_KEYS, SESSION_KEYS, SMALL_BYTES, Scenario};
+use super::api::{ApiClient, FAILED_OPERATION_MARKER, Request, TIMEOUT};
+use super::scenarios::{self, Action, PREFIX_DELETE_KEYS_MAX, SESSION_KEYS_MAX, SMALL_VALUE_BYTES, Scenario};
 
 /// Maximum number of unread responses, over all connections. Beyond it, the oldest is closed.
 const UNREAD_MAX: usize = 200;
@@ -30,21 +30,21 @@ pub enum Outcome {
 
 /// Outcomes of the measured requests.
 #[derive(Default)]
-pub struct Tally {
+pub struct OutcomeCounts {
     pub outcomes: BTreeMap<Outcome, u64>,
     /// Lowest latency of an expected response.
     pub fastest: Option<Duration>,
 }
 
-impl Tally {
-    pub fn add(&mut self, other: Self) {
+impl OutcomeCounts {
+    pub fn merge(&mut self, other: Self) {
         for (outcome, count) in other.outcomes {
             *self.outcomes.entry(outcome).or_default() += count;
         }
         self.fastest = self.fastest.into_iter().chain(other.fastest).min();
     }
 
-    /// Whether there was an expected response, and load can explain all other outcomes.
+    /// Returns whether at least one response was as expected and all other outcomes can be caused by overload.
     pub fn is_valid(&self) -> bool {
         use Outcome::{Disconnected, Expected, Status};
         let is_allowed = |outcome: &Outcome| {
@@ -57,9 +57,9 @@ impl Tally {
     }
 }
 
-/// One connection of the other client. It ignores `Retry-After`.
-pub struct OtherClient {
-    api: Api,
+/// One connection of the noisy client. It ignores `Retry-After`.
+pub struct NoisyClient {
+    api: ApiClient,
     scenario: Scenario,
     /// The next measured request.
     request: Request,
@@ -67,9 +67,9 @@ pub struct OtherClient {
     unread_max: usize,
 }
 
-impl OtherClient {
+impl NoisyClient {
     /// Prepares the first request of one of `connections`.
-    pub async fn new(api: Api, scenario: Scenario, connections: usize) -> Result<Self> {
+    pub async fn new(api: ApiClient, scenario: Scenario, connections: usize) -> Result<Self> {
         let request = prepare(&api, &scenario.action).await?;
         Ok(Self {
             api,
@@ -81,12 +81,12 @@ impl OtherClient {
     }
 
     /// Loops until `end`, and waits for the last measured request.
-    pub async fn run(mut self, end: Instant) -> Result<Tally> {
-        let mut tally = Tally::default();
+    pub async fn run(mut self, end: Instant) -> Result<OutcomeCounts> {
+        let mut tally = OutcomeCounts::default();
         loop {
             let mut last_revision = None;
-            if matches!(self.scenario.action, Action::Replay) {
-                let written = self.api.json(&Request::put("v1/kv/marker", "")).await?;
+            if matches!(self.scenario.action, Action::ReplayWatch) {
+                let written = self.api.send_for_json(&Request::put("v1/kv/marker", "")).await?;
                 last_revision = Some(
                     written["revision"]
                         .as_u64()
@@ -99,7 +99,7 @@ impl OtherClient {
                 .await
                 .unwrap_or(Outcome::TimedOut);
             let fastest = (outcome == Outcome::Expected).then(|| start.elapsed());
-            tally.add(Tally {
+            tally.merge(OutcomeCounts {
                 outcomes: [(outcome, 1)].into(),
                 fastest,
             });
@@ -142,7 +142,7 @@ impl OtherClient {
                 continue;
             };
             bytes += data.len();
-            if scan && String::from_utf8_lossy(data).contains(FAILED_OPERATION) {
+            if scan && String::from_utf8_lossy(data).contains(FAILED_OPERATION_MARKER) {
                 return Outcome::FailedOperation;
             }
             if last_revision.is_some() && last_event_revision(data) >= last_revision {
@@ -160,18 +160,18 @@ impl OtherClient {
 }
 
 /// Does the unmeasured part of `action` and returns the request to measure.
-async fn prepare(api: &Api, action: &Action) -> Result<Request> {
+async fn prepare(api: &ApiClient, action: &Action) -> Result<Request> {
     Ok(match action {
         Action::Repeat(request) | Action::Unread(request) => request.clone(),
         Action::DeletePrefix => {
-            api.fill(PREFIX_KEYS, SMALL_BYTES, String::new).await?;
+            api.put_keys(PREFIX_DELETE_KEYS_MAX, SMALL_VALUE_BYTES, String::new).await?;
             scenarios::delete_prefix()
         }
         Action::CloseSession => {
             let session = api.create_session("ttl=1d").await?;
             // Single puts, because earlier releases cannot attach keys in a batch.
-            for key in 0..SESSION_KEYS {
-                api.json(&Request::put(
+            for key in 0..SESSION_KEYS_MAX {
+                api.send_for_json(&Request::put(
                     format!("v1/kv/{session}/{key}?session={session}"),
                     "v",
                 ))
@@ -179,7 +179,7 @@ async fn prepare(api: &Api, action: &Action) -> Result<Request> {
             }
             Request::delete(format!("v1/sessions/{session}"))
         }
-        Action::Replay => {
+        Action::ReplayWatch => {
             let response = api.open(&Request::get("v1/watch?after=1")).await?;
             let after = match response.headers().get("hearth-oldest-revision") {
                 Some(oldest) => oldest.to_str()?.parse::<u64>()? + REPLAY_MARGIN,
@@ -187,7 +187,7 @@ async fn prepare(api: &Api, action: &Action) -> Result<Request> {
             };
             Request::get(format!("v1/watch?after={after}"))
         }
-        Action::Acquire => {
+        Action::AcquireLock => {
             let session = api.create_session("ttl=1d").await?;
             Request::put(format!("v1/locks/queue?session={session}&wait=1ms"), "")
         }

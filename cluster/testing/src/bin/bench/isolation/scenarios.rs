@@ -5,18 +5,18 @@ use std::iter::repeat_n;
 use anyhow::Result;
 use serde_json::json;
 
-use super::api::{Api, BATCH_OPERATIONS, Request, puts};
+use super::api::{ApiClient, BATCH_OPERATIONS_MAX, Request, put_operations};
 
 /// Size of an ordinary value.
-pub const SMALL_BYTES: usize = 64;
+pub const SMALL_VALUE_BYTES: usize = 64;
 /// Maximum number of keys in a prefix delete.
-pub const PREFIX_KEYS: usize = 100_000;
+pub const PREFIX_DELETE_KEYS_MAX: usize = 100_000;
 /// Maximum number of keys attached to a session.
-pub const SESSION_KEYS: usize = 1000;
+pub const SESSION_KEYS_MAX: usize = 1000;
 /// Maximum number of waiters for a lock.
-const LOCK_WAITERS: usize = 1000;
+const LOCK_WAITERS_MAX: usize = 1000;
 /// Maximum number of operations in a transaction.
-const TXN_OPERATIONS: usize = 128;
+const TXN_OPERATIONS_MAX: usize = 128;
 const MIB: usize = 1 << 20;
 
 /// One row of the results.
@@ -41,29 +41,29 @@ pub enum Fixture {
     Ages,
     /// The lock `queue` with a holder and this many waiters, all with the longest session name and
     /// value.
-    Queue(usize),
+    LockQueue(usize),
 }
 
-/// One iteration of the other client's loop.
+/// One iteration of the noisy client's loop.
 #[derive(Clone)]
 pub enum Action {
     /// Sends the request and discards the response.
     Repeat(Request),
     /// Sends the request on a new connection and does not read the response body.
     Unread(Request),
-    /// Writes [`PREFIX_KEYS`] keys, then deletes them by prefix.
+    /// Writes [`PREFIX_DELETE_KEYS_MAX`] keys, then deletes them by prefix.
     DeletePrefix,
-    /// Creates a session with [`SESSION_KEYS`] keys, then closes it.
+    /// Creates a session with [`SESSION_KEYS_MAX`] keys, then closes it.
     CloseSession,
     /// Watches from the oldest retained revision to the current one.
-    Replay,
+    ReplayWatch,
     /// Joins the queue of the lock `queue` and waits for 1 ms.
-    Acquire,
+    AcquireLock,
 }
 
 /// Ordinary puts.
 pub fn baseline() -> Scenario {
-    let (fixture, action) = (Fixture::Keys(1, 1), Action::Repeat(put(SMALL_BYTES)));
+    let (fixture, action) = (Fixture::Keys(1, 1), Action::Repeat(put(SMALL_VALUE_BYTES)));
     Scenario {
         name: "baseline",
         fixture,
@@ -75,21 +75,21 @@ pub fn baseline() -> Scenario {
 
 /// All scenarios except the baseline.
 pub fn all() -> Vec<Scenario> {
-    use Action::{Acquire, CloseSession, DeletePrefix, Repeat, Replay, Unread};
-    use Fixture::{Ages, Empty, Keys, Queue};
+    use Action::{AcquireLock, CloseSession, DeletePrefix, Repeat, ReplayWatch, Unread};
+    use Fixture::{Ages, Empty, Keys, LockQueue};
 
     let get = |path: &str| Repeat(Request::get(path));
     let txn = |operations: &str| Repeat(Request::txn(operations));
     let batch = |operations: &str| Repeat(Request::batch(operations));
     let gets = |count| vec![r#"{"op":"get","key":"data/0"}"#; count].join(",");
     // These bodies are just under 4 MiB.
-    let large_puts = |count| puts(0..count, 4 * MIB / count - 50, "");
+    let large_puts = |count| put_operations(0..count, 4 * MIB / count - 50, "");
     let too_many = gets(149_000);
-    let conditional = puts(0..BATCH_OPERATIONS, SMALL_BYTES, r#","exists":true"#);
+    let conditional = put_operations(0..BATCH_OPERATIONS_MAX, SMALL_VALUE_BYTES, r#","exists":true"#);
     let (large, page, many) = (
         Keys(1, MIB),
         Keys(1000, 4096),
-        Keys(PREFIX_KEYS + 1, SMALL_BYTES),
+        Keys(PREFIX_DELETE_KEYS_MAX + 1, SMALL_VALUE_BYTES),
     );
     let list = "v1/kv?prefix=data/&limit=1000&values=true";
     let table = [
@@ -110,7 +110,7 @@ pub fn all() -> Vec<Scenario> {
         (
             "txn-write-4mib",
             Empty,
-            txn(&large_puts(TXN_OPERATIONS)),
+            txn(&large_puts(TXN_OPERATIONS_MAX)),
             200,
             0,
         ),
@@ -118,21 +118,21 @@ pub fn all() -> Vec<Scenario> {
         (
             "txn-read-rejected",
             large,
-            txn(&gets(TXN_OPERATIONS)),
+            txn(&gets(TXN_OPERATIONS_MAX)),
             413,
             0,
         ),
         (
             "txn-malformed",
             Empty,
-            txn(&(large_puts(TXN_OPERATIONS - 1) + "!")),
+            txn(&(large_puts(TXN_OPERATIONS_MAX - 1) + "!")),
             400,
             0,
         ),
         ("txn-too-many", Empty, txn(&too_many), 413, 0),
         (
             "batch-conditional",
-            Keys(BATCH_OPERATIONS, 1),
+            Keys(BATCH_OPERATIONS_MAX, 1),
             batch(&conditional),
             200,
             0,
@@ -140,14 +140,14 @@ pub fn all() -> Vec<Scenario> {
         (
             "batch-write-4mib",
             Empty,
-            batch(&large_puts(BATCH_OPERATIONS)),
+            batch(&large_puts(BATCH_OPERATIONS_MAX)),
             200,
             0,
         ),
         (
             "batch-read-4mib",
             Keys(1, 4096),
-            batch(&gets(BATCH_OPERATIONS)),
+            batch(&gets(BATCH_OPERATIONS_MAX)),
             200,
             5 * MIB,
         ),
@@ -159,41 +159,41 @@ pub fn all() -> Vec<Scenario> {
             200,
             4 * MIB,
         ),
-        ("watch-replay", many, Replay, 200, MIB),
+        ("watch-replay", many, ReplayWatch, 200, MIB),
         ("unread-list", page, Unread(Request::get(list)), 200, 0),
         ("unread-txn", large, Unread(Request::txn(&gets(4))), 200, 0),
         ("session-close", Empty, CloseSession, 204, 0),
         (
             "session-list",
-            Queue(LOCK_WAITERS),
+            LockQueue(LOCK_WAITERS_MAX),
             get("v1/sessions?limit=1000"),
             200,
             256_000,
         ),
         (
             "lock-acquire-last",
-            Queue(LOCK_WAITERS - 1),
-            Acquire,
+            LockQueue(LOCK_WAITERS_MAX - 1),
+            AcquireLock,
             409,
             0,
         ),
         (
             "lock-acquire-rejected",
-            Queue(LOCK_WAITERS),
-            Acquire,
+            LockQueue(LOCK_WAITERS_MAX),
+            AcquireLock,
             429,
             0,
         ),
         (
             "lock-get",
-            Queue(LOCK_WAITERS),
+            LockQueue(LOCK_WAITERS_MAX),
             get("v1/locks/queue"),
             200,
             3 * MIB,
         ),
         (
             "lock-list",
-            Queue(LOCK_WAITERS),
+            LockQueue(LOCK_WAITERS_MAX),
             get("v1/locks?limit=1000"),
             200,
             3 * MIB,
@@ -223,7 +223,7 @@ pub fn all() -> Vec<Scenario> {
     ))
 }
 
-/// Deletes all keys written by [`Api::fill`].
+/// Deletes all keys written by [`ApiClient::put_keys`].
 pub fn delete_prefix() -> Request {
     Request::delete("v1/kv?prefix=data/")
 }
@@ -238,10 +238,10 @@ fn longest_name() -> String {
 
 impl Fixture {
     /// Writes the data to an empty cluster.
-    pub async fn create(self, api: &Api) -> Result<()> {
+    pub async fn create(self, api: &ApiClient) -> Result<()> {
         match self {
             Self::Empty => {}
-            Self::Keys(count, value_bytes) => api.fill(count, value_bytes, String::new).await?,
+            Self::Keys(count, value_bytes) => api.put_keys(count, value_bytes, String::new).await?,
             Self::Ages => {
                 let append = Request::put(
                     "age",
@@ -249,7 +249,7 @@ impl Fixture {
                 );
                 api.send_all(64, &[200], repeat_n(append, 20_000)).await?;
             }
-            Self::Queue(waiters) => {
+            Self::LockQueue(waiters) => {
                 let create =
                     Request::post(format!("v1/sessions?ttl=1d&name={}", longest_name()), "");
                 let mut campaigns = Vec::new();

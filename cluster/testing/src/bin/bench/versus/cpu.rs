@@ -13,9 +13,9 @@ use super::target::TargetCluster;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CpuUsage {
     /// CPU time of the servers under load.
-    pub servers: Duration,
+    pub loaded_servers: Duration,
     /// CPU time of the idle servers that are waiting for their turn.
-    pub others: Duration,
+    pub idle_servers: Duration,
     /// CPU time of this process, the load generator.
     pub client: Duration,
     /// CPU time of the whole machine, including steal time.
@@ -28,7 +28,7 @@ impl CpuUsage {
     ///
     /// # Errors
     /// Fails if a process has exited.
-    pub fn now(loaded: &TargetCluster, all: &[TargetCluster]) -> Result<Self> {
+    pub fn sample(loaded: &TargetCluster, all: &[TargetCluster]) -> Result<Self> {
         let mut usage = Self {
             client: cpu_time("self")?,
             machine: machine_cpu_time()?,
@@ -36,9 +36,9 @@ impl CpuUsage {
         };
         for servers in all {
             let sum = if servers.system == loaded.system {
-                &mut usage.servers
+                &mut usage.loaded_servers
             } else {
-                &mut usage.others
+                &mut usage.idle_servers
             };
             *sum += servers.cpu_time()?;
         }
@@ -48,7 +48,7 @@ impl CpuUsage {
     /// Returns the CPU time of unrelated processes, which is measurement noise.
     pub fn unrelated(&self) -> Duration {
         self.machine
-            .saturating_sub(self.servers + self.others + self.client)
+            .saturating_sub(self.loaded_servers + self.idle_servers + self.client)
     }
 }
 
@@ -57,8 +57,8 @@ impl Sub for CpuUsage {
 
     fn sub(self, earlier: Self) -> Self {
         Self {
-            servers: self.servers.saturating_sub(earlier.servers),
-            others: self.others.saturating_sub(earlier.others),
+            loaded_servers: self.loaded_servers.saturating_sub(earlier.loaded_servers),
+            idle_servers: self.idle_servers.saturating_sub(earlier.idle_servers),
             client: self.client.saturating_sub(earlier.client),
             machine: self.machine.saturating_sub(earlier.machine),
         }
@@ -73,8 +73,8 @@ mod tests {
     fn unrelated_cpu_time_is_the_remainder() {
         let second = Duration::from_secs;
         let usage = CpuUsage {
-            servers: second(3),
-            others: second(1),
+            loaded_servers: second(3),
+            idle_servers: second(1),
             client: second(2),
             machine: second(10),
         };

@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use crate::requests::{Operation, batch_keys};
 
 /// Size of the message prefix, which holds the compression flag and the length.
-const FRAME_BYTES: usize = 5;
+const FRAME_HEADER_BYTES: usize = 5;
 /// HTTP/2 flow-control window. It is large so that window updates are rare.
 const WINDOW_BYTES: u32 = 1 << 20;
 
@@ -87,17 +87,17 @@ struct ResponseHeader {
 
 /// The reason why a call failed.
 #[derive(Debug)]
-enum Failure {
+enum CallError {
     /// The server returned an error or an unexpected response. The connection is still usable.
     Rejected(String),
     /// The connection is no longer usable.
-    Broken(String),
+    ConnectionLost(String),
 }
 
-impl Failure {
+impl CallError {
     fn into_text(self) -> String {
         match self {
-            Self::Rejected(text) | Self::Broken(text) => text,
+            Self::Rejected(text) | Self::ConnectionLost(text) => text,
         }
     }
 }
@@ -120,7 +120,7 @@ impl Connection {
     /// # Errors
     /// Fails if the member is unreachable or etcd does not support the operation.
     pub async fn open(address: SocketAddr, operation: Operation, value: &[u8]) -> Result<Self> {
-        let channel = Some(Channel::open(address, path(operation)?).await?);
+        let channel = Some(Channel::open(address, method_path(operation)?).await?);
         let template = template(operation, value);
         Ok(Self {
             address,
@@ -139,7 +139,7 @@ impl Connection {
         let mut channel = match self.channel.take() {
             Some(channel) => channel,
             None => {
-                let path = path(self.operation).map_err(|error| error.to_string())?;
+                let path = method_path(self.operation).map_err(|error| error.to_string())?;
                 Channel::open(self.address, path)
                     .await
                     .map_err(|error| format!("{error:#}"))?
@@ -147,15 +147,15 @@ impl Connection {
         };
         let request = Bytes::copy_from_slice(self.template.for_key(key));
         let response = channel.call(request).await;
-        if !matches!(response, Err(Failure::Broken(_))) {
+        if !matches!(response, Err(CallError::ConnectionLost(_))) {
             self.channel = Some(channel);
         }
         response
-            .and_then(|response| self.check(response))
-            .map_err(Failure::into_text)
+            .and_then(|response| self.check_response(response))
+            .map_err(CallError::into_text)
     }
 
-    fn check(&self, response: Bytes) -> Result<(), Failure> {
+    fn check_response(&self, response: Bytes) -> Result<(), CallError> {
         let as_expected = match self.operation {
             Operation::Put => {
                 let header = PutResponse::decode(response)
@@ -176,7 +176,7 @@ impl Connection {
         if as_expected {
             Ok(())
         } else {
-            Err(Failure::Rejected("unexpected response".to_owned()))
+            Err(CallError::Rejected("unexpected response".to_owned()))
         }
     }
 }
@@ -224,7 +224,7 @@ impl Lease {
     /// Fails if the member is unreachable or does not grant the lease.
     pub async fn open(address: SocketAddr) -> Result<Self> {
         let lease_error =
-            |failure: Failure| anyhow!("cannot open a lease: {}", failure.into_text());
+            |failure: CallError| anyhow!("cannot open a lease: {}", failure.into_text());
         let mut channel = Channel::open(address, "/etcdserverpb.Lease/LeaseGrant").await?;
         let granted = channel
             .call(Bytes::from(encode_frame(&LeaseGrantRequest { ttl: 3600 })))
@@ -257,14 +257,14 @@ impl Lease {
     pub async fn renew(&mut self) -> Result<(), String> {
         let sent = self.requests.send_data(self.request.clone(), false);
         sent.map_err(|error| error.to_string())?;
-        self.read_response().await.map_err(Failure::into_text)
+        self.read_response().await.map_err(CallError::into_text)
     }
 
-    async fn read_response(&mut self) -> Result<(), Failure> {
-        let broken = |error: h2::Error| Failure::Broken(error.to_string());
+    async fn read_response(&mut self) -> Result<(), CallError> {
+        let broken = |error: h2::Error| CallError::ConnectionLost(error.to_string());
         loop {
-            if let Some([_, length @ ..]) = self.received.first_chunk::<FRAME_BYTES>() {
-                let bytes = FRAME_BYTES
+            if let Some([_, length @ ..]) = self.received.first_chunk::<FRAME_HEADER_BYTES>() {
+                let bytes = FRAME_HEADER_BYTES
                     + usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
                 if self.received.len() >= bytes {
                     let message = decode_frame(self.received.split_to(bytes).freeze())?;
@@ -272,12 +272,12 @@ impl Lease {
                     return if is_alive {
                         Ok(())
                     } else {
-                        Err(Failure::Rejected("the lease has expired".to_owned()))
+                        Err(CallError::Rejected("the lease has expired".to_owned()))
                     };
                 }
             }
             let Some(chunk) = self.responses.data().await else {
-                return Err(Failure::Broken("the member closed the stream".to_owned()));
+                return Err(CallError::ConnectionLost("the member closed the stream".to_owned()));
             };
             let chunk = chunk.map_err(broken)?;
             self.responses
@@ -289,11 +289,11 @@ impl Lease {
     }
 }
 
-fn decode_failure(error: prost::DecodeError) -> Failure {
-    Failure::Rejected(error.to_string())
+fn decode_failure(error: prost::DecodeError) -> CallError {
+    CallError::Rejected(error.to_string())
 }
 
-fn path(operation: Operation) -> Result<&'static str> {
+fn method_path(operation: Operation) -> Result<&'static str> {
     match operation {
         Operation::Put => Ok("/etcdserverpb.KV/Put"),
         Operation::Batch => Ok("/etcdserverpb.KV/Txn"),
@@ -331,7 +331,7 @@ fn template(operation: Operation, value: &[u8]) -> Template {
 /// Encodes a message with its gRPC prefix.
 fn encode_frame(message: &impl Message) -> Vec<u8> {
     let length = message.encoded_len();
-    let mut bytes = Vec::with_capacity(FRAME_BYTES + length);
+    let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + length);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     message.encode_raw(&mut bytes);
@@ -339,17 +339,17 @@ fn encode_frame(message: &impl Message) -> Vec<u8> {
 }
 
 /// Extracts the message from a body that must contain exactly one.
-fn decode_frame(mut body: Bytes) -> Result<Bytes, Failure> {
+fn decode_frame(mut body: Bytes) -> Result<Bytes, CallError> {
     let invalid = |problem: &str| {
-        Failure::Rejected(format!("{problem} in a response of {} bytes", body.len()))
+        CallError::Rejected(format!("{problem} in a response of {} bytes", body.len()))
     };
-    match body.first_chunk::<FRAME_BYTES>() {
+    match body.first_chunk::<FRAME_HEADER_BYTES>() {
         Some([0, length @ ..]) => {
             let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-            if body.len() - FRAME_BYTES != length {
+            if body.len() - FRAME_HEADER_BYTES != length {
                 return Err(invalid("message length mismatch"));
             }
-            Ok(body.split_off(FRAME_BYTES))
+            Ok(body.split_off(FRAME_HEADER_BYTES))
         }
         Some(_) => Err(invalid("unsupported compression")),
         None => Err(invalid("no message")),
@@ -390,8 +390,8 @@ impl Channel {
     }
 
     /// Performs a unary call: sends a framed message and returns the response message.
-    async fn call(&mut self, message: Bytes) -> Result<Bytes, Failure> {
-        let broken = |error: h2::Error| Failure::Broken(error.to_string());
+    async fn call(&mut self, message: Bytes) -> Result<Bytes, CallError> {
+        let broken = |error: h2::Error| CallError::ConnectionLost(error.to_string());
         poll_fn(|context| self.requests.poll_ready(context))
             .await
             .map_err(broken)?;
@@ -435,14 +435,14 @@ impl Channel {
     }
 }
 
-fn status_failure(status: StatusCode, headers: &HeaderMap) -> Failure {
+fn status_failure(status: StatusCode, headers: &HeaderMap) -> CallError {
     let text = |name| {
         headers
             .get(name)
             .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
     };
     let (code, message) = (text("grpc-status"), text("grpc-message"));
-    Failure::Rejected(format!(
+    CallError::Rejected(format!(
         "HTTP {status}, gRPC {}: {}",
         code.as_deref().unwrap_or("none"),
         message.as_deref().unwrap_or("no message")

@@ -32,9 +32,7 @@
 //!   machines.
 //! - The single client thread can be the bottleneck. The report says when it is.
 //! - etcd's revision history is never compacted, which is its default.
-//! - Work that occurs once in many thousands of writes, such as a checkpoint, affects only some
-//!   windows of a slow configuration and is excluded by the median, whereas it affects every window
-//!   of a fast one.
+//! - Work that happens once in many thousands of writes, such as a checkpoint, occurs in only some rounds at low throughput, so the median hides it, but in every round at high throughput.
 
 mod cpu;
 mod grpc;
@@ -98,7 +96,7 @@ async fn start(arguments: &Arguments, directory: &Path) -> Result<Vec<TargetClus
     let hearthd = binary::hearthd()?;
     let mut targets = vec![start(System::Hearth, hearthd).await?];
     if let Some(before) = &arguments.before {
-        targets.push(start(System::Before, before).await?);
+        targets.push(start(System::Baseline, before).await?);
     }
     if arguments.tls {
         targets.push(start(System::PeerTls, hearthd).await?);

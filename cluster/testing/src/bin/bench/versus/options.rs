@@ -65,7 +65,7 @@ pub enum System {
     /// This workspace's server.
     Hearth,
     /// An earlier build of Hearth.
-    Before,
+    Baseline,
     /// This workspace's server with peer TLS.
     PeerTls,
     /// This workspace's server with client TLS.
@@ -78,7 +78,7 @@ impl fmt::Display for System {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.pad(match self {
             Self::Hearth => "hearth",
-            Self::Before => "before",
+            Self::Baseline => "before",
             Self::PeerTls => "peer-tls",
             Self::Https => "https",
             Self::Etcd => "etcd",

@@ -49,7 +49,7 @@ impl Report {
             .with_context(|| format!("write {}", file.display()))
     }
 
-    fn cell(&self, operation: Operation, connections: u32, system: System) -> Vec<&Round> {
+    fn matching_rounds(&self, operation: Operation, connections: u32, system: System) -> Vec<&Round> {
         let is_match = |round: &&Round| {
             round.operation == operation
                 && round.connections == connections
@@ -65,16 +65,16 @@ impl Report {
         header.extend(METRICS.iter().skip(1).map(|(name, ..)| *name));
         header.push("errors");
         table.set_header(header);
-        let mut done = Vec::new();
+        let mut seen_cells = Vec::new();
         for round in &self.rounds {
             let cell = (round.operation, round.connections);
-            if done.contains(&cell) {
+            if seen_cells.contains(&cell) {
                 continue;
             }
-            done.push(cell);
-            let hearth = self.cell(cell.0, cell.1, System::Hearth);
-            let others = [System::Before, System::PeerTls, System::Https, System::Etcd]
-                .map(|system| self.cell(cell.0, cell.1, system));
+            seen_cells.push(cell);
+            let hearth = self.matching_rounds(cell.0, cell.1, System::Hearth);
+            let others = [System::Baseline, System::PeerTls, System::Https, System::Etcd]
+                .map(|system| self.matching_rounds(cell.0, cell.1, system));
             for rounds in std::iter::once(&hearth).chain(&others) {
                 if let Some(first) = rounds.first() {
                     table.add_row(measured_row(first, rounds));
@@ -117,8 +117,8 @@ impl Report {
                     round.client_utilization * 100.0
                 ));
             }
-            if round.others_cores > NOISE_CORES_MAX {
-                warn(format!("idle servers used {:.2} cores", round.others_cores));
+            if round.idle_servers_cores > NOISE_CORES_MAX {
+                warn(format!("idle servers used {:.2} cores", round.idle_servers_cores));
             }
             if round.unrelated_cores > NOISE_CORES_MAX {
                 warn(format!(
@@ -168,25 +168,25 @@ fn measured_row(first: &Round, rounds: &[&Round]) -> Vec<String> {
     row.extend(medians.next());
     row.push(format!("{min:.0}..{max:.0}"));
     row.extend(medians);
-    row.push(errors(rounds));
+    row.push(format_errors(rounds));
     row
 }
 
 fn ratio_row(
     cell: (Operation, u32),
-    to: System,
+    other_system: System,
     hearth: &[&Round],
     other: &[&Round],
 ) -> Vec<String> {
     let mut row = vec![
         cell.0.to_string(),
         cell.1.to_string(),
-        format!("hearth/{to}"),
+        format!("hearth/{other_system}"),
     ];
     let mut ratios = medians(hearth)
         .into_iter()
         .zip(medians(other))
-        .map(|(ours, theirs)| ratio(ours, theirs));
+        .map(|(ours, theirs)| format_ratio(ours, theirs));
     row.extend(ratios.next());
     row.push(String::new());
     row.extend(ratios);
@@ -200,7 +200,7 @@ fn medians(rounds: &[&Round]) -> [f64; METRICS.len()] {
     })
 }
 
-fn ratio(ours: f64, theirs: f64) -> String {
+fn format_ratio(ours: f64, theirs: f64) -> String {
     let ratio = ours / theirs;
     if ratio.is_finite() {
         format!("{ratio:.2}")
@@ -211,7 +211,7 @@ fn ratio(ours: f64, theirs: f64) -> String {
 
 /// Formats the total number of errors in all rounds, marking the result as invalid if there are too
 /// many.
-fn errors(rounds: &[&Round]) -> String {
+fn format_errors(rounds: &[&Round]) -> String {
     let errors: u64 = rounds.iter().map(|round| round.errors).sum();
     let operations: u64 = rounds.iter().map(|round| round.operations).sum();
     let is_valid =
@@ -237,7 +237,7 @@ mod tests {
             errors,
             first_error: (errors > 0).then(|| "refused".to_owned()),
             metrics: [throughput, 1.0, 2.0, 4.0, 80.0, 10.0],
-            others_cores: 0.0,
+            idle_servers_cores: 0.0,
             unrelated_cores: 0.0,
             client_utilization: 0.5,
             leader_changed: false,
@@ -249,21 +249,21 @@ mod tests {
         assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(vec![4.0, 1.0, 2.0, 3.0]), 2.5);
         assert!(median(Vec::new()).is_nan());
-        assert_eq!(ratio(3.0, 2.0), "1.50");
-        assert_eq!(ratio(3.0, 0.0), "-");
-        assert_eq!(ratio(f64::NAN, 1.0), "-");
+        assert_eq!(format_ratio(3.0, 2.0), "1.50");
+        assert_eq!(format_ratio(3.0, 0.0), "-");
+        assert_eq!(format_ratio(f64::NAN, 1.0), "-");
     }
 
     #[test]
     fn too_many_errors_make_a_cell_invalid() {
-        let count = |count| errors(&[&round(System::Etcd, 1, 1.0, count)]);
+        let count = |count| format_errors(&[&round(System::Etcd, 1, 1.0, count)]);
         assert_eq!((count(0), count(10)), ("0".to_owned(), "10".to_owned()));
         assert_eq!(count(11), "11 INVALID");
         let none = Round {
             operations: 0,
             ..round(System::Etcd, 1, 0.0, 0)
         };
-        assert_eq!(errors(&[&none]), "0 INVALID");
+        assert_eq!(format_errors(&[&none]), "0 INVALID");
     }
 
     #[test]

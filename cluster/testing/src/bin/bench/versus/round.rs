@@ -38,7 +38,7 @@ pub struct Round {
     /// Measured values, in the order of [`METRICS`].
     pub metrics: [f64; METRICS.len()],
     /// Cores used by the idle servers.
-    pub others_cores: f64,
+    pub idle_servers_cores: f64,
     /// Cores used by unrelated processes.
     pub unrelated_cores: f64,
     /// Utilization of the client's single thread.
@@ -58,8 +58,7 @@ pub const METRICS: [(&str, &str, usize); 6] = [
 ];
 
 impl Round {
-    /// Loads `target`, one of `all`, while the others stay idle. Failed requests are counted and
-    /// are not an error.
+    /// Applies load to `target`, which is one of `all`, while the other clusters stay idle. Failed requests are counted and do not fail the round.
     pub async fn measure(
         arguments: &Arguments,
         operation: Operation,
@@ -75,9 +74,9 @@ impl Round {
             arguments.keys,
         );
         load.run_for(Duration::from_secs(arguments.warmup)).await;
-        let before = CpuUsage::now(target, all)?;
+        let before = CpuUsage::sample(target, all)?;
         sleep(Duration::from_secs(arguments.seconds)).await;
-        let usage = CpuUsage::now(target, all)? - before;
+        let usage = CpuUsage::sample(target, all)? - before;
         let window = load.finish().await?;
         Ok(Self {
             operation,
@@ -92,10 +91,10 @@ impl Round {
                 window.quantile_ms(0.5),
                 window.quantile_ms(0.99),
                 window.quantile_ms(0.999),
-                window.per_success_us(usage.servers),
-                window.per_success_us(usage.client),
+                window.cpu_per_success_us(usage.loaded_servers),
+                window.cpu_per_success_us(usage.client),
             ],
-            others_cores: usage.others.div_duration_f64(window.elapsed),
+            idle_servers_cores: usage.idle_servers.div_duration_f64(window.elapsed),
             unrelated_cores: usage.unrelated().div_duration_f64(window.elapsed),
             client_utilization: usage.client.div_duration_f64(window.elapsed),
             leader_changed: target.leader().await? != leader,
@@ -113,7 +112,7 @@ impl Round {
             "errors": self.errors,
             "first_error": self.first_error,
             "client_share": self.client_utilization,
-            "others_cores": self.others_cores,
+            "others_cores": self.idle_servers_cores,
             "strangers_cores": self.unrelated_cores,
             "leader_changed": self.leader_changed,
         });

@@ -1,4 +1,4 @@
-//! One interface to the clusters being compared.
+//! A common interface to the clusters being compared.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use hearth_testing::address::own_loopback;
+use hearth_testing::address::process_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::etcd::EtcdCluster;
 use hearth_testing::process::{Process, log_tail};
@@ -60,10 +60,10 @@ impl TargetCluster {
                     backend,
                 });
             }
-            System::Hearth | System::Before => {}
+            System::Hearth | System::Baseline => {}
             System::PeerTls => options.flags.push(setup::peer_secret_flag(directory)?),
             System::Https => {
-                let identity = rcgen::generate_simple_self_signed([own_loopback().to_string()])?;
+                let identity = rcgen::generate_simple_self_signed([process_loopback().to_string()])?;
                 for (name, pem) in [
                     ("cert", identity.cert.pem()),
                     ("key", identity.signing_key.serialize_pem()),
@@ -112,7 +112,7 @@ impl TargetCluster {
             for i in 0..NODES {
                 let is_leader = match &self.backend {
                     Backend::Hearth(cluster, tls) => {
-                        probe(cluster.node(i).http, tls.as_ref(), "/leader").await
+                        returns_ok(cluster.node(i).http, tls.as_ref(), "/leader").await
                     }
                     Backend::Etcd(etcd) => etcd.members[i].is_leader().await,
                 };
@@ -190,7 +190,7 @@ async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result
                     cluster.node(i).name
                 )));
             }
-            if !probe(cluster.node(i).http, tls, "/readyz")
+            if !returns_ok(cluster.node(i).http, tls, "/readyz")
                 .await
                 .map_err(|error| format!("{error:#}"))?
             {
@@ -202,7 +202,7 @@ async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result
     ready.await.flatten()
 }
 
-async fn probe(address: SocketAddr, tls: Option<&TlsConnector>, path: &str) -> Result<bool> {
+async fn returns_ok(address: SocketAddr, tls: Option<&TlsConnector>, path: &str) -> Result<bool> {
     let mut connection = open(address, tls).await?;
     Ok(
         tokio::time::timeout(READY_TIMEOUT, connection.send(&http1::get(path)))

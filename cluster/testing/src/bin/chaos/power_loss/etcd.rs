@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hearth_testing::etcd::{self, EtcdCluster};
-use hearth_testing::fault_injection::{Fault, Injection, Target};
+use hearth_testing::fault_injection::{Fault, Injection, FaultTarget};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::load::Load;
 use hearth_testing::power_loss::Disk;
@@ -47,17 +47,17 @@ pub async fn run_trial(
         etcd,
         disks,
         writes: Vec::new(),
-        rng: seed::random(1000 + cluster as u64),
+        rng: seed::rng(1000 + cluster as u64),
     };
     for (round, injection) in injections.iter().enumerate() {
         let start = Instant::now();
-        let survived = trial
+        let preserved_writes = trial
             .inject(round, *injection)
             .await
             .inspect_err(|error| println!("{error:#}"))
             .ok();
-        report.add(cluster, semantics, *injection, start, survived);
-        if survived.is_none() {
+        report.record_round(cluster, semantics, *injection, start, preserved_writes);
+        if preserved_writes.is_none() {
             break;
         }
     }
@@ -91,8 +91,8 @@ impl EtcdTrial {
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(500..3000))).await;
 
         let victims = match injection.target {
-            Target::All => (0..members.len()).collect(),
-            Target::One => vec![self.rng.random_range(0..members.len())],
+            FaultTarget::All => (0..members.len()).collect(),
+            FaultTarget::One => vec![self.rng.random_range(0..members.len())],
         };
         victims.iter().for_each(|i| self.disks[*i].cut_power());
         victims
@@ -100,9 +100,9 @@ impl EtcdTrial {
             .flat_map(|i| &members[*i].process)
             .try_for_each(|process| process.signal(Signal::KILL))?;
         for i in victims {
-            self.disks[i].release();
+            self.disks[i].fail_blocked_requests();
             members[i].process = None;
-            self.disks[i].restore(loss, &mut self.rng)?;
+            self.disks[i].restore_power(loss, &mut self.rng)?;
         }
         self.writes.extend(
             load.stop()
@@ -112,7 +112,7 @@ impl EtcdTrial {
         );
         self.etcd.restart_all().await?;
         self.check().await?;
-        Ok(load.take().results.successes().try_into()?)
+        Ok(load.take_window().results.successes().try_into()?)
     }
 
     async fn check(&self) -> Result<()> {

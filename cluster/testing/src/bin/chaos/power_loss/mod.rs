@@ -12,7 +12,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use hearth_testing::fault_injection::{
-    FREQUENT_CHECKPOINT_FLAGS, Fault, INJECTIONS_MAX, Injection, Phase, Target, Trial,
+    FREQUENT_CHECKPOINT_FLAGS, Fault, INJECTIONS_MAX, Injection, Phase, FaultTarget, Trial,
 };
 use hearth_testing::power_loss::rules::{DirectorySemantics, Loss};
 use hearth_testing::{Options, seed};
@@ -39,7 +39,7 @@ pub struct Arguments {
     dirent_rules: Option<DirectorySemantics>,
     /// Nodes that each fault affects [default: alternate between both].
     #[arg(long, value_enum)]
-    nodes: Option<Target>,
+    nodes: Option<FaultTarget>,
     /// Continue with a new cluster after a failure.
     #[arg(long)]
     keep_going: bool,
@@ -144,7 +144,7 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
 struct Plan {
     phases: Vec<Phase>,
     /// Every combination of fault and target.
-    faults: Vec<(Fault, Target)>,
+    faults: Vec<(Fault, FaultTarget)>,
     semantics: Vec<DirectorySemantics>,
 }
 
@@ -152,7 +152,7 @@ impl Plan {
     fn new(arguments: &Arguments) -> Self {
         let targets = arguments
             .nodes
-            .map_or(vec![Target::All, Target::One], |target| vec![target]);
+            .map_or(vec![FaultTarget::All, FaultTarget::One], |target| vec![target]);
         let faults = arguments.fault.iter().copied().map(Fault::from);
         Self {
             phases: arguments.phase.clone(),
@@ -196,21 +196,21 @@ async fn run_trial(
         power_loss: Some(semantics),
         ..Options::default()
     };
-    let mut trial = Trial::new(options, seed::random(1000 + cluster as u64))?;
+    let mut trial = Trial::new(options, seed::rng(1000 + cluster as u64))?;
     for injection in injections {
         let started = Instant::now();
-        let survived = trial.inject(*injection).await;
-        if let Err(error) = &survived {
-            let kept = trial
-                .keep()
+        let preserved_writes = trial.inject(*injection).await;
+        if let Err(error) = &preserved_writes {
+            let data_dir = trial
+                .preserve_data_dir()
                 .context("preserve the data of the failed cluster")?;
             println!(
                 "{error:#}\nlogs and disk contents after the last power loss: {}",
-                kept.display()
+                data_dir.display()
             );
         }
-        let failed = survived.is_err();
-        report.add(cluster, semantics, *injection, started, survived.ok());
+        let failed = preserved_writes.is_err();
+        report.record_round(cluster, semantics, *injection, started, preserved_writes.ok());
         if failed {
             break;
         }

@@ -19,18 +19,18 @@ pub struct Report {
 }
 
 impl Report {
-    /// Records and prints a round. `survived` is the number of acknowledged writes if all were
+    /// Records and prints a round. `preserved_writes` is the number of acknowledged writes if all were
     /// preserved, and `None` if the round failed.
-    pub fn add(
+    pub fn record_round(
         &mut self,
         cluster: usize,
         semantics: DirectorySemantics,
         injection: Injection,
         started: Instant,
-        survived: Option<usize>,
+        preserved_writes: Option<usize>,
     ) {
         self.rounds += 1;
-        self.failures += usize::from(survived.is_none());
+        self.failures += usize::from(preserved_writes.is_none());
         let column = format!("{}, {:?}", injection.fault, injection.target).to_lowercase();
         let cell = self
             .cells
@@ -38,8 +38,8 @@ impl Report {
             .or_default()
             .entry(column)
             .or_default();
-        *cell = (cell.0 + 1, cell.1 + usize::from(survived.is_none()));
-        let result = survived.map_or("FAILED".to_owned(), |count| {
+        *cell = (cell.0 + 1, cell.1 + usize::from(preserved_writes.is_none()));
+        let result = preserved_writes.map_or("FAILED".to_owned(), |count| {
             format!("{count} acknowledged writes preserved")
         });
         let seconds = started.elapsed().as_secs_f64();
