@@ -25,7 +25,7 @@ x-node: &node
   image: ${HEARTH_IMAGE:-hearth:local}
   # The service n1 builds the image for all nodes. It is not in any registry.
   pull_policy: never
-  # Must exceed the maximum shutdown time: HEARTH_STOP_DELAY + 2 * HEARTH_STOP_TIMEOUT + 5 s.
+  # Must exceed the maximum shutdown time: HEARTH_SHUTDOWN_DELAY + 2 * HEARTH_SHUTDOWN_TIMEOUT + 5 s.
   stop_grace_period: 35s
   read_only: true
   tmpfs: ['/tmp:size=16m']
@@ -57,7 +57,7 @@ x-node-environment: &node-environment
   # While it installs a snapshot, a node needs memory for three times its data size.
   HEARTH_STORAGE_DATA_BYTES_MAX: 1GiB
   # Gives the load balancer time to detect the shutdown.
-  HEARTH_STOP_DELAY: 3s
+  HEARTH_SHUTDOWN_DELAY: 3s
   HEARTH_LOG_FORMAT: json
   HEARTH_LOG_LEVEL: ${HEARTH_LOG_LEVEL:-info}
   HEARTH_COMPUTE_LOCAL_PROGRAM_ENV: VERY_IMPORTANT_LOCK=/etc/hearth/very-important.lock

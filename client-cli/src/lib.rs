@@ -1,6 +1,7 @@
 //! The `hearth` command-line tool.
 //!
-//! [`usage`] parses the command line, [`commands`] runs the subcommand, and [`exit_report`] reports the result. [`support`] contains code shared by several subcommands.
+//! [`usage`] parses the command line, [`commands`] runs the subcommand, and [`exit_report`] reports
+//! the result. [`support`] contains code shared by several subcommands.
 
 pub mod commands;
 pub mod exit_report;

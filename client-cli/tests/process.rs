@@ -79,8 +79,9 @@ fn exit_codes_distinguish_failure_from_usage_error() {
     let closed_endpoint = "127.0.0.1:1";
     let (code, stdout, stderr) = run(&["--endpoints", closed_endpoint, "status"]);
     assert_eq!((code, stdout.as_str()), (Some(1), ""));
-    let expected =
-        format!("hearth: no endpoint is reachable: {closed_endpoint} (connection refused)\n  hint: ");
+    let expected = format!(
+        "hearth: no endpoint is reachable: {closed_endpoint} (connection refused)\n  hint: "
+    );
     assert!(stderr.starts_with(&expected), "{stderr}");
 
     let (code, _, stderr) = run(&["kv", "put", "k", "v", "--tll", "3s"]);

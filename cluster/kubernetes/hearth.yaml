@@ -82,7 +82,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Must exceed the maximum shutdown time: HEARTH_STOP_DELAY + 2 * HEARTH_STOP_TIMEOUT + 5 s.
+      # Must exceed the maximum shutdown time: HEARTH_SHUTDOWN_DELAY + 2 * HEARTH_SHUTDOWN_TIMEOUT + 5 s.
       terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
@@ -123,7 +123,7 @@ spec:
             - {name: HEARTH_SECURITY_TOKENS, value: /etc/hearth-credentials/tokens.toml}
             - {name: HEARTH_SECURITY_PEER_SECRET, value: /etc/hearth-credentials/peer.secret}
             # Gives the Service time to stop routing requests to this pod.
-            - {name: HEARTH_STOP_DELAY, value: 5s}
+            - {name: HEARTH_SHUTDOWN_DELAY, value: 5s}
             - {name: HEARTH_LOG_FORMAT, value: json}
             - {name: HEARTH_STORAGE_DATA_BYTES_MAX, value: 1GiB}
             - name: HEARTH_COMPUTE_LOCAL_PROGRAM_ENV

@@ -39,7 +39,10 @@ fn main() {
     print("loop, xoshiro256++", fast);
     for kernel in Kernel::available().into_iter().rev() {
         let mut sampler = Sampler::from_seed(1, kernel);
-        print(kernel.name(), measure_fastest(SUMS_PER_ROUND, || sampler.sum()));
+        print(
+            kernel.name(),
+            measure_fastest(SUMS_PER_ROUND, || sampler.sum()),
+        );
     }
     println!("this node would use {}", Kernel::fastest().name());
 }

@@ -23,7 +23,7 @@ async fn main() -> Result<()> {
         working_dir: "/".into(),
         timeout: Duration::from_secs(20),
         running_max: CALLERS as usize,
-        waiting_max: CALLERS as usize,
+        queue_max: CALLERS as usize,
         output_bytes_max: 1024,
         memory_bytes_max: 1 << 30,
         files_max: 256,

@@ -1,7 +1,8 @@
 //! The audit log: one line for each administrative request, backup, prefix delete and denied
 //! request.
 //!
-//! Lines go to the ordinary log under the target [`TARGET`], regardless of `log.level`. They never contain headers, bodies or values, and a denied request is identified only by its route.
+//! Lines go to the ordinary log under the target [`TARGET`], regardless of `log.level`. They never
+//! contain headers, bodies or values, and a denied request is identified only by its route.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,7 +13,8 @@ use hearth_raft::Principal;
 
 /// The log target of audit lines.
 pub(crate) const TARGET: &str = "audit";
-/// Maximum number of denied requests logged per [`DENIALS_PERIOD`], so that unauthenticated clients cannot flood the log.
+/// Maximum number of denied requests logged per [`DENIALS_PERIOD`], so that unauthenticated clients
+/// cannot flood the log.
 const DENIALS_MAX: u32 = 10;
 const DENIALS_PERIOD: Duration = Duration::from_secs(1);
 

@@ -33,9 +33,9 @@ pub(crate) struct AdmissionLimits {
     /// Maximum number of in-flight reads that need a read index from the leader.
     pub(crate) reads_max: usize,
     /// Maximum number of writes and reads that may wait for admission.
-    pub(crate) waiting_max: usize,
+    pub(crate) queue_max: usize,
     /// Maximum time that a request waits for admission.
-    pub(crate) waiting_timeout: Duration,
+    pub(crate) queue_timeout: Duration,
     /// Maximum memory for request bodies and large responses.
     pub(crate) buffer_bytes_max: usize,
     /// Percentage of time (1 to 100) that bulk requests get when they compete with ordinary writes.

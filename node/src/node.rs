@@ -45,7 +45,8 @@ const DATA_DIR_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// may restart the node before that.
 const BIND_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// Length of the accept queue. A client that finds it full does not retry for one second. The kernel caps it at `net.core.somaxconn` (4,096).
+/// Length of the accept queue. A client that finds it full does not retry for one second. The
+/// kernel caps it at `net.core.somaxconn` (4,096).
 const LISTEN_BACKLOG: u32 = 4096;
 /// Exit code when SIGINT aborts the shutdown. It matches what shells report for a process killed by
 /// that signal.
@@ -295,7 +296,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
 
     let (code, delay) = tokio::select! {
         () = shutdown_signal(&mut interrupt, &mut terminate) => {
-            (ExitCode::SUCCESS, options.stop_delay)
+            (ExitCode::SUCCESS, options.shutdown_delay)
         }
         reason = store.wait_for_failure() => {
             tracing::error!(reason, "the store failed; shutting down");
@@ -319,13 +320,13 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
             drop(http_task.await);
         }
     };
-    if tokio::time::timeout(options.stop_timeout, http_task)
+    if tokio::time::timeout(options.shutdown_timeout, http_task)
         .await
         .is_err()
     {
-        tracing::warn!("requests are still in progress after stop_timeout; aborting them");
+        tracing::warn!("requests are still in progress after shutdown_timeout; aborting them");
     }
-    if let Err(error) = store.close(options.stop_timeout).await {
+    if let Err(error) = store.close(options.shutdown_timeout).await {
         tracing::error!(
             %error,
             "exiting without closing the store; the next start will recover from the log"
@@ -424,7 +425,8 @@ fn exit_on_interrupt() {
     }
 }
 
-/// Listens on `address`, which is the value of `setting`. Retries for [`BIND_RETRY_TIMEOUT`] while the address is in use.
+/// Listens on `address`, which is the value of `setting`. Retries for [`BIND_RETRY_TIMEOUT`] while
+/// the address is in use.
 async fn bind(setting: &str, address: &str) -> anyhow::Result<TcpListener> {
     let deadline = Instant::now() + BIND_RETRY_TIMEOUT;
     loop {

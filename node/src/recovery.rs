@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use hearth_raft::{
-    RestoreCounts, Member, NewCluster, StoreOptions, SurvivingState, SurvivingNode, TokenPolicy,
+    Member, NewCluster, RestoreCounts, StoreOptions, SurvivingNode, SurvivingState, TokenPolicy,
 };
 use tokio::runtime::Handle;
 
@@ -198,13 +198,22 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         ));
     }
     // Only the result goes to stdout. Other output goes to stderr.
-    write!(io::stderr(), "{}", format_surviving_state(&survivor.summary)).context("standard error")?;
+    write!(
+        io::stderr(),
+        "{}",
+        format_surviving_state(&survivor.summary)
+    )
+    .context("standard error")?;
     if !yes {
         confirm(&survivor.summary.name)?;
     }
     let cluster = survivor.recover(token_policy(keep_tokens)).await?;
     print_warnings(&cluster, &data_dir)?;
-    let mut text = format!("{}\n{}", format_summary(&cluster), format_next_steps(&cluster, &data_dir));
+    let mut text = format!(
+        "{}\n{}",
+        format_summary(&cluster),
+        format_next_steps(&cluster, &data_dir)
+    );
     if let Some(previous_data) = &cluster.previous_data {
         writeln!(
             text,
@@ -279,7 +288,8 @@ a majority of the voters, do that instead.
     )
 }
 
-const CLOCK_WARNING: &str = "the system time is earlier than the time of a previous restore. Revisions still increase, but could repeat if an older backup is restored later. Check the system clock";
+const CLOCK_WARNING: &str = "the system time is earlier than the time of a previous restore. Revisions still increase, \
+    but could repeat if an older backup is restored later. Check the system clock";
 
 /// Prints warnings about a new cluster to standard error.
 fn print_warnings(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
@@ -390,7 +400,9 @@ Its last write was at 2001-09-09T01:46:40Z. It has 2 keys and 96 bytes of data.
 Writes after index 4711 that other nodes acknowledged will be lost. If you can start a majority of the voters, do that instead.
 ";
         assert_eq!(format_surviving_state(&state(1_000_000_000_000)), expected);
-        assert!(format_surviving_state(&state(0)).contains("\nNo writes were recorded. It has 2 keys"));
+        assert!(
+            format_surviving_state(&state(0)).contains("\nNo writes were recorded. It has 2 keys")
+        );
     }
 
     #[test]

@@ -79,10 +79,10 @@ pub use command::op::{
 pub use command::reply::{Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue};
 pub use membership::reconfiguration::MembershipOptions;
 pub use recovery::error::RecoveryError;
-pub use recovery::new_cluster::{RestoreCounts, NewCluster, TokenPolicy};
+pub use recovery::new_cluster::{NewCluster, RestoreCounts, TokenPolicy};
 pub use recovery::rejoin::rejoin;
 pub use recovery::restore::restore;
-pub use recovery::survivor::{SurvivingState, SurvivingNode};
+pub use recovery::survivor::{SurvivingNode, SurvivingState};
 pub use state::ages::AgeList;
 pub use state::auth::StoredToken;
 pub use state::contents::{State, View};

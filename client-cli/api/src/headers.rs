@@ -28,7 +28,8 @@ pub const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
 pub const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
 /// A client-chosen key under which a write is applied at most once.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Seconds since a write was first sent with its idempotency key. If this exceeds the time for which the node caches responses, the write is not applied.
+/// Seconds since a write was first sent with its idempotency key. If this exceeds the time for
+/// which the node caches responses, the write is not applied.
 pub const IDEMPOTENCY_KEY_AGE: HeaderName = HeaderName::from_static("idempotency-key-age");
 /// The ID of the last event received, after which a watch resumes.
 pub const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");

@@ -53,7 +53,8 @@ pub struct NewToken {
     pub name: String,
     /// The token's role. Each role includes the permissions of the previous ones.
     pub role: Role,
-    /// Prefixes of the keys, age lists, locks and elections that the token may access. Empty means no restriction. Not allowed for `admin`.
+    /// Prefixes of the keys, age lists, locks and elections that the token may access. Empty means
+    /// no restriction. Not allowed for `admin`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "openapi",
@@ -85,7 +86,8 @@ pub struct TokenInfo {
     pub id: String,
     /// Token name.
     pub name: String,
-    /// The token's role. Null if the token was created by a newer release, in which case this node does not accept it.
+    /// The token's role. Null if the token was created by a newer release, in which case this node
+    /// does not accept it.
     #[serde(default, deserialize_with = "known_role")]
     pub role: Option<Role>,
     /// Key prefixes that the token can access. If empty, it can access all keys.

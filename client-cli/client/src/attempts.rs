@@ -54,7 +54,8 @@ impl FailedAttempts {
         }
     }
 
-    /// Records a rejection after which another endpoint may still succeed. For a write, the reported outcome may be unknown.
+    /// Records a rejection after which another endpoint may still succeed. For a write, the
+    /// reported outcome may be unknown.
     pub(crate) fn record_rejection(&mut self, endpoint: &Endpoint, problem: Box<Problem>) {
         self.is_retry_worthwhile |= problem.retry_after.is_some();
         if problem.outcome == Outcome::Unknown {
@@ -65,10 +66,11 @@ impl FailedAttempts {
     }
 
     fn record_unknown_outcome(&mut self, endpoint: &Endpoint, reason: &str) {
-        self.unknown_outcome_attempt.get_or_insert_with(|| EndpointFailure {
-            endpoint: endpoint.clone(),
-            reason: reason.to_owned(),
-        });
+        self.unknown_outcome_attempt
+            .get_or_insert_with(|| EndpointFailure {
+                endpoint: endpoint.clone(),
+                reason: reason.to_owned(),
+            });
     }
 
     /// Returns whether a write may have been applied.
@@ -89,9 +91,12 @@ impl FailedAttempts {
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Error {
         match self.unknown_outcome_attempt {
-            Some(unknown) if !problem.is_definitive() => {
-                Error::outcome_unknown(unknown, Some(&problem), self.unresponsive.last(), idempotency_key)
-            }
+            Some(unknown) if !problem.is_definitive() => Error::outcome_unknown(
+                unknown,
+                Some(&problem),
+                self.unresponsive.last(),
+                idempotency_key,
+            ),
             _ => Error::Api(problem),
         }
     }
@@ -99,9 +104,12 @@ impl FailedAttempts {
     /// Returns the error for a request that is no longer retried.
     pub(crate) fn into_error(self, idempotency_key: Option<&IdempotencyKey>) -> Error {
         match (self.unknown_outcome_attempt, self.last_rejection) {
-            (Some(unknown), rejection) => {
-                Error::outcome_unknown(unknown, rejection.as_deref(), self.unresponsive.last(), idempotency_key)
-            }
+            (Some(unknown), rejection) => Error::outcome_unknown(
+                unknown,
+                rejection.as_deref(),
+                self.unresponsive.last(),
+                idempotency_key,
+            ),
             // A rejection is more informative than a connection failure.
             (None, Some(problem)) => Error::Api(problem),
             (None, None) => Error::Unreachable {

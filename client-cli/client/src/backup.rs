@@ -75,8 +75,8 @@ pub enum InvalidBackup {
     Damaged,
     /// The backup is intact, but was written in a newer format.
     #[error(
-        "has backup format {found}, but this version supports up to {FORMAT_VERSION_MAX}: use a newer version \
-         of Hearth"
+        "has backup format {found}, but this version supports up to {FORMAT_VERSION_MAX}: use a \
+         newer version of Hearth"
     )]
     UnsupportedFormat {
         /// The format version of the backup.
@@ -142,7 +142,9 @@ impl BackupVerifier {
             .header_lines()
             .and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok())
         {
-            Some(found) if found > FORMAT_VERSION_MAX => Err(InvalidBackup::UnsupportedFormat { found }),
+            Some(found) if found > FORMAT_VERSION_MAX => {
+                Err(InvalidBackup::UnsupportedFormat { found })
+            }
             _ => self.header().ok_or(InvalidBackup::NotABackup),
         }
     }
@@ -248,7 +250,10 @@ mod tests {
             for bit in 0..8 {
                 let mut damaged = good.clone();
                 damaged[offset] ^= 1 << bit;
-                assert!(check(&damaged, 64).is_err(), "bit {bit} flipped at {offset}");
+                assert!(
+                    check(&damaged, 64).is_err(),
+                    "bit {bit} flipped at {offset}"
+                );
             }
         }
     }

@@ -296,7 +296,9 @@ impl Client {
                         return known_results.ok_or(error);
                     }
                     is_response_lost = true;
-                    self.set_preferred_endpoint((self.preferred_endpoint() + 1) % self.endpoints().len());
+                    self.set_preferred_endpoint(
+                        (self.preferred_endpoint() + 1) % self.endpoints().len(),
+                    );
                 }
             }
             sleep(backoff).await;

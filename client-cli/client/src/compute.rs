@@ -1,4 +1,5 @@
-//! The compute endpoints. `/cpu` has no side effects, so it is retried on another node if a response is lost. The local program may have side effects, so one call never runs it twice.
+//! The compute endpoints. `/cpu` has no side effects, so it is retried on another node if a
+//! response is lost. The local program may have side effects, so one call never runs it twice.
 
 use crate::client::{Call, Client};
 use crate::error::Error;

@@ -138,7 +138,11 @@ impl ConnectionPool {
                     .map_err(TransportError::NotSent)?,
             };
             match timeout_at(deadline, connection.try_send_request(request)).await {
-                Err(_) => return Err(TransportError::MaybeSent("the request timed out".to_owned())),
+                Err(_) => {
+                    return Err(TransportError::MaybeSent(
+                        "the request timed out".to_owned(),
+                    ));
+                }
                 Ok(Ok(response)) => return Ok((connection, response)),
                 Ok(Err(mut send_error)) => match send_error.take_message() {
                     // hyper returns the request only if none of it was written. The server may have
@@ -150,13 +154,15 @@ impl ConnectionPool {
                     }
                     unsent => {
                         let (error, endpoint) = (send_error.error(), &self.endpoint);
-                        return Err(match tls_rejection(error, endpoint).filter(|_| is_new_connection) {
-                            Some(reason) => TransportError::NotSent(reason),
-                            None if unsent.is_some() => {
-                                TransportError::NotSent(describe_error(error))
-                            }
-                            None => TransportError::MaybeSent(describe_error(error)),
-                        });
+                        return Err(
+                            match tls_rejection(error, endpoint).filter(|_| is_new_connection) {
+                                Some(reason) => TransportError::NotSent(reason),
+                                None if unsent.is_some() => {
+                                    TransportError::NotSent(describe_error(error))
+                                }
+                                None => TransportError::MaybeSent(describe_error(error)),
+                            },
+                        );
                     }
                 },
             }
@@ -184,7 +190,10 @@ impl ConnectionPool {
                     "the response exceeds the limit of {} bytes",
                     options.response_bytes_max
                 );
-                return Err(TransportError::ResponseTooLarge(self.endpoint.clone(), reason));
+                return Err(TransportError::ResponseTooLarge(
+                    self.endpoint.clone(),
+                    reason,
+                ));
             }
             Ok(Err(error)) => {
                 return Err(TransportError::MaybeSent(format!(
@@ -277,7 +286,10 @@ where
 impl StreamingBody {
     /// Returns the next chunk, or `None` at the end of the body. Fails if the connection breaks or
     /// no data arrives within `idle_timeout`. Cancel safe.
-    pub(crate) async fn next_chunk(&mut self, idle_timeout: Duration) -> Result<Option<Bytes>, String> {
+    pub(crate) async fn next_chunk(
+        &mut self,
+        idle_timeout: Duration,
+    ) -> Result<Option<Bytes>, String> {
         loop {
             let frame = match timeout(idle_timeout, self.body.frame()).await {
                 Err(_) => {

@@ -167,7 +167,10 @@ impl Problem {
         })
     }
 
-    /// Returns whether this rejection also determines the outcome of all earlier attempts with the same idempotency key. This holds if the rejection depends only on the request, or is the response cached under the key. It does not hold if the rejection depends on the node's state or on the principal.
+    /// Returns whether this rejection also determines the outcome of all earlier attempts with the
+    /// same idempotency key. This holds if the rejection depends only on the request, or is the
+    /// response cached under the key. It does not hold if the rejection depends on the node's state
+    /// or on the principal.
     pub(crate) fn is_definitive(&self) -> bool {
         match self.status {
             400 | 412 | 413 | 414 | 415 | 422 | 431 => true,

@@ -152,7 +152,10 @@ impl Paginator {
         if self.is_done {
             return Ok(None);
         }
-        let page = self.client.kv_page(&self.options, self.min_revision).await?;
+        let page = self
+            .client
+            .kv_page(&self.options, self.min_revision)
+            .await?;
         self.min_revision = self.min_revision.max(page.revision);
         match &page.next {
             Some(next) => self.options.after = Some(next.clone()),

@@ -18,7 +18,8 @@ use crate::retry::RequestKind;
 use crate::sessions::Session;
 use crate::wire::format_ms;
 
-/// Maximum wait per request. The session keeps its queue entry between requests, so an unresponsive node delays the acquisition by at most this long.
+/// Maximum wait per request. The session keeps its queue entry between requests, so an unresponsive
+/// node delays the acquisition by at most this long.
 const WAIT_PER_REQUEST_MAX: Duration = Duration::from_secs(10);
 
 /// Parameters for acquiring a lock.
@@ -207,7 +208,10 @@ mod tests {
             ttl: Duration::from_secs(3600),
             name: String::new(),
         };
-        let session = client.open_session_with_keepalive(&new_session).await.unwrap();
+        let session = client
+            .open_session_with_keepalive(&new_session)
+            .await
+            .unwrap();
         assert_eq!(
             session
                 .lock("job", &LockRequest::default(), None)

@@ -1,8 +1,8 @@
 //! Log lines of all members, merged by timestamp: `GET /v1/logs`.
 //!
-//! If its stream breaks, [`LogStream`] resumes at another endpoint. It requests the lines since shortly
-//! before the last one received and skips duplicates. Lines can still be lost, because each node
-//! buffers a limited number and the lines of a node that is down are unavailable.
+//! If its stream breaks, [`LogStream`] resumes at another endpoint. It requests the lines since
+//! shortly before the last one received and skips duplicates. Lines can still be lost, because each
+//! node buffers a limited number and the lines of a node that is down are unavailable.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -155,9 +155,13 @@ impl LogStream {
             }
         };
         let endpoint = stream.endpoint.clone();
-        let quality = stream_opener::StreamQuality::classify(stream.opened_at, stream.has_delivered);
-        self.opener
-            .prepare_reconnect(stream.endpoint_index, quality, self.options.reconnect_timeout);
+        let quality =
+            stream_opener::StreamQuality::classify(stream.opened_at, stream.has_delivered);
+        self.opener.prepare_reconnect(
+            stream.endpoint_index,
+            quality,
+            self.options.reconnect_timeout,
+        );
         self.stream = None;
         Ok(LogEvent::Disconnected {
             endpoint,
@@ -280,7 +284,8 @@ impl DeliveredLines {
     fn resume_since(&self) -> Option<String> {
         let (first, last) = self.time_range.as_ref()?;
         let last = humantime::parse_rfc3339_weak(last).ok()?;
-        let overlapping = humantime::format_rfc3339_micros(last.checked_sub(RESUME_OVERLAP)?).to_string();
+        let overlapping =
+            humantime::format_rfc3339_micros(last.checked_sub(RESUME_OVERLAP)?).to_string();
         // Lines older than the first delivered line were not requested.
         Some(overlapping.max(first.clone()))
     }

@@ -90,7 +90,8 @@ impl Client {
 impl MembershipChange {
     /// Returns the HTTP method and path for this change.
     fn route(&self) -> Result<(Method, String), Error> {
-        let member_path = |member: &str, tail| Ok(resource_path(MEMBERS_PATH, "member", member)? + tail);
+        let member_path =
+            |member: &str, tail| Ok(resource_path(MEMBERS_PATH, "member", member)? + tail);
         Ok(match self {
             Self::Add(_) => (Method::POST, MEMBERS_PATH.to_owned()),
             Self::Promote(member) => (Method::POST, member_path(member, "/promote")?),

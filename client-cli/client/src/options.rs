@@ -17,7 +17,9 @@ pub struct Options {
     pub connect_timeout: Duration,
     /// Total timeout for a call, across all endpoints and attempts. Defaults to 10 s.
     pub request_timeout: Duration,
-    /// Maximum time to keep retrying while every endpoint is unreachable or rejects the request without a `Retry-After` header. Capped by the request timeout. Defaults to 0, which tries each endpoint once.
+    /// Maximum time to keep retrying while every endpoint is unreachable or rejects the request
+    /// without a `Retry-After` header. Capped by the request timeout. Defaults to 0, which tries
+    /// each endpoint once.
     pub unreachable_timeout: Duration,
     /// Bearer token sent with every request. Defaults to none.
     pub token: Option<Token>,

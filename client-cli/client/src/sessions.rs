@@ -101,17 +101,28 @@ impl Client {
     }
 
     /// Opens a session and renews it in the background until the returned handle is dropped.
-    pub async fn open_session_with_keepalive(&self, new_session: &NewSession) -> Result<Session, Error> {
+    pub async fn open_session_with_keepalive(
+        &self,
+        new_session: &NewSession,
+    ) -> Result<Session, Error> {
         let sent_at = Instant::now();
         let id = self.open_session(new_session).await?;
         let grace_period = default_grace_period(new_session.ttl);
         // A slow endpoint may have used up much of the session's guaranteed lifetime.
         if sent_at.elapsed() >= renewal_interval(new_session.ttl, grace_period)
-            && let Some(session) = self.resume_session(id, new_session.ttl, grace_period).await?
+            && let Some(session) = self
+                .resume_session(id, new_session.ttl, grace_period)
+                .await?
         {
             return Ok(session);
         }
-        Ok(Session::start(self, id, sent_at, new_session.ttl, grace_period))
+        Ok(Session::start(
+            self,
+            id,
+            sent_at,
+            new_session.ttl,
+            grace_period,
+        ))
     }
 
     /// Renews an existing session immediately and keeps renewing it in the background. Returns

@@ -45,7 +45,8 @@ pub(crate) struct StreamOpener {
     timeout: Duration,
     /// Timeout that applies instead if no endpoint is reachable.
     unreachable_timeout: Duration,
-    /// The `compacted` error from a node that no longer has the events needed to resume, and the oldest revision available on any node that returned this error.
+    /// The `compacted` error from a node that no longer has the events needed to resume, and the
+    /// oldest revision available on any node that returned this error.
     compacted: Option<(Box<Problem>, Option<u64>)>,
 }
 
@@ -69,8 +70,14 @@ impl StreamOpener {
 
     /// Prepares to reconnect after the stream from the endpoint at `endpoint_index` has ended.
     ///
-    /// After a healthy stream, all endpoints may be tried immediately, and the previous endpoint is tried last. After a short-lived stream, the backoff for its endpoint increases.
-    pub(crate) fn prepare_reconnect(&mut self, endpoint_index: usize, quality: StreamQuality, timeout: Duration) {
+    /// After a healthy stream, all endpoints may be tried immediately, and the previous endpoint is
+    /// tried last. After a short-lived stream, the backoff for its endpoint increases.
+    pub(crate) fn prepare_reconnect(
+        &mut self,
+        endpoint_index: usize,
+        quality: StreamQuality,
+        timeout: Duration,
+    ) {
         let now = Instant::now();
         match quality {
             StreamQuality::Healthy => {
@@ -175,10 +182,15 @@ impl StreamOpener {
     /// the caller can retry.
     pub(crate) fn give_up(&mut self, client: &Client, timeout: Duration) -> Error {
         let (attempts, compacted) = (std::mem::take(&mut self.attempts), self.compacted.take());
-        self.backoff = self.backoff.restart(client.preferred_endpoint(), Instant::now());
+        self.backoff = self
+            .backoff
+            .restart(client.preferred_endpoint(), Instant::now());
         self.reset(timeout);
         match compacted {
-            Some((problem, oldest)) => Error::Compacted { oldest_revision: oldest, problem },
+            Some((problem, oldest)) => Error::Compacted {
+                oldest_revision: oldest,
+                problem,
+            },
             None => attempts.into_error(None),
         }
     }

@@ -45,7 +45,8 @@ pub struct Url {
     key: Path,
 }
 
-/// Returns whether `text` looks like a URL, valid or not, so that a mistyped URL is not treated as a local path.
+/// Returns whether `text` looks like a URL, valid or not, so that a mistyped URL is not treated as
+/// a local path.
 pub fn is_url(text: &str) -> bool {
     text.contains("://") || text.starts_with("s3:") || text.starts_with("S3:")
 }
@@ -294,8 +295,11 @@ impl Upload {
             if self.current_part.content_length() == PART_BYTES {
                 self.send_part().await?;
             }
-            let (head, rest) =
-                bytes.split_at(bytes.len().min(PART_BYTES - self.current_part.content_length()));
+            let (head, rest) = bytes.split_at(
+                bytes
+                    .len()
+                    .min(PART_BYTES - self.current_part.content_length()),
+            );
             self.current_part.extend_from_slice(head);
             bytes = rest;
         }

@@ -44,7 +44,9 @@ impl Entry {
                 );
                 humantime::parse_rfc3339(&time).ok()
             });
-        time_in_name.map_or(self.modified, |time_in_name| time_in_name.min(self.modified))
+        time_in_name.map_or(self.modified, |time_in_name| {
+            time_in_name.min(self.modified)
+        })
     }
 }
 

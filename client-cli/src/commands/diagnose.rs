@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::{format_size, escape_control_chars};
+use crate::support::text::{escape_control_chars, format_size};
 
 /// Collects diagnostics from every member, through one node, into an archive: status, configuration
 /// without secrets, metrics, recent log lines, versions, and machine and disk details.
@@ -104,9 +104,9 @@ impl Diagnose {
                 nodes: diagnoses.iter().map(NodeOutput::new).collect(),
             }),
             Format::Table => {
-                diagnoses
-                    .iter()
-                    .try_for_each(|diagnosis| output.line(&escape_control_chars(&summary_line(diagnosis))))?;
+                diagnoses.iter().try_for_each(|diagnosis| {
+                    output.line(&escape_control_chars(&summary_line(diagnosis)))
+                })?;
                 output.line(&format!("wrote {file}, {}", format_size(bytes)))
             }
         }

@@ -9,7 +9,8 @@ use crate::support::failure::Failure;
 use crate::support::locked_command::{LockOptions, LockedCommand};
 use crate::support::output::Output;
 
-/// Campaigns in an election and runs a command while holding leadership. Publishes a value, such as an address, to observers.
+/// Campaigns in an election and runs a command while holding leadership. Publishes a value, such as
+/// an address, to observers.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example: hearth elect scheduler 10.0.0.7:9000 -- ./scheduler\n\

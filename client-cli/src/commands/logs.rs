@@ -25,10 +25,17 @@ const NODE_COLOURS: [Colour; 7] = [
 /// Fields that have a fixed position in a formatted line.
 const FIXED_FIELDS: [&str; 5] = ["timestamp", "level", "node", "target", "message"];
 
-/// Shows the recent log lines of all nodes, merged by time. One node collects the logs and reports each member that it cannot reach.
+/// Shows the recent log lines of all nodes, merged by time. One node collects the logs and reports
+/// each member that it cannot reach.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Nodes keep only their most recent lines in memory (log.recent_lines_max). Older lines are in their log files or in Loki.\nWith --follow, the command switches to another node if one becomes unavailable, and prints a note to stderr. Exits with code 0 after Ctrl-C.\nWith -o json, records are printed as the nodes wrote them. A record with an \"unreachable\" field gives the reason that a node's logs are missing. A record with a \"missed\" field gives the number of lines lost."
+    after_help = "Nodes keep only their most recent lines in memory (log.recent_lines_max). Older \
+        lines are in their log files or in Loki.\n\
+        With --follow, the command switches to another node if one becomes unavailable, and \
+        prints a note to stderr. Exits with code 0 after Ctrl-C.\n\
+        With -o json, records are printed as the nodes wrote them. A record with an \
+        \"unreachable\" field gives the reason that a node's logs are missing. A record with a \
+        \"missed\" field gives the number of lines lost."
 )]
 pub struct Logs {
     /// Keep printing new lines as they are logged
@@ -134,7 +141,10 @@ fn format_line(
     let mut formatted = format!(
         "{} {level} {} {}: {}",
         escape_control_chars(text("timestamp")),
-        paint(NODE_COLOURS[index % NODE_COLOURS.len()], &escape_control_chars(node)),
+        paint(
+            NODE_COLOURS[index % NODE_COLOURS.len()],
+            &escape_control_chars(node)
+        ),
         escape_control_chars(text("target")),
         escape_control_chars(text("message")),
     );

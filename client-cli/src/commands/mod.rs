@@ -167,7 +167,7 @@ impl Command {
                 )
             }
             Self::Age(age) => matches!(age, age::Age::Put(_) | age::Age::Delete(_)),
-            Self::Session(session) => matches!(session, session::Session::End(_)),
+            Self::Session(session) => matches!(session, session::Session::Close(_)),
             Self::Token(token) => !matches!(token, token::Token::List(_)),
             _ => false,
         }

@@ -8,7 +8,7 @@ use hearth_client::cluster::{ClusterStatus, Member, Role, State};
 use super::health::ensure_same_cluster;
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
-use crate::support::text::{format_size, escape_control_chars};
+use crate::support::text::{escape_control_chars, format_size};
 
 /// How long to wait for the cluster IDs of the other endpoints.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,8 +72,12 @@ impl Status {
         }
         output.line("")?;
         if let Some(reason) = &cluster.removed {
-            let heading = format!("{} IS NO LONGER A MEMBER: ", escape_control_chars(&cluster.node));
-            return output.line(&(output.paint(Colour::Red, &heading) + &escape_control_chars(reason)));
+            let heading = format!(
+                "{} IS NO LONGER A MEMBER: ",
+                escape_control_chars(&cluster.node)
+            );
+            return output
+                .line(&(output.paint(Colour::Red, &heading) + &escape_control_chars(reason)));
         }
         let is_quorum_lost = cluster.reachable_voter_count() < cluster.quorum();
         let quorum_warning = if is_quorum_lost {
@@ -162,7 +166,8 @@ fn unreachable_line(member: &Member, error: &str) -> String {
     format!("{name} is unreachable at {peer}: {cause}")
 }
 
-/// Formats a member's role. A `standby` is a learner that is promoted once it has caught up and the promotion results in an odd number of voters.
+/// Formats a member's role. A `standby` is a learner that is promoted once it has caught up and the
+/// promotion results in an odd number of voters.
 fn format_role(member: &Member) -> String {
     let role = match (member.role, member.wanted_role) {
         (Role::Voter, _) => "voter",

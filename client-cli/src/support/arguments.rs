@@ -77,7 +77,8 @@ pub struct FenceArgs {
 }
 
 impl FenceArgs {
-    /// Returns a copy of `client` that sends the fence, if any. An empty `HEARTH_FENCE` means no fence, whereas an empty `--fence` is an error.
+    /// Returns a copy of `client` that sends the fence, if any. An empty `HEARTH_FENCE` means no
+    /// fence, whereas an empty `--fence` is an error.
     pub(crate) fn fenced_client(&self, client: &Client) -> Result<Client, Failure> {
         let fence = match (&self.fence, std::env::var_os("HEARTH_FENCE")) {
             (Some(fence), _) => fence.clone(),
@@ -122,10 +123,12 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
 /// Returns the parser for `--role`.
 pub(crate) fn role_parser() -> impl TypedValueParser<Value = Role> {
     let roles = [
-        PossibleValue::new("read").help("Read, list and watch keys and age lists, and run computations"),
+        PossibleValue::new("read")
+            .help("Read, list and watch keys and age lists, and run computations"),
         PossibleValue::new("write").help("All read permissions, plus modifying keys and age lists"),
-        PossibleValue::new("admin")
-            .help("All write permissions, plus managing the cluster and its tokens, and reading its logs"),
+        PossibleValue::new("admin").help(
+            "All write permissions, plus managing the cluster and its tokens, and reading its logs",
+        ),
     ];
     PossibleValuesParser::new(roles).try_map(|name| name.parse().map_err(|()| "unknown role"))
 }

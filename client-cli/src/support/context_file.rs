@@ -44,12 +44,10 @@ pub(crate) struct Context {
 pub(crate) fn default_path() -> Option<PathBuf> {
     let config_dir = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
     // The XDG specification requires relative paths to be ignored.
-    let config_dir = config_dir
-        .filter(|path| path.is_absolute())
-        .or_else(|| {
-            let home = env::var_os("HOME").filter(|home| !home.is_empty())?;
-            Some(Path::new(&home).join(".config"))
-        })?;
+    let config_dir = config_dir.filter(|path| path.is_absolute()).or_else(|| {
+        let home = env::var_os("HOME").filter(|home| !home.is_empty())?;
+        Some(Path::new(&home).join(".config"))
+    })?;
     Some(config_dir.join("hearth").join("contexts.toml"))
 }
 

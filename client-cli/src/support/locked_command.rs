@@ -34,9 +34,11 @@ const SESSION_NAME_BYTES_MAX: usize = 256;
 const DEFAULT_GRACE_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between SIGKILL and the earliest expiry of the session.
 const KILL_MARGIN_MIN: Duration = Duration::from_millis(200);
-/// Grace period after another client has released the lock, when the next holder may already have acquired it.
+/// Grace period after another client has released the lock, when the next holder may already have
+/// acquired it.
 const RELEASED_GRACE: Duration = Duration::from_millis(100);
-/// Delay before a queued waiter starts its command, so that a previous holder whose lock was released by another client can stop first.
+/// Delay before a queued waiter starts its command, so that a previous holder whose lock was
+/// released by another client can stop first.
 const HANDOVER_DELAY: Duration = Duration::from_millis(250);
 /// Maximum interval between reads that verify that the lock is still held.
 const VERIFY_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -168,7 +170,8 @@ impl<'a> LockedCommand<'a> {
     /// Acquires the lock, runs the command, and releases the lock after the command's last
     /// descendant has exited.
     pub(crate) async fn run(mut self, output: &mut Output<'_>) -> Result<(), Failure> {
-        let supervise_error = |error| Failure::Failed(format!("cannot supervise the command: {error}"));
+        let supervise_error =
+            |error| Failure::Failed(format!("cannot supervise the command: {error}"));
         let mut signals = Signals::install().map_err(supervise_error)?;
         let grace_max = self.options.termination_lead_time() - self.options.kill_margin();
         if self.options.grace.is_some_and(|grace| grace > grace_max) {
@@ -187,9 +190,11 @@ impl<'a> LockedCommand<'a> {
         };
         let completion = match acquired {
             // After an error the command may still be running, so the session is left to expire.
-            Ok((session, held)) => Box::pin(self.run_while_held(&session, &held, &mut signals, output))
-                .await
-                .map_err(supervise_error)?,
+            Ok((session, held)) => {
+                Box::pin(self.run_while_held(&session, &held, &mut signals, output))
+                    .await
+                    .map_err(supervise_error)?
+            }
             Err(completion) => completion,
         };
         self.release(&completion, output).await;
@@ -430,7 +435,11 @@ impl<'a> LockedCommand<'a> {
         })
     }
 
-    async fn start_supervisor(&self, session: &Session, held: &AcquiredLock) -> io::Result<Supervisor> {
+    async fn start_supervisor(
+        &self,
+        session: &Session,
+        held: &AcquiredLock,
+    ) -> io::Result<Supervisor> {
         let job = Job {
             program: self.program.clone(),
             arguments: self.arguments.clone(),

@@ -240,7 +240,7 @@ fn is_plain_text(bytes: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Colour, StreamingTable, Format, Output};
+    use super::{Colour, Format, Output, StreamingTable};
 
     #[test]
     fn tables_are_aligned_without_trailing_spaces() {

@@ -35,7 +35,8 @@ pub fn free_address() -> Result<SocketAddr> {
         let offset =
             start.wrapping_add(ISSUED.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
         let address = SocketAddr::new(process_loopback(), u16::try_from(PORTS.start + offset)?);
-        // The probe socket never listens, because a child forked by another thread would keep a copy of it open until the child calls exec.
+        // The probe socket never listens, because a child forked by another thread would keep a
+        // copy of it open until the child calls exec.
         let probe = TcpSocket::new_v4()?;
         probe.set_reuseaddr(true)?;
         match probe.bind(address) {
@@ -47,7 +48,10 @@ pub fn free_address() -> Result<SocketAddr> {
             }
         }
     }
-    bail!("all ports in {PORTS:?} on {} are in use", process_loopback())
+    bail!(
+        "all ports in {PORTS:?} on {} are in use",
+        process_loopback()
+    )
 }
 
 /// Listens on a [`free_address`].

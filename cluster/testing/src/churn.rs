@@ -20,7 +20,9 @@ use rustix::process::Signal;
 use crate::cluster::READY_TIMEOUT;
 use crate::cluster::options::NetworkMode;
 use crate::http::Outcome;
-use crate::membership::{change_membership, leaders_by_term, status_from, status_from_leader, voters};
+use crate::membership::{
+    change_membership, leaders_by_term, status_from, status_from_leader, voters,
+};
 use crate::workload::{Ledger, Workload};
 use crate::{Cluster, Node, Options, wait};
 
@@ -129,7 +131,9 @@ impl Churn {
             .await
             .with_context(|| description.clone())?;
         let change_time = started.elapsed();
-        self.wait_healthy().await.with_context(|| description.clone())?;
+        self.wait_healthy()
+            .await
+            .with_context(|| description.clone())?;
         println!(
             "{description}: {change_time:.1?}, healthy after {:.1?}",
             started.elapsed()
@@ -209,7 +213,9 @@ impl Churn {
             },
             0..5 if can_shrink => OperatorAction::Request(MembershipChange::Remove(random_member)),
             5 => OperatorAction::Request(MembershipChange::Demote(random_member)),
-            6 => OperatorAction::Request(MembershipChange::Promote(learner.unwrap_or(random_member))),
+            6 => {
+                OperatorAction::Request(MembershipChange::Promote(learner.unwrap_or(random_member)))
+            }
             7 => OperatorAction::Request(MembershipChange::TransferLeadership(None)),
             8 => OperatorAction::Request(MembershipChange::TransferLeadership(Some(random_member))),
             _ => {

@@ -78,7 +78,11 @@ pub async fn contend(
                     () = sleep(HOLD_TIME) => Instant::now(),
                     (_, valid_until) = session.wait_lost() => valid_until.min(Instant::now()),
                 };
-                holds.push(HoldInterval { token, acquired_at: from, released_at: to });
+                holds.push(HoldInterval {
+                    token,
+                    acquired_at: from,
+                    released_at: to,
+                });
                 // Never abandon the session in the last round, which would only delay the end.
                 if holds.len() % ABANDON_ONE_IN == ABANDON_ONE_IN - 1
                     && !done.load(Ordering::Relaxed)

@@ -147,7 +147,8 @@ impl Trial {
             self.cluster.restart_all().await?;
         }
         let name = char::from(b'a' + u8::try_from(round)?).to_string();
-        let writes = Workload::start_with_mix(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
+        let writes =
+            Workload::start_with_mix(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
         let reached = self.reach_phase(injection, writes).await;
         let (writes, target_node) = reached.with_context(|| format!("reach {injection}"))?;
         self.apply_fault(injection, target_node)?;

@@ -171,7 +171,8 @@ pub fn caller_name(handshake: &[u8]) -> Option<String> {
     String::from_utf8(name.to_vec()).ok()
 }
 
-/// Encodes the introduction record, which identifies a process by its incarnation, the log index of its latest membership configuration and its peer address.
+/// Encodes the introduction record, which identifies a process by its incarnation, the log index of
+/// its latest membership configuration and its peer address.
 #[must_use]
 pub fn encode_introduction(incarnation: u64, membership_index: u64, peer_address: &str) -> Vec<u8> {
     let (membership_index, address_len) = (

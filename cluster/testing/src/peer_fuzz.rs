@@ -24,8 +24,8 @@ use tokio::task::JoinSet;
 use crate::address::free_address;
 use crate::cluster::READY_TIMEOUT;
 use crate::peer::{
-    CHANNELS, Channel, Handshake, VERSION, cluster_id, encode_frame, golden_records, encode_introduction,
-    read_frame, encode_write_request,
+    CHANNELS, Channel, Handshake, VERSION, cluster_id, encode_frame, encode_introduction,
+    encode_write_request, golden_records, read_frame,
 };
 use crate::{Cluster, Options, wait};
 
@@ -110,8 +110,12 @@ pub async fn run(frames: u64, seed: u64) -> Result<Report> {
         "a node used {resident_peak_bytes} bytes of memory, more than the limit of \
          {RESIDENT_BYTES_MAX}"
     );
-    let [frames, connections, responses] = [&fuzzer.frames_sent, &fuzzer.connections, &fuzzer.responses_sent]
-        .map(|count| count.load(Ordering::Relaxed));
+    let [frames, connections, responses] = [
+        &fuzzer.frames_sent,
+        &fuzzer.connections,
+        &fuzzer.responses_sent,
+    ]
+    .map(|count| count.load(Ordering::Relaxed));
     Ok(Report {
         frames,
         connections,

@@ -103,7 +103,13 @@ impl Watchers {
         // The channel holds at most one message per watcher per round.
         let (sender, arrivals) = mpsc::unbounded_channel();
         let mut tasks = JoinSet::new();
-        let streams = open_connections(node, count as usize, |_| watch_request("hot/"), STREAM_PREAMBLE).await?;
+        let streams = open_connections(
+            node,
+            count as usize,
+            |_| watch_request("hot/"),
+            STREAM_PREAMBLE,
+        )
+        .await?;
         for stream in streams {
             tasks.spawn(report_arrivals(stream, sender.clone()));
         }

@@ -28,7 +28,8 @@ pub async fn until<T>(
     }
 }
 
-/// Default number of rounds for [`retry`]. A machine that stalls for a second in every round is unsuitable for testing.
+/// Default number of rounds for [`retry`]. A machine that stalls for a second in every round is
+/// unsuitable for testing.
 pub const DEFAULT_ROUNDS: usize = 3;
 
 /// Runs `round` up to `rounds` times until it succeeds, passing the 1-based round number. Use this

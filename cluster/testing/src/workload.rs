@@ -28,7 +28,8 @@ use crate::{seed, wait};
 /// Delay after a write that was not applied, to avoid retrying in a tight loop while a node is
 /// down.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Maximum age accepted by the API. A writer appends the ages from 0 to this value, then moves on to a new age list.
+/// Maximum age accepted by the API. A writer appends the ages from 0 to this value, then moves on
+/// to a new age list.
 const AGE_MAX: u8 = 150;
 /// Maximum value size for [`WriteMix::Small`], in bytes.
 const VALUE_BYTES_MAX: usize = 300;
@@ -81,13 +82,15 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Starts `writers` writers on each of `clients`, using [`WriteMix::Small`]. `prefix` is prepended to every key and age list name, and must be unique within a cluster.
+    /// Starts `writers` writers on each of `clients`, using [`WriteMix::Small`]. `prefix` is
+    /// prepended to every key and age list name, and must be unique within a cluster.
     #[must_use]
     pub fn start(clients: &[Client], writers: usize, prefix: &str) -> Self {
         Self::start_with_mix(WriteMix::Small, clients, writers, prefix)
     }
 
-    /// Like [`Workload::start`], but with the given write mix. [`WriteMix::Varied`] also uses `prefix` itself as a key.
+    /// Like [`Workload::start`], but with the given write mix. [`WriteMix::Varied`] also uses
+    /// `prefix` itself as a key.
     #[must_use]
     pub fn start_with_mix(mix: WriteMix, clients: &[Client], writers: usize, prefix: &str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
@@ -215,7 +218,12 @@ impl Writer {
         };
         let value = match self.mix {
             WriteMix::Small => format!("{key}:{}", "v".repeat(value_bytes)),
-            WriteMix::Varied => key.bytes().cycle().take(value_bytes).map(char::from).collect(),
+            WriteMix::Varied => key
+                .bytes()
+                .cycle()
+                .take(value_bytes)
+                .map(char::from)
+                .collect(),
         };
         let outcome = self
             .send(Write::Key {
@@ -272,8 +280,12 @@ impl Writer {
             WriteMix::Varied if self.id + count == 0 => self.prefix.clone(),
             WriteMix::Varied => {
                 // Use few distinct prefix lengths, so that many keys share the longest prefix.
-                let padding_bytes = [0, 0, 0, 100, 500, KEY_BYTES_MAX][self.random.random_range(0..6)];
-                format!("{}{key}", "p".repeat(padding_bytes.min(KEY_BYTES_MAX - key.len())))
+                let padding_bytes =
+                    [0, 0, 0, 100, 500, KEY_BYTES_MAX][self.random.random_range(0..6)];
+                format!(
+                    "{}{key}",
+                    "p".repeat(padding_bytes.min(KEY_BYTES_MAX - key.len()))
+                )
             }
         }
     }
@@ -293,10 +305,14 @@ impl Writer {
         loop {
             let outcome = match write {
                 Write::Key { key, value } => {
-                    self.client.put_key_idempotent(key, value, &idempotency_key).await
+                    self.client
+                        .put_key_idempotent(key, value, &idempotency_key)
+                        .await
                 }
                 Write::Age { name, age } => {
-                    self.client.put_age_idempotent(name, age, &idempotency_key).await
+                    self.client
+                        .put_age_idempotent(name, age, &idempotency_key)
+                        .await
                 }
             };
             maybe_applied |= outcome == Outcome::Unknown;
@@ -378,7 +394,8 @@ impl Ledger {
             readers.spawn(async move {
                 let mut violations = Vec::new();
                 for write in keys.iter().skip(reader).step_by(READERS) {
-                    violations.extend(write.violation(client.get_key(&write.key).await?.as_deref()));
+                    violations
+                        .extend(write.violation(client.get_key(&write.key).await?.as_deref()));
                 }
                 for (name, sent) in ages.iter().skip(reader).step_by(READERS) {
                     violations.extend(

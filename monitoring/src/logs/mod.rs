@@ -143,7 +143,9 @@ pub fn init(config: &LogConfig) -> Result<LogGuard, LogError> {
         .try_clone_to_owned()
         .map_err(LogError::Stdout)?;
     let (dispatch, guard) = build_subscriber(config, File::from(stdout))?;
-    dispatch.try_init().map_err(|_| LogError::AlreadyInitialized)?;
+    dispatch
+        .try_init()
+        .map_err(|_| LogError::AlreadyInitialized)?;
     log_panics();
     Ok(guard)
 }
@@ -279,7 +281,9 @@ impl LogGuard {
     /// - `hearth_log_recent_dropped_total` counts lines evicted from the in-memory buffer.
     pub fn register_metrics(&self, registry: &Registry) -> Result<(), prometheus::Error> {
         self.recent.register(registry)?;
-        registry.register(Box::new(DroppedLinesCollector::new(self.drop_counters.clone())?))
+        registry.register(Box::new(DroppedLinesCollector::new(
+            self.drop_counters.clone(),
+        )?))
     }
 
     /// Returns the in-memory buffer of recent lines.

@@ -1,6 +1,8 @@
 //! An in-memory buffer of recent log lines that clients can query.
 //!
-//! It is a ring buffer in which new lines evict the oldest. Lines are numbered, so that a client that streams the log can detect how many it missed. The lock is held only to insert a line or to clone the line pointers, never to copy or search text.
+//! It is a ring buffer in which new lines evict the oldest. Lines are numbered, so that a client
+//! that streams the log can detect how many it missed. The lock is held only to insert a line or to
+//! clone the line pointers, never to copy or search text.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -58,7 +60,8 @@ struct Entry {
 /// A position between two lines of one process's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogPosition {
-    /// The time at which the process started logging, in µs since the Unix epoch, which identifies it.
+    /// The time at which the process started logging, in µs since the Unix epoch, which identifies
+    /// it.
     pub process_started_us: u64,
     /// The number of the first line after this position.
     pub next_line: u64,
@@ -148,7 +151,10 @@ impl RecentLogs {
     pub fn select(&self, query: &LogQuery<'_>) -> LogSelection {
         let (lines, next) = {
             let ring = self.ring();
-            (ring.lines.iter().cloned().collect::<Vec<_>>(), ring.next_line)
+            (
+                ring.lines.iter().cloned().collect::<Vec<_>>(),
+                ring.next_line,
+            )
         };
         let first = next - lines.len() as u64;
         // If the position is from another process, all lines are new.

@@ -92,7 +92,9 @@ where
             // This never blocks or fails. If the queue is full, it drops and counts the line.
             let _ = match sink {
                 Sink::Json(queue) => queue.clone().write_all(json.as_bytes()),
-                Sink::Text(queue, style) => queue.clone().write_all(line.render_text(style).as_bytes()),
+                Sink::Text(queue, style) => {
+                    queue.clone().write_all(line.render_text(style).as_bytes())
+                }
             };
         }
     }

@@ -305,7 +305,12 @@ fn appends_json_to_daily_files_and_prunes_old_ones() {
         remaining.sort();
         assert_eq!(
             remaining,
-            [unrelated_files[0], unrelated_files[1], "hearthd.2001-01-04.log", name]
+            [
+                unrelated_files[0],
+                unrelated_files[1],
+                "hearthd.2001-01-04.log",
+                name
+            ]
         );
     }
 }

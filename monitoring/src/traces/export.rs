@@ -57,8 +57,8 @@ pub enum TraceError {
     Metrics(#[from] prometheus::Error),
 }
 
-/// Parses `http://HOST[:DEFAULT_PORT][/DEFAULT_PATH]` into a complete collector URL, using the default port and
-/// path if omitted.
+/// Parses `http://HOST[:DEFAULT_PORT][/DEFAULT_PATH]` into a complete collector URL, using the
+/// default port and path if omitted.
 ///
 /// # Errors
 /// Returns a short description of the problem.
@@ -81,7 +81,11 @@ pub fn parse_collector_url(text: &str) -> Result<String, String> {
     let Some(host) = host else {
         return Err("must have a host and must not include user information".to_owned());
     };
-    let path = if uri.path() == "/" { DEFAULT_PATH } else { uri.path() };
+    let path = if uri.path() == "/" {
+        DEFAULT_PATH
+    } else {
+        uri.path()
+    };
     Ok(format!(
         "http://{host}:{}{path}",
         uri.port_u16().unwrap_or(DEFAULT_PORT)

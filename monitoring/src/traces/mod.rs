@@ -1,6 +1,10 @@
 //! Distributed request tracing, exported to an OpenTelemetry collector.
 //!
-//! **Design.** A request is traced if its client asks for it with `traceparent`, or if it is sampled at random. A traced request is handled inside [`with_context`], so that any code on its path can look up the [`current`] [`TraceContext`] and start a child span. The context is propagated when a request is forwarded to another node. A dedicated thread exports finished spans to the collector in batches.
+//! **Design.** A request is traced if its client asks for it with `traceparent`, or if it is
+//! sampled at random. A traced request is handled inside [`with_context`], so that any code on its
+//! path can look up the [`current`] [`TraceContext`] and start a child span. The context is
+//! propagated when a request is forwarded to another node. A dedicated thread exports finished
+//! spans to the collector in batches.
 //!
 //! **Invariants.**
 //! - Ending a span never blocks. If the export queue is full, the span is dropped and counted.

@@ -71,7 +71,8 @@ impl BackupLocation {
         })
     }
 
-    /// Opens the backup at this location or, for a directory or prefix, the newest scheduled backup in it. The path `-` is standard input.
+    /// Opens the backup at this location or, for a directory or prefix, the newest scheduled backup
+    /// in it. The path `-` is standard input.
     pub(crate) async fn open(&self) -> anyhow::Result<(OpenBackup, String)> {
         let (input, source): (Box<dyn Read + Send>, String) = match self {
             Self::Path(path) if path.as_os_str() == "-" => {
@@ -108,7 +109,8 @@ impl BackupDirectory {
         Ok(entries)
     }
 
-    /// Writes `backup` under `name` and verifies it. Fails if this would leave fewer than `disk_free_min` bytes free on a local disk.
+    /// Writes `backup` under `name` and verifies it. Fails if this would leave fewer than
+    /// `disk_free_min` bytes free on a local disk.
     pub(super) async fn save(
         &self,
         name: &str,

@@ -229,7 +229,8 @@ async fn write_backup(
 impl BackupSchedule {
     /// Deletes a cluster's oldest backups beyond `keep`, and returns the entry of `verified`.
     ///
-    /// Only backups older than `verified` are deleted. Otherwise two nodes could delete each other's new backup.
+    /// Only backups older than `verified` are deleted. Otherwise two nodes could delete each
+    /// other's new backup.
     async fn rotate(
         &self,
         directory: &BackupDirectory,
@@ -283,7 +284,9 @@ fn remove_unfinished(directory: &Path, prefix: &str, node: &str) {
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 #[cfg(test)]

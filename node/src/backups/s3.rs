@@ -14,7 +14,8 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum number of queued chunks before a [`ChunkWriter`] blocks.
 const QUEUED_CHUNKS: usize = 2;
 
-/// A writer that sends its input to an async task. Blocks while the queue is full, and fails once the task has exited.
+/// A writer that sends its input to an async task. Blocks while the queue is full, and fails once
+/// the task has exited.
 pub(crate) struct ChunkWriter(mpsc::Sender<Bytes>);
 
 impl ChunkWriter {
@@ -58,7 +59,8 @@ impl DownloadReader {
 impl Read for DownloadReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.part.is_empty() {
-            let next = tokio::task::block_in_place(|| self.runtime.block_on(self.download.next_part()));
+            let next =
+                tokio::task::block_in_place(|| self.runtime.block_on(self.download.next_part()));
             self.part = next.map_err(io::Error::other)?.unwrap_or_default();
         }
         let length = buffer.len().min(self.part.len());

@@ -40,7 +40,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// Worker threads, each with a state `S`, that take jobs from one FIFO queue.
 ///
 /// Invariants:
-/// - Queued jobs total at most `waiting_max` caller-defined units, but an empty queue accepts any
+/// - Queued jobs total at most `queue_max` caller-defined units, but an empty queue accepts any
 ///   job. Further jobs are rejected, not delayed.
 /// - If there are several jobs per thread, a thread takes a batch and signals its completion once.
 /// - A job whose caller has been dropped is skipped.
@@ -56,7 +56,7 @@ struct Queue<S> {
     state: Mutex<QueueState<S>>,
     /// Signalled for each job, and when the queue closes.
     changed: Condvar,
-    waiting_max: usize,
+    queue_max: usize,
     /// Maximum number of jobs that a thread takes at once.
     batch_max: usize,
     threads: usize,
@@ -88,7 +88,7 @@ impl<S: Send + 'static> Workers<S> {
     pub(super) fn start(
         name: &str,
         niceness: i32,
-        waiting_max: usize,
+        queue_max: usize,
         batch_max: usize,
         states: Vec<S>,
     ) -> io::Result<Self> {
@@ -99,7 +99,7 @@ impl<S: Send + 'static> Workers<S> {
         });
         // One slot per queued job (each has at least one unit), one per running job, and one for an
         // oversized job.
-        let slots = waiting_max.saturating_add(states.len()).saturating_add(1);
+        let slots = queue_max.saturating_add(states.len()).saturating_add(1);
         // If a thread fails to spawn, dropping `workers` stops the threads that were already
         // started.
         let unfinished = AtomicUsize::new(0);
@@ -107,7 +107,7 @@ impl<S: Send + 'static> Workers<S> {
         let queue = Queue {
             state: waiting,
             changed: Condvar::new(),
-            waiting_max,
+            queue_max,
             batch_max,
             threads,
             unfinished_jobs: unfinished,
@@ -204,7 +204,7 @@ impl<S> Queue<S> {
             return Ok(Err(job));
         };
         let total_units = state.units.saturating_add(job.units);
-        if total_units > self.waiting_max && !state.jobs.is_empty() {
+        if total_units > self.queue_max && !state.jobs.is_empty() {
             return Err(JobError::QueueFull);
         }
         state.units = total_units;
@@ -223,11 +223,7 @@ impl<S> Queue<S> {
             if state.closed {
                 return false;
             }
-            let share = state
-                .jobs
-                .len()
-                .div_ceil(self.threads)
-                .min(self.batch_max);
+            let share = state.jobs.len().div_ceil(self.threads).min(self.batch_max);
             for _ in 0..share {
                 let Some(job) = state.jobs.pop_front() else {
                     break;

@@ -32,7 +32,7 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
         ("http.body_timeout", s.http_body_timeout),
         ("http.write_timeout", s.http_write_timeout),
         ("http.idle_timeout", s.http_idle_timeout),
-        ("http.waiting_timeout", s.http_waiting_timeout),
+        ("http.queue_timeout", s.http_queue_timeout),
         ("storage.checkpoint_interval", s.storage_checkpoint_interval),
         ("watch.heartbeat_interval", s.watch_heartbeat_interval),
         (
@@ -78,7 +78,7 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
             s.storage_checkpoint_bytes.as_u64(),
         ),
         ("compute.cpu.threads", s.compute_cpu_threads as u64),
-        ("compute.cpu.waiting_max", s.compute_cpu_waiting_max as u64),
+        ("compute.cpu.queue_max", s.compute_cpu_queue_max as u64),
     ];
     for (key, value) in positive {
         if value == 0 {

@@ -20,7 +20,13 @@ pub(super) struct Entry {
 /// Returns the file's keys in order. A parse error starts with its line number.
 pub(super) fn read(path: &Path) -> Result<Vec<Entry>, String> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
-    let line = |offset: usize| text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
+    let line = |offset: usize| {
+        text.bytes()
+            .take(offset)
+            .filter(|byte| *byte == b'\n')
+            .count()
+            + 1
+    };
     let table = DeTable::parse(&text).map_err(|error| {
         // The full error shows the source line with a caret, but one line is enough.
         let line = error.span().map_or(1, |span| line(span.start));

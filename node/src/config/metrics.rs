@@ -31,12 +31,15 @@ pub(crate) fn register_limit_metrics(
             options.admission.buffer_bytes_max as u64,
         ),
         ("http.connections_max", options.connections_max as u64),
-        ("http.waiting_max", options.admission.waiting_max as u64),
+        ("http.queue_max", options.admission.queue_max as u64),
         ("idempotency.bytes_max", store.idempotency_bytes_max),
         ("idempotency.keys_max", store.idempotency_keys_max),
         ("storage.data_bytes_max", store.data_bytes_max),
         ("storage.disk_free_min", store.disk_free_min),
-        ("watch.streams_max", options.stream_limits.streams_max as u64),
+        (
+            "watch.streams_max",
+            options.stream_limits.streams_max as u64,
+        ),
     ] {
         limits
             .with_label_values(&[key])

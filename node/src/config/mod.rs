@@ -74,7 +74,8 @@ struct Cli {
 enum Command {
     /// Run a multi-node development cluster on this machine
     Dev(DevOptions),
-    /// Authorize a one-time bootstrap of a new cluster on an empty node that has bootstrap = "manual"
+    /// Authorize a one-time bootstrap of a new cluster on an empty node that has bootstrap =
+    /// "manual"
     Bootstrap(BootstrapOptions),
     /// Restore a backup into an empty data directory as a node of a new cluster
     Restore(RestoreOptions),
@@ -174,9 +175,10 @@ fn parse_task(
                 .map_err(|error| ConfigError(format_clap_error(&error, &no_sources)))?;
             let entries = match (&cli.config, env_value(CONFIG_VARIABLE.as_ref())) {
                 (Some(path), _) => read_config_file(path, &path.display().to_string())?,
-                (None, Some(path)) => {
-                    read_config_file(path.as_ref(), &format!("{CONFIG_VARIABLE}: {}", path.display()))?
-                }
+                (None, Some(path)) => read_config_file(
+                    path.as_ref(),
+                    &format!("{CONFIG_VARIABLE}: {}", path.display()),
+                )?,
                 (None, None) => Vec::new(),
             };
             (
@@ -250,7 +252,8 @@ fn fit_defaults_to_descriptor_limit(settings: &mut Settings, sources: &Sources) 
     }
 }
 
-/// Generates flags for the `keys` that are set in the environment or in the file's `entries` but not on the command line. Records the source of each key.
+/// Generates flags for the `keys` that are set in the environment or in the file's `entries` but
+/// not on the command line. Records the source of each key.
 fn collect_flags(
     keys: &clap::Command,
     matches: &ArgMatches,

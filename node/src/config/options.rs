@@ -32,9 +32,12 @@ const BUNDLED_PROGRAM_POOL_SIZE: usize = 16;
 /// Minimum backup interval, because backup names have a resolution of one second.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Time that a sole initial member waits to be contacted by an existing cluster before it bootstraps. A leader contacts each member at least every 400 ms, and a leaderless member does so every 2 s.
+/// Time that a sole initial member waits to be contacted by an existing cluster before it
+/// bootstraps. A leader contacts each member at least every 400 ms, and a leaderless member does so
+/// every 2 s.
 const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_millis(2500);
-/// The equivalent of `BOOTSTRAP_LISTEN_TIME` for a node without `initial_cluster`, which runs on loopback and is usually used for evaluation.
+/// The equivalent of `BOOTSTRAP_LISTEN_TIME` for a node without `initial_cluster`, which runs on
+/// loopback and is usually used for evaluation.
 const LOCAL_BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(1);
 
 /// The options a node is started with. They are fully validated, except for the state of the disk
@@ -47,8 +50,8 @@ pub struct NodeOptions {
     /// `None` to advertise the listen address, whose port may be known only after binding.
     pub(crate) http_advertise: Option<String>,
     /// Time for load balancers to notice that this node is shutting down.
-    pub(crate) stop_delay: Duration,
-    pub(crate) stop_timeout: Duration,
+    pub(crate) shutdown_delay: Duration,
+    pub(crate) shutdown_timeout: Duration,
     pub(crate) log: LogConfig,
     pub(crate) slow_request_threshold: Duration,
     /// `None` if tracing is disabled.
@@ -95,10 +98,10 @@ impl NodeOptions {
             .as_ref()
             .map_or(Duration::ZERO, |_| traces::SHUTDOWN_TIMEOUT);
         let parts = [
-            self.stop_delay,
+            self.shutdown_delay,
             TRANSFER_TIMEOUT,
-            self.stop_timeout,
-            self.stop_timeout,
+            self.shutdown_timeout,
+            self.shutdown_timeout,
             logs::FLUSH_TIMEOUT,
         ];
         parts
@@ -118,7 +121,8 @@ impl NodeOptions {
             .http_advertise
             .clone()
             .or_else(|| derive_http_advertise(s));
-        let warnings = checks::collect_warnings(s, http_advertise.as_ref().unwrap_or(&s.http_listen));
+        let warnings =
+            checks::collect_warnings(s, http_advertise.as_ref().unwrap_or(&s.http_listen));
         let format_warning =
             |InvalidSetting { key, reason }: InvalidSetting| format!("{}: {reason}", name_of(key));
         Ok(Self {
@@ -127,8 +131,8 @@ impl NodeOptions {
             peer_listen: s.peer_listen.clone(),
             security: security_files(s, http_advertise.as_ref().unwrap_or(&s.http_listen)),
             http_advertise,
-            stop_delay: s.stop_delay,
-            stop_timeout: s.stop_timeout,
+            shutdown_delay: s.shutdown_delay,
+            shutdown_timeout: s.shutdown_timeout,
             log: log_config(s)?,
             slow_request_threshold: s.log_slow_request,
             traces: trace_options(s),
@@ -205,8 +209,8 @@ fn admission_limits(s: &Settings) -> Result<AdmissionLimits, InvalidSetting> {
     Ok(AdmissionLimits {
         writes_max: s.http_writes_max,
         reads_max: s.http_reads_max,
-        waiting_max: s.http_waiting_max,
-        waiting_timeout: s.http_waiting_timeout,
+        queue_max: s.http_queue_max,
+        queue_timeout: s.http_queue_timeout,
         buffer_bytes_max: to_usize_bytes("http.buffer_bytes_max", s.http_buffer_bytes_max)?,
         bulk_share_percent: s.http_bulk_share_percent,
         bulk_timeout: s.request_timeout,
@@ -335,7 +339,7 @@ fn log_directives(level: &str) -> String {
 fn cpu_config(s: &Settings) -> CpuConfig {
     CpuConfig {
         threads: s.compute_cpu_threads,
-        waiting_max: s.compute_cpu_waiting_max,
+        queue_max: s.compute_cpu_queue_max,
         pool: PoolConfig {
             size: s.compute_cpu_pool,
             age_max: s.compute_cpu_pool_age,
@@ -354,7 +358,11 @@ fn local_program_config(s: &Settings) -> Result<LocalProgramConfig, InvalidSetti
         })?,
     };
     let is_bundled = s.compute_local_program_path.is_none();
-    let pool_default = if is_bundled { BUNDLED_PROGRAM_POOL_SIZE } else { 0 };
+    let pool_default = if is_bundled {
+        BUNDLED_PROGRAM_POOL_SIZE
+    } else {
+        0
+    };
     // The default must not make another setting invalid.
     let pool_default = if s.compute_local_program_running_max < 4 {
         0
@@ -373,7 +381,7 @@ fn local_program_config(s: &Settings) -> Result<LocalProgramConfig, InvalidSetti
         working_dir: s.compute_local_program_working_dir.clone(),
         timeout: s.compute_local_program_timeout,
         running_max: s.compute_local_program_running_max,
-        waiting_max: s.compute_local_program_waiting_max,
+        queue_max: s.compute_local_program_queue_max,
         output_bytes_max: to_usize_bytes(
             "compute.local_program.output_bytes_max",
             s.compute_local_program_output_bytes_max,

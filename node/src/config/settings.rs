@@ -135,7 +135,9 @@ keys! {
             value_parser = parse_bootstrap
         )]
         pub bootstrap: Bootstrap,
-        /// Bootstrap the cluster from this backup: a file or s3:// URL, or a directory or prefix whose newest scheduled backup is used. Overrides manual bootstrap, so remove this setting once the cluster is running
+        /// Bootstrap the cluster from this backup: a file or s3:// URL, or a directory or prefix
+        /// whose newest scheduled backup is used. Overrides manual bootstrap, so remove this
+        /// setting once the cluster is running
         #[arg(long, env = "HEARTH_BOOTSTRAP_BACKUP", value_name = "PATH|URL")]
         pub bootstrap_backup: Option<BackupLocation>,
         /// Comma-separated peer addresses of an existing cluster for an empty node to join. At
@@ -152,7 +154,8 @@ keys! {
         /// Use it for a member that lost its disk or machine
         #[arg(long, env = "HEARTH_REPLACE", value_name = "MEMBER", value_parser = parse_name)]
         pub replace: Option<String>,
-        /// If the data is damaged or missing, move any remaining files aside and rejoin the cluster under the same name, replacing the old member. Use for one start only
+        /// If the data is damaged or missing, move any remaining files aside and rejoin the cluster
+        /// under the same name, replacing the old member. Use for one start only
         #[arg(long, env = "HEARTH_REJOIN")]
         pub rejoin: bool,
         /// Maximum time a request may wait for the store before it fails
@@ -168,21 +171,22 @@ keys! {
         /// balancers can notice
         #[arg(
             long,
-            env = "HEARTH_STOP_DELAY",
+            env = "HEARTH_SHUTDOWN_DELAY",
             default_value = "0s",
             value_name = "TIME",
             value_parser = parse_duration
         )]
-        pub stop_delay: Duration,
-        /// Maximum time to wait at shutdown for in-flight requests. The same limit then applies to closing the storage
+        pub shutdown_delay: Duration,
+        /// Maximum time to wait at shutdown for in-flight requests. The same limit then applies to
+        /// closing the storage
         #[arg(
             long,
-            env = "HEARTH_STOP_TIMEOUT",
+            env = "HEARTH_SHUTDOWN_TIMEOUT",
             default_value = "10s",
             value_name = "TIME",
             value_parser = parse_duration
         )]
-        pub stop_timeout: Duration,
+        pub shutdown_timeout: Duration,
         /// Maximum number of open client connections. Further connections wait to be accepted. The
         /// default is lowered to fit the file descriptor limit (ulimit -Hn)
         #[arg(
@@ -216,7 +220,9 @@ keys! {
             value_parser = parse_duration
         )]
         pub http_write_timeout: Duration,
-        /// Close a connection that is idle for this long. When less than 1/16 of http_connections_max is free, the timeout drops to at most 5s, or 1s for a connection that has never sent a request
+        /// Close a connection that is idle for this long. When less than 1/16 of
+        /// http_connections_max is free, the timeout drops to at most 5s, or 1s for a connection
+        /// that has never sent a request
         #[arg(
             long,
             env = "HEARTH_HTTP_IDLE_TIMEOUT",
@@ -254,19 +260,19 @@ keys! {
         pub http_reads_max: usize,
         /// Maximum number of requests queued because http_writes_max or http_reads_max is reached.
         /// Further requests get 429
-        #[arg(long, env = "HEARTH_HTTP_WAITING_MAX", default_value_t = 256, value_name = "N")]
-        pub http_waiting_max: usize,
+        #[arg(long, env = "HEARTH_HTTP_QUEUE_MAX", default_value_t = 256, value_name = "N")]
+        pub http_queue_max: usize,
         /// Maximum time a request may be queued for admission before it gets 429
         #[arg(
             long,
-            env = "HEARTH_HTTP_WAITING_TIMEOUT",
+            env = "HEARTH_HTTP_QUEUE_TIMEOUT",
             default_value = "1s",
             value_name = "TIME",
             value_parser = parse_duration
         )]
-        pub http_waiting_timeout: Duration,
+        pub http_queue_timeout: Duration,
         /// Maximum memory for in-flight request bodies and multi-value responses. A request that
-        /// waits for memory longer than http_waiting_timeout gets 429
+        /// waits for memory longer than http_queue_timeout gets 429
         #[arg(
             long,
             env = "HEARTH_HTTP_BUFFER_BYTES_MAX",
@@ -295,7 +301,9 @@ keys! {
             value_delimiter = ','
         )]
         pub http_cors_origins: Vec<String>,
-        /// Comma-separated host names to accept in addition to the node's own, or * for any. Other names that contain a dot are rejected to prevent DNS rebinding [default: the node's own names if it listens on loopback, otherwise any]
+        /// Comma-separated host names to accept in addition to the node's own, or * for any. Other
+        /// names that contain a dot are rejected to prevent DNS rebinding [default: the node's own
+        /// names if it listens on loopback, otherwise any]
         #[arg(
             long,
             env = "HEARTH_HTTP_HOSTS",
@@ -324,7 +332,8 @@ keys! {
             value_parser = parse_address
         )]
         pub http_admin_listen: Option<String>,
-        /// Allow serving clients without TLS, and peers without a secret or certificates, on non-loopback addresses
+        /// Allow serving clients without TLS, and peers without a secret or certificates, on
+        /// non-loopback addresses
         #[arg(long, env = "HEARTH_INSECURE")]
         pub insecure: bool,
         /// Allow serving clients on non-loopback addresses without authentication
@@ -401,7 +410,8 @@ keys! {
             value_parser = parse_size
         )]
         pub log_recent_bytes_max: ByteSize,
-        /// Maximum number of concurrent /v1/logs and /v1/diagnose requests, including streaming (--follow) requests. Further requests get 429
+        /// Maximum number of concurrent /v1/logs and /v1/diagnose requests, including streaming
+        /// (--follow) requests. Further requests get 429
         #[arg(long, env = "HEARTH_LOG_READERS_MAX", default_value_t = 16, value_name = "N")]
         pub log_readers_max: usize,
         /// Log a warning for requests that take longer than this
@@ -452,7 +462,9 @@ keys! {
             value_parser = parse_duration
         )]
         pub raft_election_timeout_min: Duration,
-        /// Maximum Raft election timeout. Followers also wait this long after the last contact with the leader (leader stickiness) before their election timeout starts, so failover takes the sum of both
+        /// Maximum Raft election timeout. Followers also wait this long after the last contact with
+        /// the leader (leader stickiness) before their election timeout starts, so failover takes
+        /// the sum of both
         #[arg(
             long,
             env = "HEARTH_RAFT_ELECTION_TIMEOUT_MAX",
@@ -461,7 +473,8 @@ keys! {
             value_parser = parse_duration
         )]
         pub raft_election_timeout_max: Duration,
-        /// Number of log entries to retain behind the latest checkpoint, so that briefly disconnected followers can catch up
+        /// Number of log entries to retain behind the latest checkpoint, so that briefly
+        /// disconnected followers can catch up
         #[arg(
             long, env = "HEARTH_RAFT_LOG_KEEP_ENTRIES", default_value_t = 10_000, value_name = "N"
         )]
@@ -515,7 +528,8 @@ keys! {
             value_parser = parse_duration
         )]
         pub cluster_remove_dead_after: Option<Duration>,
-        /// Interval at which the leader compares the state hashes of all members, or 0s to disable. A member whose hash differs from the majority's takes itself out of service
+        /// Interval at which the leader compares the state hashes of all members, or 0s to disable.
+        /// A member whose hash differs from the majority's takes itself out of service
         #[arg(
             long,
             env = "HEARTH_CLUSTER_VERIFY_INTERVAL",
@@ -544,7 +558,9 @@ keys! {
             value_parser = parse_size
         )]
         pub storage_disk_free_min: ByteSize,
-        /// Maximum duration of a log fsync. During a longer stall the node reports not ready, and a leader transfers leadership. Must be at least raft.election_timeout_max, which is roughly how long a leadership transfer takes
+        /// Maximum duration of a log fsync. During a longer stall the node reports not ready, and a
+        /// leader transfers leadership. Must be at least raft.election_timeout_max, which is
+        /// roughly how long a leadership transfer takes
         #[arg(
             long,
             env = "HEARTH_STORAGE_STALL_TIMEOUT",
@@ -589,7 +605,9 @@ keys! {
             value_parser = parse_duration
         )]
         pub idempotency_window: Duration,
-        /// Maximum memory per node for cached responses, about 140 bytes each. When it is full, writes with an Idempotency-Key get 429. Required size: writes with an Idempotency-Key per second x idempotency.window in seconds x 140 bytes
+        /// Maximum memory per node for cached responses, about 140 bytes each. When it is full,
+        /// writes with an Idempotency-Key get 429. Required size: writes with an Idempotency-Key
+        /// per second x idempotency.window in seconds x 140 bytes
         #[arg(
             long,
             env = "HEARTH_IDEMPOTENCY_BYTES_MAX",
@@ -603,7 +621,8 @@ keys! {
         #[arg(long, env = "HEARTH_IDEMPOTENCY_KEYS_MAX", value_name = "N")]
         pub idempotency_keys_max: Option<u64>,
 
-        /// Maximum total number of open watches, election streams and requests waiting for a lock. Further requests get 429. Keep it well below http_connections_max
+        /// Maximum total number of open watches, election streams and requests waiting for a lock.
+        /// Further requests get 429. Keep it well below http_connections_max
         #[arg(long, env = "HEARTH_WATCH_STREAMS_MAX", default_value_t = 16_384, value_name = "N")]
         pub watch_streams_max: usize,
         /// Maximum number of recent events kept so that watches can resume
@@ -621,7 +640,8 @@ keys! {
             value_parser = parse_size
         )]
         pub watch_history_bytes: ByteSize,
-        /// Maximum additional memory for events evicted from the history that a watcher has not read yet. The default fits the events of the largest allowed prefix delete
+        /// Maximum additional memory for events evicted from the history that a watcher has not
+        /// read yet. The default fits the events of the largest allowed prefix delete
         #[arg(
             long,
             env = "HEARTH_WATCH_BACKLOG_BYTES",
@@ -675,9 +695,9 @@ keys! {
         pub compute_cpu_threads: usize,
         /// Maximum number of queued /cpu sums, where ?count=N counts as N. Further requests get 429
         #[arg(
-            long, env = "HEARTH_COMPUTE_CPU_WAITING_MAX", default_value_t = 16_384, value_name = "N"
+            long, env = "HEARTH_COMPUTE_CPU_QUEUE_MAX", default_value_t = 16_384, value_name = "N"
         )]
-        pub compute_cpu_waiting_max: usize,
+        pub compute_cpu_queue_max: usize,
         /// Number of precomputed /cpu sums to keep ready. 0 computes every sum on demand
         #[arg(
             long,
@@ -709,7 +729,9 @@ keys! {
             allow_hyphen_values = true
         )]
         pub compute_local_program_args: Vec<String>,
-        /// Environment variable for the local program, whose environment is otherwise empty. Repeat the flag for each variable. In HEARTH_COMPUTE_LOCAL_PROGRAM_ENV, use a comma-separated list or a TOML array
+        /// Environment variable for the local program, whose environment is otherwise empty. Repeat
+        /// the flag for each variable. In HEARTH_COMPUTE_LOCAL_PROGRAM_ENV, use a comma-separated
+        /// list or a TOML array
         #[arg(
             long,
             env = "HEARTH_COMPUTE_LOCAL_PROGRAM_ENV",
@@ -746,11 +768,11 @@ keys! {
         /// Maximum number of queued /local_program requests. Further requests get 429
         #[arg(
             long,
-            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_WAITING_MAX",
+            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_QUEUE_MAX",
             default_value_t = 1024,
             value_name = "N"
         )]
-        pub compute_local_program_waiting_max: usize,
+        pub compute_local_program_queue_max: usize,
         /// Maximum size of the local program's output kept for the debug log. The rest is
         /// discarded, and a program that writes 1,024 times this much is killed
         #[arg(

@@ -805,7 +805,7 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
         other => panic!("{other:?}"),
     };
     assert_eq!(
-        shutdown_max(&[], &["--stop-delay=1s", "--stop-timeout=7s"]),
+        shutdown_max(&[], &["--shutdown-delay=1s", "--shutdown-timeout=7s"]),
         Duration::from_secs(1 + 2 + 7 + 7 + 3)
     );
 
@@ -817,12 +817,12 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
         "/../cluster/systemd/hearthd.toml"
     );
     for file in [compose, kubernetes, unit] {
-        let is_set = ["STOP_TIMEOUT: ", "STOP_TIMEOUT, value"]
+        let is_set = ["SHUTDOWN_TIMEOUT: ", "SHUTDOWN_TIMEOUT, value"]
             .iter()
             .any(|setting| file.contains(setting));
         assert!(
             !is_set,
-            "the file sets STOP_TIMEOUT: update this test to read it"
+            "the file sets SHUTDOWN_TIMEOUT: update this test to read it"
         );
     }
     let seconds = |text: &str| Duration::from_secs(text.trim_end_matches('s').parse().unwrap());
@@ -831,8 +831,8 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
             value_of(compose, "stop_grace_period: "),
             shutdown_max(
                 &[(
-                    "HEARTH_STOP_DELAY",
-                    value_of(compose, "HEARTH_STOP_DELAY: "),
+                    "HEARTH_SHUTDOWN_DELAY",
+                    value_of(compose, "HEARTH_SHUTDOWN_DELAY: "),
                 )],
                 &[],
             ),
@@ -841,8 +841,8 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
             value_of(kubernetes, "terminationGracePeriodSeconds: "),
             shutdown_max(
                 &[(
-                    "HEARTH_STOP_DELAY",
-                    value_of(kubernetes, "HEARTH_STOP_DELAY, value: "),
+                    "HEARTH_SHUTDOWN_DELAY",
+                    value_of(kubernetes, "HEARTH_SHUTDOWN_DELAY, value: "),
                 )],
                 &[],
             ),

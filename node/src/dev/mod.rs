@@ -29,7 +29,7 @@ use anyhow::Context;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::dev::node::{SupervisorLimits, NodeProgram};
+use crate::dev::node::{NodeProgram, SupervisorLimits};
 use crate::dev::options::DevOptions;
 use crate::dev::output::MergedOutput;
 use crate::dev::supervise::{Cluster, StopReason};
@@ -38,7 +38,9 @@ use crate::dev::welcome::WelcomeMessage;
 /// Runs the cluster until Ctrl-C, SIGTERM or SIGHUP, then stops it and returns success. A second
 /// signal kills any nodes that are still running. Must be called within a Tokio runtime.
 ///
-/// Fails, leaving nothing running, if a port stays in use, the data directory does not match, the nodes are not all ready within 30 s, a node exits with code 2, or a node exits five times within 10 s. The error is a single line that the caller must print.
+/// Fails, leaving nothing running, if a port stays in use, the data directory does not match, the
+/// nodes are not all ready within 30 s, a node exits with code 2, or a node exits five times within
+/// 10 s. The error is a single line that the caller must print.
 pub async fn run(options: DevOptions) -> anyhow::Result<ExitCode> {
     let options = options.validated()?;
     let executable =

@@ -58,7 +58,7 @@ pub(super) struct SupervisorLimits {
     /// longer.
     pub(super) failures_window: Duration,
     /// Maximum time for a node to exit after SIGTERM.
-    pub(super) stop_timeout: Duration,
+    pub(super) shutdown_timeout: Duration,
     /// Maximum time for all nodes to become ready.
     pub(super) ready_timeout: Duration,
     /// Interval between readiness probes.
@@ -72,7 +72,7 @@ impl Default for SupervisorLimits {
             restart_delay_max: Duration::from_secs(5),
             failures_max: 5,
             failures_window: Duration::from_secs(10),
-            stop_timeout: Duration::from_secs(10),
+            shutdown_timeout: Duration::from_secs(10),
             ready_timeout: Duration::from_secs(30),
             ready_poll_interval: Duration::from_millis(20),
         }
@@ -158,7 +158,7 @@ impl Node {
             let status = tokio::select! {
                 status = process.wait() => status,
                 () = StopMode::Graceful.wait(&mut stop) => {
-                    if !process.stop(limits.stop_timeout, &mut stop).await {
+                    if !process.stop(limits.shutdown_timeout, &mut stop).await {
                         self.supervisor_output
                             .print(&format!("{name} did not stop and was killed"));
                     }
@@ -246,7 +246,8 @@ impl RestartBackoff {
             ));
         }
         let window = self.limits.failures_window;
-        self.recent_failures.retain(|failure| failure.elapsed() < window);
+        self.recent_failures
+            .retain(|failure| failure.elapsed() < window);
         self.recent_failures.push_back(Instant::now());
         if self.recent_failures.len() >= self.limits.failures_max {
             return Err(format!(

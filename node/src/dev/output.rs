@@ -200,7 +200,10 @@ mod tests {
         let sink = Sink::default();
         let output = MergedOutput::start(sink.clone(), false);
         let text = format!("{}\nshort\n", "x".repeat(LINE_BYTES_MAX + 5));
-        output.line_sender("n1", Some(0)).forward_lines(text.as_bytes()).await;
+        output
+            .line_sender("n1", Some(0))
+            .forward_lines(text.as_bytes())
+            .await;
         output.finish().await;
         let expected = format!(
             "n1  | {} … 5 more bytes\nn1  | short\n",
@@ -235,7 +238,10 @@ mod tests {
         }
         let output = MergedOutput::start(Closed, false);
         let many = "line\n".repeat(5000);
-        output.line_sender("n1", Some(0)).forward_lines(many.as_bytes()).await;
+        output
+            .line_sender("n1", Some(0))
+            .forward_lines(many.as_bytes())
+            .await;
         output.finish().await;
     }
 }

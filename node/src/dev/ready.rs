@@ -31,7 +31,9 @@ pub(super) async fn wait_until_ready(
 ) -> Result<Vec<String>, String> {
     let deadline = Instant::now() + ready_timeout;
     let waiting = nodes.iter().map(|(name, address)| async move {
-        let reason = wait_for_node(*address, poll_interval, deadline).await.err()?;
+        let reason = wait_for_node(*address, poll_interval, deadline)
+            .await
+            .err()?;
         Some((name, reason))
     });
     let failing: Vec<_> = join_all(waiting).await.into_iter().flatten().collect();

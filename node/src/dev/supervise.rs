@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::dev::child::{Spawner, StopMode};
-use crate::dev::node::{SupervisorLimits, Node, NodeProgram};
+use crate::dev::node::{Node, NodeProgram, SupervisorLimits};
 use crate::dev::options::DevOptions;
 use crate::dev::output::{LineSender, MergedOutput};
 use crate::dev::ready;
@@ -74,7 +74,11 @@ impl Cluster {
         let spawner = Spawner::start();
         let mut nodes = JoinSet::new();
         for node in self.nodes.iter().cloned() {
-            nodes.spawn(node.run_with_restarts(spawner.clone(), self.limits.clone(), stopped.clone()));
+            nodes.spawn(node.run_with_restarts(
+                spawner.clone(),
+                self.limits.clone(),
+                stopped.clone(),
+            ));
         }
         drop(spawner);
 

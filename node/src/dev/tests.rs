@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::dev::node::{SupervisorLimits, NodeProgram, node_args};
+use crate::dev::node::{NodeProgram, SupervisorLimits, node_args};
 use crate::dev::options::DevOptions;
 use crate::dev::output::MergedOutput;
 use crate::dev::supervise::{Cluster, StopReason};
@@ -72,7 +72,12 @@ fn node_args_include_identity_and_peers() {
 #[tokio::test]
 async fn per_node_variables_are_not_inherited() {
     let output = MergedOutput::start(io::sink(), false);
-    let mut cluster = Cluster::new(&options(3), fake_node("true"), SupervisorLimits::default(), &output);
+    let mut cluster = Cluster::new(
+        &options(3),
+        fake_node("true"),
+        SupervisorLimits::default(),
+        &output,
+    );
     let command = cluster.nodes_mut()[0].command();
     let removed: Vec<_> = command
         .as_std()
@@ -439,7 +444,8 @@ async fn missing_executable_is_an_error() {
 #[tokio::test]
 async fn readiness_timeout_stops_cluster() {
     let not_ready = || "HTTP/1.1 503 Service Unavailable\r\n\r\n[-]leader failed: none\n";
-    let set_timeout = |limits: &mut SupervisorLimits| limits.ready_timeout = Duration::from_millis(50);
+    let set_timeout =
+        |limits: &mut SupervisorLimits| limits.ready_timeout = Duration::from_millis(50);
     let (outcome, _) = Fixture::start_with(1, EXITS_ON_SIGTERM, set_timeout, not_ready)
         .await
         .join()
@@ -452,7 +458,8 @@ async fn readiness_timeout_stops_cluster() {
 
 #[tokio::test]
 async fn kills_node_that_ignores_sigterm() {
-    let set_timeout = |limits: &mut SupervisorLimits| limits.stop_timeout = Duration::from_millis(50);
+    let set_timeout =
+        |limits: &mut SupervisorLimits| limits.shutdown_timeout = Duration::from_millis(50);
     let ready = || "HTTP/1.1 200 OK\r\n\r\n";
     let cluster = Fixture::start_with(1, IGNORES_SIGTERM, set_timeout, ready).await;
     cluster.wait_for_output("hello from n1").await;
@@ -467,7 +474,7 @@ async fn kills_node_that_ignores_sigterm() {
 
 #[tokio::test]
 async fn second_signal_kills_immediately() {
-    let set_timeout = |limits: &mut SupervisorLimits| limits.stop_timeout = 100 * TIMEOUT;
+    let set_timeout = |limits: &mut SupervisorLimits| limits.shutdown_timeout = 100 * TIMEOUT;
     let ready = || "HTTP/1.1 200 OK\r\n\r\n";
     let cluster = Fixture::start_with(2, IGNORES_SIGTERM, set_timeout, ready).await;
     cluster.wait_for_output("hello from n1").await;

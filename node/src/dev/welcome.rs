@@ -50,7 +50,11 @@ impl WelcomeMessage {
         );
         for node in nodes {
             let pid = node.pid.load(Ordering::Relaxed);
-            let _ = writeln!(text, "  {}  http://{}  pid {pid}", node.name, node.http_address);
+            let _ = writeln!(
+                text,
+                "  {}  http://{}  pid {pid}",
+                node.name, node.http_address
+            );
         }
         let address_of = |index: usize| {
             nodes

@@ -7,7 +7,8 @@
 //! lists all endpoints with their required permissions, and is the source of the OpenAPI document.
 //!
 //! Dependencies also run in one direction: [`server`] → [`routes`] → [`api`] → [`openapi`] →
-//! [`endpoint`] → [`permissions`] → [`request`] → [`app`] (the handlers' shared state) → [`problem`].
+//! [`endpoint`] → [`permissions`] → [`request`] → [`app`] (the handlers' shared state) →
+//! [`problem`].
 //!
 //! **Invariants.** Every response carries `Hearth-Node` and `Hearth-Request-Id`. Every error is
 //! `application/problem+json` and states whether the request was applied, even if the request was

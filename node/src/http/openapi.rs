@@ -163,7 +163,10 @@ pub(super) fn render_json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow
                     Code::TooManyAttempts,
                 ]),
             );
-            operation.security = Some(vec![SecurityRequirement::new(SECURITY_SCHEME, [role.to_string()])]);
+            operation.security = Some(vec![SecurityRequirement::new(
+                SECURITY_SCHEME,
+                [role.to_string()],
+            )]);
         }
         if method != Method::GET || path == MUTATING_GET_PATH {
             merge_responses(&mut operation, problems(&[Code::ForeignOrigin]));
@@ -171,7 +174,9 @@ pub(super) fn render_json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow
         add_common_parts(&mut operation);
         let item = document.paths.paths.entry(path.clone()).or_default();
         match *method {
-            Method::GET => (item.head, item.get) = (Some(head_operation(&operation)), Some(operation)),
+            Method::GET => {
+                (item.head, item.get) = (Some(head_operation(&operation)), Some(operation))
+            }
             Method::PUT => item.put = Some(operation),
             Method::POST => item.post = Some(operation),
             _ => item.delete = Some(operation),

@@ -21,8 +21,8 @@ macro_rules! limits {
 }
 
 limits! {
-    CpuWaiting       "compute.cpu.waiting_max"
-    ProgramsWaiting  "compute.local_program.waiting_max"
+    CpuWaiting       "compute.cpu.queue_max"
+    ProgramsWaiting  "compute.local_program.queue_max"
     BufferBytes      "http.buffer_bytes_max"
     BulkShare        "http.bulk_share_percent"
     HeaderBytes      "http.header_bytes_max"

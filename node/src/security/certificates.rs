@@ -56,7 +56,8 @@ pub(super) fn validate_chain(
     );
     check_issuers(leaf, &parsed)?;
     let allows_purpose = leaf.extended_key_usage()?.is_none_or(|usage| {
-        usage.value.server_auth && (usage.value.client_auth || purpose == CertificatePurpose::Server)
+        usage.value.server_auth
+            && (usage.value.client_auth || purpose == CertificatePurpose::Server)
     });
     let allows_signing = leaf
         .key_usage()?

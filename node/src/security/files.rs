@@ -141,7 +141,10 @@ impl SecurityFiles {
                 .iter()
                 .filter_map(|certificate| certificates::expires_at(certificate).ok())
                 .min();
-            earliest.map(|at| CertificateExpiry { setting: key, expires_at: at })
+            earliest.map(|at| CertificateExpiry {
+                setting: key,
+                expires_at: at,
+            })
         };
         certificate_files.filter_map(expiry).collect()
     }
@@ -178,13 +181,15 @@ impl SecurityFiles {
                 builder.with_client_cert_verifier(clients.allow_unauthenticated().build()?)
             }
         };
-        let mut config = builder.with_single_cert(chain, private_key).with_context(|| {
-            format!(
-                "security.tls_cert {} and security.tls_key {}",
-                cert.display(),
-                key.display()
-            )
-        })?;
+        let mut config = builder
+            .with_single_cert(chain, private_key)
+            .with_context(|| {
+                format!(
+                    "security.tls_cert {} and security.tls_key {}",
+                    cert.display(),
+                    key.display()
+                )
+            })?;
         config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         Ok(Some(Arc::new(config)))
     }
@@ -227,8 +232,12 @@ impl SecurityFiles {
                     read_roots("security.peer_ca", ca)?,
                 );
                 let cert_context = || format!("security.peer_cert {}", cert.display());
-                validate_chain(&chain, CertificatePurpose::Peer, std::slice::from_ref(node_name))
-                    .with_context(cert_context)?;
+                validate_chain(
+                    &chain,
+                    CertificatePurpose::Peer,
+                    std::slice::from_ref(node_name),
+                )
+                .with_context(cert_context)?;
                 #[allow(deprecated, reason = "see read_tls_config")]
                 let provider = Arc::new(rustls::crypto::ring::default_provider());
                 // Run the same check as the other nodes will. `read_certificates` returns at least

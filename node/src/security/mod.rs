@@ -76,7 +76,11 @@ impl SecurityMetrics {
     }
 
     fn record_expiries(&self, expiries: &[CertificateExpiry]) {
-        for CertificateExpiry { setting: key, expires_at: at } in expiries {
+        for CertificateExpiry {
+            setting: key,
+            expires_at: at,
+        } in expiries
+        {
             let seconds = at
                 .duration_since(SystemTime::UNIX_EPOCH)
                 .map_or(0, |since| since.as_secs());
@@ -186,7 +190,10 @@ impl Security {
             if !is_signalled && fingerprints == last_fingerprints && last_reload_ok {
                 continue;
             }
-            let (has_changed, this) = (is_signalled || fingerprints != last_fingerprints, Arc::clone(&self));
+            let (has_changed, this) = (
+                is_signalled || fingerprints != last_fingerprints,
+                Arc::clone(&self),
+            );
             last_fingerprints = fingerprints;
             // Reloading derives keys, which is slow enough to need a blocking thread.
             let reload_task =
@@ -219,7 +226,12 @@ impl Security {
     }
 }
 
-fn warn_if_expiring(CertificateExpiry { setting: key, expires_at: at }: &CertificateExpiry) {
+fn warn_if_expiring(
+    CertificateExpiry {
+        setting: key,
+        expires_at: at,
+    }: &CertificateExpiry,
+) {
     match at.duration_since(SystemTime::now()) {
         Err(_) => tracing::error!(key, "a certificate has expired. Renew it"),
         Ok(remaining) if remaining < EXPIRY_WARNING_THRESHOLD => {

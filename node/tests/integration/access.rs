@@ -11,7 +11,8 @@ use crate::test_node::TestNode;
 /// Roles in order of increasing privilege. A route without a role is public.
 const ROLES: [&str; 3] = ["read", "write", "admin"];
 
-/// Whether a request accesses keys, age lists, locks or elections. All their names start with `app/`.
+/// Whether a request accesses keys, age lists, locks or elections. All their names start with
+/// `app/`.
 #[derive(Clone, Copy, PartialEq)]
 enum KeyAccess {
     Nothing,
@@ -442,7 +443,10 @@ fn start_node(flags: &[&str]) -> (TestNode, tempfile::NamedTempFile) {
         "--compute-local-program-path",
         "/bin/sh",
     ];
-    (TestNode::start_ready(&[&base_flags[..], flags].concat()), file)
+    (
+        TestNode::start_ready(&[&base_flags[..], flags].concat()),
+        file,
+    )
 }
 
 /// Sends a request that appears to come from `client` and returns the status line and headers of
@@ -534,14 +538,18 @@ fn every_route_enforces_its_access_rule() {
     let wrong_secret = format!("{}0", &valid_token[..valid_token.len() - 1]);
     let invalid_tokens = [unknown.as_str(), &wrong_secret, "hearth_1_2", "admin"];
     let mut client = 0;
-    // Consecutive rejected requests share one baseline state, which halves the number of metrics scrapes.
+    // Consecutive rejected requests share one baseline state, which halves the number of metrics
+    // scrapes.
     let mut state_before = None;
     for &(method, template, target, body, role, key_access, authorized_status) in ROUTE_RULES {
         let request = format!("{} {target}", method.to_ascii_uppercase());
         let mut check = |principal: &str, token: Option<&str>, expected: u16| {
             client += 1;
-            state_before = (expected == 401 || expected == 403)
-                .then(|| state_before.take().unwrap_or_else(|| state_fingerprint(&node, &admin)));
+            state_before = (expected == 401 || expected == 403).then(|| {
+                state_before
+                    .take()
+                    .unwrap_or_else(|| state_fingerprint(&node, &admin))
+            });
             let head = response_headers(&node, &request, body, token, client);
             assert_eq!(
                 status(&head),
@@ -689,7 +697,10 @@ fn revocation_aborts_in_flight_requests() {
     };
     let holder = open_session(&admin);
     let acquire_response = send(&admin, &format!("PUT /v1/locks/jobs?session={holder}"));
-    assert!(acquire_response.starts_with("HTTP/1.1 200"), "{acquire_response}");
+    assert!(
+        acquire_response.starts_with("HTTP/1.1 200"),
+        "{acquire_response}"
+    );
     let fenced = node.request(
         "DELETE /v1/kv/app/k",
         &[&bearer(&TOKENS[3].token()), "if-fence: jobs/1"],
@@ -841,7 +852,13 @@ fn throttles_only_repeated_invalid_tokens_from_one_client() {
     let invalid_token = format!("hearth_{}_{}", "f".repeat(16), "f".repeat(64));
     for _ in 0..20 {
         assert_eq!(
-            status(&response_headers(&node, "GET /cpu", "", Some(&invalid_token), 7)),
+            status(&response_headers(
+                &node,
+                "GET /cpu",
+                "",
+                Some(&invalid_token),
+                7
+            )),
             401
         );
     }
@@ -851,7 +868,13 @@ fn throttles_only_repeated_invalid_tokens_from_one_client() {
         "{throttled}"
     );
     assert_eq!(
-        status(&response_headers(&node, "GET /cpu", "", Some(&invalid_token), 8)),
+        status(&response_headers(
+            &node,
+            "GET /cpu",
+            "",
+            Some(&invalid_token),
+            8
+        )),
         401
     );
     assert_eq!(

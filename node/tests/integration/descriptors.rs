@@ -71,7 +71,8 @@ fn idle_clients_do_not_block_checkpoints() {
 /// Starts a node under a descriptor limit, stops it, and returns the warnings and errors that it
 /// logged.
 fn startup_warnings(limit: u32, flags: &[&str]) -> Vec<String> {
-    let mut node = TestNode::start_with_fd_limit(limit, &[flags, &["--log-slow-request=1h"]].concat());
+    let mut node =
+        TestNode::start_with_fd_limit(limit, &[flags, &["--log-slow-request=1h"]].concat());
     assert!(node.terminate().success());
     let log = node.log();
     let warnings = log
@@ -87,7 +88,10 @@ fn startup_warnings(limit: u32, flags: &[&str]) -> Vec<String> {
 #[test]
 fn first_start_with_default_limits_logs_no_warning() {
     assert_eq!(startup_warnings(1024, &[]), [""; 0]);
-    assert_eq!(startup_warnings(512, &["--http-admin-listen=127.0.0.1:0"]), [""; 0]);
+    assert_eq!(
+        startup_warnings(512, &["--http-admin-listen=127.0.0.1:0"]),
+        [""; 0]
+    );
 }
 
 #[test]

@@ -233,7 +233,7 @@ async fn disconnects_client_on_rapid_reset() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn shutdown_drains_requests_and_sends_goaway() {
-    let (mut node, blocker) = start_with_blocked_program(&["--stop-timeout=2m"]);
+    let (mut node, blocker) = start_with_blocked_program(&["--shutdown-timeout=2m"]);
     let mut client = Client::connect(&node).await;
     let mut idle = Client::connect(&node).await;
     // Completes the handshake before the shutdown begins.

@@ -209,7 +209,8 @@ fn reads_succeed_on_an_idle_node_with_a_small_buffer_budget() {
         json!({"op": "put", "key": "k", "text": "v".repeat(20_000)}),
         json!({"op": "get", "key": "k"}),
     );
-    // The transaction reads a value that it has just written, so the node cannot estimate the response size in advance.
+    // The transaction reads a value that it has just written, so the node cannot estimate the
+    // response size in advance.
     let (_, txn) = call(
         &node,
         "POST /v1/txn",

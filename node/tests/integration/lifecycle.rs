@@ -106,7 +106,7 @@ fn shutdown_does_not_wait_for_state_to_load() {
 
 #[test]
 fn survives_non_terminating_signals() {
-    let mut node = TestNode::new(&["--stop-delay=300ms"]);
+    let mut node = TestNode::new(&["--shutdown-delay=300ms"]);
     node.spawn();
     // Send signals during startup, normal operation and shutdown.
     node.await_log("hearthd is starting");
@@ -122,7 +122,7 @@ fn survives_non_terminating_signals() {
 
 #[test]
 fn second_interrupt_exits_immediately() {
-    let mut node = TestNode::start_ready(&["--stop-timeout=1h"]);
+    let mut node = TestNode::start_ready(&["--shutdown-timeout=1h"]);
     // The node waits for this request, which never completes.
     let mut client = node.connect();
     client

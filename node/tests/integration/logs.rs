@@ -32,10 +32,11 @@ fn followed_log_streams_until_shutdown() {
     let mut node = TestNode::start_ready(&[
         LOG_ALL_REQUESTS_FLAG,
         "--watch-heartbeat-interval=700ms",
-        "--stop-timeout=30s",
+        "--shutdown-timeout=30s",
     ]);
     send_request(&node, "before");
-    let (mut stream, initial) = follow_logs(&node, "request_id=before", "\"request_id\":\"before\"");
+    let (mut stream, initial) =
+        follow_logs(&node, "request_id=before", "\"request_id\":\"before\"");
     assert!(
         initial.contains("content-type: application/x-ndjson\r\n"),
         "{initial}"
@@ -98,7 +99,10 @@ fn stalled_reader_is_disconnected_and_releases_its_permit() {
     let long_request_line = format!("{} /livez", "X".repeat(8000));
     node.wait_until("the blocked reader is disconnected", || {
         for _ in 0..10 {
-            assert_eq!(raw::parse_status(&node.request(&long_request_line, &[], "")).unwrap(), 405);
+            assert_eq!(
+                raw::parse_status(&node.request(&long_request_line, &[], "")).unwrap(),
+                405
+            );
         }
         node.get("/v1/logs?limit=1").starts_with("HTTP/1.1 200")
     });

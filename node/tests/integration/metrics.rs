@@ -54,7 +54,9 @@ fn parse_families(metrics: &str) -> BTreeMap<String, MetricFamily> {
 }
 
 fn scrape(node: SocketAddr, headers: &[&str]) -> String {
-    strip_node_label(&raw::exchange(node, raw::format_request("GET /metrics", headers, "")).unwrap())
+    strip_node_label(
+        &raw::exchange(node, raw::format_request("GET /metrics", headers, "")).unwrap(),
+    )
 }
 
 /// Returns the current value of a series.
@@ -114,7 +116,8 @@ fn metrics_reference_is_current() {
     nodes.sort_by_key(|node| *node != leader.http);
     let mut served = BTreeMap::new();
     for node in nodes {
-        let request = |line, body| raw::exchange(node, raw::format_request(line, &[], body)).unwrap();
+        let request =
+            |line, body| raw::exchange(node, raw::format_request(line, &[], body)).unwrap();
         // Some series appear only after their first observation.
         assert!(request("PUT /v1/kv/a", "x").starts_with("HTTP/1.1 20"));
         assert!(request("GET /v1/kv/a", "").starts_with("HTTP/1.1 200"));
@@ -139,7 +142,12 @@ fn metrics_reference_is_current() {
     golden::compare("docs/reference/metrics.md", &page).unwrap();
 
     // Bootstrapping the cluster and serving the requests must have updated these metrics.
-    let total = |series: &str| nodes.iter().map(|node| metric_value(*node, series)).sum::<f64>();
+    let total = |series: &str| {
+        nodes
+            .iter()
+            .map(|node| metric_value(*node, series))
+            .sum::<f64>()
+    };
     assert!(total("hearth_raft_elections_total") >= 1.0);
     assert!(total("hearth_raft_peer_connections{channel=\"append\"}") >= 1.0);
     assert!(total("hearth_raft_read_index_duration_seconds_count") >= 2.0);
@@ -159,7 +167,8 @@ fn rejection_is_counted_per_limit_and_includes_throttling_delay() {
     raw::read_until(&mut stream, ": watching\n").unwrap();
 
     let rejected_series = "hearth_http_rejected_total{key=\"watch.streams_max\"}";
-    let duration_series = "hearth_http_request_duration_seconds_sum{method=\"GET\",route=\"/v1/watch\"}";
+    let duration_series =
+        "hearth_http_request_duration_seconds_sum{method=\"GET\",route=\"/v1/watch\"}";
     let initial = metric_value(node.http, duration_series);
     let mut client = node.connect();
     let mut rejections = 0;

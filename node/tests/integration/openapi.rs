@@ -500,7 +500,9 @@ fn body_validation_matches_schema() {
                 *body.pointer_mut(&pointer).unwrap() = value.clone();
                 // Exactly one of these fields must be present.
                 let is_one_of = ONE_OF_FIELDS.contains(&name.as_str()) && value.is_null();
-                if !is_one_of && !has_non_schema_constraint(&name, value.as_str().unwrap_or_default()) {
+                if !is_one_of
+                    && !has_non_schema_constraint(&name, value.as_str().unwrap_or_default())
+                {
                     bodies.push(body);
                 }
             }

@@ -49,7 +49,10 @@ fn is_reusable_after_rejection(node: &TestNode, path: &str, bytes: usize) -> boo
         .write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
         .unwrap();
     let next_response = raw::read_to_end(&mut stream).unwrap();
-    assert!(next_response.contains("HTTP/1.1 200 OK\r\n"), "{next_response}");
+    assert!(
+        next_response.contains("HTTP/1.1 200 OK\r\n"),
+        "{next_response}"
+    );
     true
 }
 
@@ -135,7 +138,7 @@ fn request_duration_includes_throttling_delay() {
     let limits = [
         "--compute-local-program-running-max",
         "1",
-        "--compute-local-program-waiting-max",
+        "--compute-local-program-queue-max",
         "0",
     ];
     let (node, _blocker) = start_with_blocked_program(&limits);
@@ -150,7 +153,8 @@ fn request_duration_includes_throttling_delay() {
         assert!(response.starts_with("HTTP/1.1 429"), "{response}");
     }
     let metrics = node.metrics();
-    let series_prefix = r#"hearth_http_request_duration_seconds_sum{method="GET",route="/local_program"} "#;
+    let series_prefix =
+        r#"hearth_http_request_duration_seconds_sum{method="GET",route="/local_program"} "#;
     let sum = metrics
         .lines()
         .find_map(|found| found.strip_prefix(series_prefix))

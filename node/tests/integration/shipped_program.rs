@@ -20,7 +20,8 @@ fn run(command: &mut Command) -> (ExitStatus, Duration) {
 /// Time limit for a run that does not sleep. Shorter than the program's first sleep.
 const FAST_RUN_DURATION_MAX: Duration = Duration::from_millis(900);
 
-/// Maximum number of attempts to observe a fast run. A busy machine delays some runs, but a program that sleeps is slow every time.
+/// Maximum number of attempts to observe a fast run. A busy machine delays some runs, but a program
+/// that sleeps is slow every time.
 const ATTEMPTS_MAX: usize = 20;
 
 fn assert_exits_promptly(command: &mut Command) {

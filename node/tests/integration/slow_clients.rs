@@ -178,7 +178,7 @@ fn overloaded_node_rejects_write_before_reading_body() {
     let flags = [
         "--http-writes-max",
         "1",
-        "--http-waiting-max",
+        "--http-queue-max",
         "0",
         "--request-timeout",
         "1m",
@@ -247,7 +247,7 @@ fn memory_for_bodies_is_bounded() {
     let node = TestNode::start_ready(&[
         "--http-buffer-bytes-max",
         "4MiB",
-        "--http-waiting-timeout",
+        "--http-queue-timeout",
         "100ms",
     ]);
     let value = "v".repeat(1_000_000);

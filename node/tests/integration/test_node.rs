@@ -1,4 +1,5 @@
-//! A blocking wrapper around the test harness's [`Cluster`], for tests that use raw sockets. Panics on failure.
+//! A blocking wrapper around the test harness's [`Cluster`], for tests that use raw sockets. Panics
+//! on failure.
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
@@ -66,8 +67,8 @@ impl TestNode {
         node
     }
 
-    /// Like [`TestNode::start_ready`], but calls `setup` between fork and exec. `setup` must not allocate
-    /// or lock.
+    /// Like [`TestNode::start_ready`], but calls `setup` between fork and exec. `setup` must not
+    /// allocate or lock.
     pub fn start_with_setup(
         flags: &[&str],
         mut setup: impl FnMut() -> rustix::io::Result<()> + Send + Sync + 'static,
@@ -215,7 +216,9 @@ fn prepare_cluster(nodes: usize, flags: &[&str]) -> Cluster {
     .unwrap()
 }
 
-/// Runs `future` on a temporary runtime. Dropping the runtime closes the harness's pooled connections, which would otherwise count towards the node's limits. An async caller needs a multi-threaded runtime.
+/// Runs `future` on a temporary runtime. Dropping the runtime closes the harness's pooled
+/// connections, which would otherwise count towards the node's limits. An async caller needs a
+/// multi-threaded runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::task::block_in_place(|| {
         tokio::runtime::Builder::new_current_thread()

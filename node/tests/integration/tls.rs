@@ -228,6 +228,7 @@ fn rotates_ca_without_restart() {
     assert!(authenticate(&new_client).is_some());
     // The server certificate changes too, possibly only after another reload. Using a new client
     // each time prevents session resumption.
-    let is_rejected = || https_get(&node, &client_config(&[&old], identity(&new)), "/livez").is_err();
+    let is_rejected =
+        || https_get(&node, &client_config(&[&old], identity(&new)), "/livez").is_err();
     node.wait_until("the old certificate is replaced", is_rejected);
 }

@@ -116,7 +116,10 @@ fn replay_and_diff(file: &Path) -> String {
         .to_string()
 }
 
-/// Error codes that a transcript cannot trigger. The cluster tests cover `wait_interrupted`. The next five need an internal error, a cluster bootstrapped by the previous release, a member that is still catching up, concurrent membership changes or corrupted state, so `src/http/problem.rs` tests their bodies. The last three need too many requests.
+/// Error codes that a transcript cannot trigger. The cluster tests cover `wait_interrupted`. The
+/// next five need an internal error, a cluster bootstrapped by the previous release, a member that
+/// is still catching up, concurrent membership changes or corrupted state, so `src/http/problem.rs`
+/// tests their bodies. The last three need too many requests.
 const WITHOUT_TRANSCRIPT: [&str; 9] = [
     "wait_interrupted",
     "internal",

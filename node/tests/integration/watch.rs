@@ -9,7 +9,11 @@ use crate::test_node::{TIMEOUT, TestNode};
 
 /// Opens a watch on a connection that closes with it, and reads until the stream has started.
 fn open_watch(node: &TestNode, query: &str) -> (TcpStream, String) {
-    let mut stream = node.send(raw::format_request(&format!("GET /v1/watch?{query}"), &[], ""));
+    let mut stream = node.send(raw::format_request(
+        &format!("GET /v1/watch?{query}"),
+        &[],
+        "",
+    ));
     let head = raw::read_until(&mut stream, ": watching\n").unwrap();
     (stream, head)
 }
@@ -44,7 +48,10 @@ fn idle_watch_stays_open_and_advances_its_id() {
     );
     let started = Instant::now();
     let (mut heartbeats, mut latest_id) = (0, start_revision);
-    while started.elapsed() < Duration::from_millis(1500) || heartbeats < 3 || latest_id == start_revision {
+    while started.elapsed() < Duration::from_millis(1500)
+        || heartbeats < 3
+        || latest_id == start_revision
+    {
         assert!(
             started.elapsed() < TIMEOUT,
             "{heartbeats} heartbeats, {start_revision} to {latest_id}"
@@ -56,7 +63,10 @@ fn idle_watch_stays_open_and_advances_its_id() {
             .iter()
             .map(|id| id.parse().unwrap())
             .collect();
-        assert!(ids.iter().all(|id| *id >= latest_id), "{ids:?} after {latest_id}");
+        assert!(
+            ids.iter().all(|id| *id >= latest_id),
+            "{ids:?} after {latest_id}"
+        );
         latest_id = ids.last().copied().unwrap_or(latest_id);
     }
     put(&node, "quiet/a", 1);
@@ -99,7 +109,9 @@ fn slow_reader_receives_overflow_event() {
     );
     assert!(keys.iter().copied().eq(0..keys.len()), "{keys:?}");
     let last_id = *field_values(&rest, "id: ").last().unwrap();
-    let data = field_values(&rest, "data: {\"code\":\"overflow\"").pop().unwrap();
+    let data = field_values(&rest, "data: {\"code\":\"overflow\"")
+        .pop()
+        .unwrap();
     assert!(
         data.ends_with(&format!("\"resume_after\":\"{last_id}\"}}")),
         "{data} after {last_id}"
@@ -172,7 +184,7 @@ fn disconnects_stalled_watcher() {
 /// resume on another node.
 #[test]
 fn shutdown_closes_watch_streams() {
-    let mut node = TestNode::start_ready(&["--stop-timeout", "30s"]);
+    let mut node = TestNode::start_ready(&["--shutdown-timeout", "30s"]);
     let mut streams: Vec<TcpStream> = ["", "a", "b"]
         .map(|prefix| open_watch(&node, &format!("prefix={prefix}")).0)
         .into();

@@ -65,7 +65,11 @@ impl ClockAnchor {
 
 /// Estimates the cluster clock at wall clock time `wall_ms` from the last `anchor` and the latest
 /// timestamp in the state, which is 0 if there is none.
-pub(crate) fn estimate(anchor: Option<ClockAnchor>, latest_timestamp_ms: u64, wall_ms: u64) -> ClockEstimate {
+pub(crate) fn estimate(
+    anchor: Option<ClockAnchor>,
+    latest_timestamp_ms: u64,
+    wall_ms: u64,
+) -> ClockEstimate {
     let anchor = match anchor {
         Some(anchor) => anchor,
         // A new cluster's clock starts at the wall clock.

@@ -104,7 +104,8 @@ impl Clock {
         }
     }
 
-    /// Returns this node's response to a clock request. `latest_timestamp_ms` is the latest timestamp in its state.
+    /// Returns this node's response to a clock request. `latest_timestamp_ms` is the latest
+    /// timestamp in its state.
     pub(crate) fn report(&self, latest_timestamp_ms: u64) -> ClockV1 {
         self.now_ms().map_or_else(
             || ClockV1::Estimated(self.estimate_ms(latest_timestamp_ms)),

@@ -327,18 +327,22 @@ fn check_lock_name(name: &str) -> CheckResult {
 
 fn check_preconditions(only_if: &[Precondition]) -> CheckResult {
     check_max("only_if", only_if.len() as u64, PRECONDITIONS_MAX as u64)?;
-    only_if.iter().try_for_each(|precondition| match precondition {
-        Precondition::Exists | Precondition::Absent => Ok(()),
-        Precondition::Revisions(revisions) | Precondition::NotRevisions(revisions) => {
-            check_max("revisions", revisions.len() as u64, REVISIONS_MAX as u64)
-        }
-        Precondition::LockHeld { lock, .. } => check_lock_name(lock),
-    })
+    only_if
+        .iter()
+        .try_for_each(|precondition| match precondition {
+            Precondition::Exists | Precondition::Absent => Ok(()),
+            Precondition::Revisions(revisions) | Precondition::NotRevisions(revisions) => {
+                check_max("revisions", revisions.len() as u64, REVISIONS_MAX as u64)
+            }
+            Precondition::LockHeld { lock, .. } => check_lock_name(lock),
+        })
 }
 
 fn check_each<T>(list: &str, items: &[T], check: impl Fn(&T) -> CheckResult) -> CheckResult {
     let mut items = items.iter().enumerate();
-    items.try_for_each(|(index, item)| check(item).map_err(|invalid| invalid.with_list_index(list, index)))
+    items.try_for_each(|(index, item)| {
+        check(item).map_err(|invalid| invalid.with_list_index(list, index))
+    })
 }
 
 fn check_max(field: &str, value: u64, max: u64) -> CheckResult {

@@ -37,7 +37,8 @@ impl Default for WriteContext {
 /// An authenticated client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Principal {
-    /// The principal's name, which identifies the owner of sessions, idempotency keys and budget shares.
+    /// The principal's name, which identifies the owner of sessions, idempotency keys and budget
+    /// shares.
     pub name: String,
     /// The ID of its replicated token. `None` for credentials that a node verifies from its own
     /// configuration: certificates and token files.

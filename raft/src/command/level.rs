@@ -21,7 +21,7 @@ mod tests {
     use super::*;
     use crate::recovery::new_cluster::{self, TokenPolicy};
     use crate::storage::checkpoint;
-    use crate::storage::disk::data_dir::{DataDir, ADDED_MEMBER_ID_MIN, STATE_DIR};
+    use crate::storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR};
     use crate::testing::simulation;
     use crate::transport::socket::tcp::TcpListener;
     use crate::types::raft::{LogId, Membership, StoredMembership};

@@ -85,8 +85,12 @@ impl Command {
             return Self::encode(op);
         }
         Ok(Self(
-            codec::encode_with_prefix(&encode_preamble(context, None)?, "command", &OpV1::from(op))?
-                .into(),
+            codec::encode_with_prefix(
+                &encode_preamble(context, None)?,
+                "command",
+                &OpV1::from(op),
+            )?
+            .into(),
         ))
     }
 
@@ -109,7 +113,9 @@ impl Command {
             window_ms: u64::try_from(window.as_millis()).unwrap_or(u64::MAX),
         };
         Ok(Self(
-            [encode_preamble(context, Some(&idempotency))?, op].concat().into(),
+            [encode_preamble(context, Some(&idempotency))?, op]
+                .concat()
+                .into(),
         ))
     }
 

@@ -30,7 +30,8 @@ pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
 pub const TXN_OPS_MAX: usize = 128;
 /// Maximum total size of the values that one transaction reads.
 pub const TXN_READ_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Maximum total size of the values read by a transaction with an idempotency key, whose reply is cached.
+/// Maximum total size of the values read by a transaction with an idempotency key, whose reply is
+/// cached.
 pub const CACHED_READ_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum number of sessions in a cluster.
 pub(crate) const SESSIONS_MAX: u64 = 100_000;

@@ -118,7 +118,7 @@ pub enum SessionError {
     /// The lock's wait queue is full.
     TooManyWaiters {
         /// Maximum number of waiters.
-        waiting_max: u64,
+        queue_max: u64,
     },
     /// The lock is not held with the write's fencing token.
     NotHeld,

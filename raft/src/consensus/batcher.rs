@@ -8,7 +8,9 @@
 //! others that are ready at the same moment. No timer is involved: the slower the disks, the larger
 //! the batches.
 //!
-//! A queued command has not been proposed yet. Its caller receives a "not proposed" error if this node loses leadership, if the command waits too long, or if the caller withdraws it ([`ProposalClaim`](crate::consensus::proposal::ProposalClaim)).
+//! A queued command has not been proposed yet. Its caller receives a "not proposed" error if this
+//! node loses leadership, if the command waits too long, or if the caller withdraws it
+//! ([`ProposalClaim`](crate::consensus::proposal::ProposalClaim)).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -93,7 +95,8 @@ impl Drop for BatchGuard {
 }
 
 impl ProposalBatcher {
-    /// Starts the batching task, which stops when this handle is dropped. A command waits at most `queue_timeout` for its batch.
+    /// Starts the batching task, which stops when this handle is dropped. A command waits at most
+    /// `queue_timeout` for its batch.
     pub(crate) fn new(raft: Raft, clock: Arc<Clock>, queue_timeout: Duration) -> Self {
         let (sender, mut queue) = mpsc::unbounded_channel::<Proposal>();
         let in_flight = Arc::new(InFlightBatches::default());

@@ -54,7 +54,9 @@ impl ConsensusMetrics {
         let label = match outcome {
             Ok(_) => return self.applied.inc(),
             Err(ProposeError::NotLeader(_)) => "not_leader",
-            Err(ProposeError::StorageFull { .. } | ProposeError::LowDiskSpace { .. }) => "storage_full",
+            Err(ProposeError::StorageFull { .. } | ProposeError::LowDiskSpace { .. }) => {
+                "storage_full"
+            }
             Err(ProposeError::Overloaded) => "overloaded",
             Err(ProposeError::IdempotencyTableFull { .. }) => "answers_full",
             Err(ProposeError::OutcomeUnknown(_)) => "unknown",

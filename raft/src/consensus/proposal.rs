@@ -28,7 +28,9 @@ impl ProposalClaim {
     }
 }
 
-/// A command that is waiting to be proposed. It holds a proposal permit until its result is delivered. The result is delivered exactly once, even if the proposal is dropped during shutdown.
+/// A command that is waiting to be proposed. It holds a proposal permit until its result is
+/// delivered. The result is delivered exactly once, even if the proposal is dropped during
+/// shutdown.
 pub(crate) struct Proposal {
     command: Option<Command>,
     respond: Option<Box<dyn FnOnce(ProposeResult) + Send>>,

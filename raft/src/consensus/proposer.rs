@@ -15,7 +15,7 @@ use crate::command::{Command, DecodedCommand};
 use crate::consensus::batcher::ProposalBatcher;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
-use crate::consensus::proposal::{ProposalClaim, Proposal};
+use crate::consensus::proposal::{Proposal, ProposalClaim};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::disk::space::DiskMonitor;
 use crate::storage::log::in_flight_sync::StallDetector;
@@ -124,7 +124,8 @@ impl Proposer {
         }
     }
 
-    /// Proposes `command` and calls `respond` exactly once with the result. `trace_context` is set if the request is traced.
+    /// Proposes `command` and calls `respond` exactly once with the result. `trace_context` is set
+    /// if the request is traced.
     pub(crate) fn propose_with<A>(
         &self,
         command: Command,
@@ -163,8 +164,9 @@ impl Proposer {
             }
         };
         let traced = self.stages.as_ref().zip(trace_context);
-        let traced = traced
-            .map(|(stages, trace_context)| Box::new(TracedWrite::new(stages, trace_context, claim.is_none())));
+        let traced = traced.map(|(stages, trace_context)| {
+            Box::new(TracedWrite::new(stages, trace_context, claim.is_none()))
+        });
         let command = command.with_quota(self.limits.data_bytes_max);
         let proposal = Proposal::new(
             command,
@@ -177,7 +179,8 @@ impl Proposer {
         self.batcher.propose(proposal);
     }
 
-    /// Rejects a command that some member could not apply, because the entry would halt that member permanently.
+    /// Rejects a command that some member could not apply, because the entry would halt that member
+    /// permanently.
     fn validate(&self, command: &Command) -> Result<(), ProposeError> {
         let required = command.check()?;
         if required > LEVEL_OLDEST {
@@ -211,7 +214,8 @@ impl Proposer {
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
     fn check_capacity(&self, command: &Command) -> Result<(), ProposeError> {
         // This node is transferring leadership. The caller retries with the next leader.
-        if self.stall_detector.stalled_for().is_some() || self.state.quarantine().cause().is_some() {
+        if self.stall_detector.stalled_for().is_some() || self.state.quarantine().cause().is_some()
+        {
             return Err(ProposeError::NotLeader(None));
         }
         self.idempotency_quota

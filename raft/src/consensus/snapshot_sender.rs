@@ -42,7 +42,8 @@ pub(crate) async fn send_snapshot(
         membership,
     };
     let Connection { reader, writer, .. } = connection;
-    // Installation has no time limit, because it depends on the peer's disk. The peer sends keepalives in the meantime.
+    // Installation has no time limit, because it depends on the peer's disk. The peer sends
+    // keepalives in the meantime.
     reader.set_read_timeout(READ_TIMEOUT);
     let sending = async {
         send(writer, &begin).await?;

@@ -4,12 +4,18 @@
 //! roles, and the cluster's feature level. A node's configuration is only used for bootstrapping
 //! and joining, and as a hint for locating peers.
 //!
-//! **Changes.** Any node accepts a [`Change`](crate::types::member_change::Change) and forwards it to the leader. The leader plans it, rejects it if it is invalid or unsafe, and otherwise replicates it. Only one change runs at a time. Changes to the voters use joint consensus, and a leader that finds an unfinished joint configuration completes it.
+//! **Changes.** Any node accepts a [`Change`](crate::types::member_change::Change) and forwards it
+//! to the leader. The leader plans it, rejects it if it is invalid or unsafe, and otherwise
+//! replicates it. Only one change runs at a time. Changes to the voters use joint consensus, and a
+//! leader that finds an unfinished joint configuration completes it.
 //!
 //! **Member IDs** are derived from log indexes: the leader proposes a no-op entry and uses its
 //! index. IDs are never reused, even after a member is removed.
 //!
-//! **Joining.** The leader first reserves an ID by adding a learner marked `reserved`. The new node persists the reservation and sends a second request to claim it. A node that has claimed an ID and returns with an empty disk has lost its persisted vote and its log, and is rejected. It must join as a new member that replaces the old one.
+//! **Joining.** The leader first reserves an ID by adding a learner marked `reserved`. The new node
+//! persists the reservation and sends a second request to claim it. A node that has claimed an ID
+//! and returns with an empty disk has lost its persisted vote and its log, and is rejected. It must
+//! join as a new member that replaces the old one.
 //!
 //! **Feature levels.** Each member record stores the cluster's feature level. The features of a
 //! level are used only after `hearth cluster upgrade --commit` has raised the cluster to it, which

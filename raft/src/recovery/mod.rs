@@ -9,7 +9,11 @@
 //! The first two share [`new_cluster`]. The new cluster has a new ID, so that nodes of the old one
 //! cannot join it by accident.
 //!
-//! **Revisions.** Clients may hold revisions and fencing tokens that are newer than the source data, and one backup may be restored twice. Only the system clock can order the resulting clusters, so the first revision of a new cluster is the number of microseconds since 2020. No revision repeats, provided that clusters average fewer than a million log entries per second and the clock does not go backwards between two restores.
+//! **Revisions.** Clients may hold revisions and fencing tokens that are newer than the source
+//! data, and one backup may be restored twice. Only the system clock can order the resulting
+//! clusters, so the first revision of a new cluster is the number of microseconds since 2020. No
+//! revision repeats, provided that clusters average fewer than a million log entries per second and
+//! the clock does not go backwards between two restores.
 //!
 //! **Crash safety.** New data is written to a staging directory and then replaces the old data
 //! atomically. See [`crate::storage::disk::staging_dir`].

@@ -20,7 +20,9 @@ use crate::state::contents::State;
 use crate::state::event::{Change, Changes};
 use crate::state::locks::lock_name_of_key;
 use crate::storage::checkpoint;
-use crate::storage::disk::data_dir::{DataDir, ADDED_MEMBER_ID_MIN, IDENTITY_FILE, Identity, LOG_DIR, STATE_DIR};
+use crate::storage::disk::data_dir::{
+    ADDED_MEMBER_ID_MIN, DataDir, IDENTITY_FILE, Identity, LOG_DIR, STATE_DIR,
+};
 use crate::storage::disk::marker;
 use crate::storage::disk::staging_dir::StagingDir;
 use crate::storage::log::{LogOptions, LogStore};
@@ -77,7 +79,8 @@ pub struct NewCluster {
     pub source_revision: u64,
     /// Counts of the kept and dropped items.
     pub inventory: RestoreCounts,
-    /// Whether the system time is earlier than the time of a previous restore. If so, restoring an older backup later could repeat revisions.
+    /// Whether the system time is earlier than the time of a previous restore. If so, restoring an
+    /// older backup later could repeat revisions.
     pub is_clock_behind: bool,
     /// The directory that holds the previous contents of the data directory.
     pub previous_data: Option<PathBuf>,
@@ -118,7 +121,8 @@ pub(crate) async fn create(
     })
 }
 
-/// Returns the first revision of a new cluster, and whether the system time is earlier than the time that `source_revision` encodes.
+/// Returns the first revision of a new cluster, and whether the system time is earlier than the
+/// time that `source_revision` encodes.
 fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
     let now_us = now_ms.saturating_sub(REVISION_EPOCH_MS) * 1000;
     if now_us > source_revision {

@@ -1,4 +1,5 @@
-//! Lets a node with corrupt or lost data rejoin its cluster under the same name, replacing the old member.
+//! Lets a node with corrupt or lost data rejoin its cluster under the same name, replacing the old
+//! member.
 //!
 //! **Order of steps.** First, the cluster reserves a member ID for the node. Only a leader with a
 //! quorum can do that, which proves that other members hold every acknowledged write and makes
@@ -91,7 +92,9 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
             format!("{}: {IDENTITY_FILE} is missing", data_dir.display()),
             replace_self(),
         ),
-        Err(error @ DataDirError::IdentityCorrupt { .. }) => (None, error.to_string(), replace_self()),
+        Err(error @ DataDirError::IdentityCorrupt { .. }) => {
+            (None, error.to_string(), replace_self())
+        }
         Err(error) => return Err(error.into()),
     };
     tracing::warn!(damage, replaces, "rejoin: requesting a new member ID");

@@ -80,7 +80,10 @@ async fn remove_empty_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
         |name: &str| dir.path().join(name),
         || dir.path().display().to_string(),
     );
-    let Some(found) = [LOG_DIR, STATE_DIR].into_iter().find(|name| path(name).exists()) else {
+    let Some(found) = [LOG_DIR, STATE_DIR]
+        .into_iter()
+        .find(|name| path(name).exists())
+    else {
         return Ok(());
     };
     match storage::create(Arc::clone(dir)).await {

@@ -1,6 +1,8 @@
 //! Turns a stopped node of a cluster that has lost its quorum into a single-member cluster.
 //!
-//! All of the node's log entries are kept, even those that it does not know to be committed. Such an entry may have been acknowledged, and if it was not, no client received a definite failure for it. Acknowledged writes after the end of this node's log are lost.
+//! All of the node's log entries are kept, even those that it does not know to be committed. Such
+//! an entry may have been acknowledged, and if it was not, no client received a definite failure
+//! for it. Acknowledged writes after the end of this node's log are lost.
 
 use std::collections::BTreeSet;
 use std::path::Path;

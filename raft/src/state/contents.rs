@@ -19,7 +19,8 @@ pub type View = Arc<State>;
 /// The complete replicated state at one log index.
 #[derive(Debug, Clone, Default)]
 pub struct State {
-    /// Keys in byte order. Keys of up to 23 bytes are stored inline in the tree nodes, which avoids pointer chasing on comparison and reference count updates when a tree node is copied.
+    /// Keys in byte order. Keys of up to 23 bytes are stored inline in the tree nodes, which avoids
+    /// pointer chasing on comparison and reference count updates when a tree node is copied.
     pub keys: OrdMap<SmolStr, Record>,
     /// Age lists by name, in byte order. Each list is in insertion order.
     pub ages: OrdMap<SmolStr, AgeList>,
@@ -29,7 +30,8 @@ pub struct State {
     pub(crate) session_usage: ResourceUsage,
     /// Responses cached under idempotency keys.
     pub(crate) cached_responses: IdempotencyTable,
-    /// Total size in bytes of keys, values, content types and age lists. Limited by `storage.data_bytes_max`.
+    /// Total size in bytes of keys, values, content types and age lists. Limited by
+    /// `storage.data_bytes_max`.
     pub data_bytes: u64,
     /// A hash of all keys, ages and cached responses. It is identical on every replica at the same
     /// log index.

@@ -29,8 +29,8 @@ pub enum Change {
 
 impl Change {
     /// Returns whether this puts a value of more than 64 KiB. A reader that may stall should not
-    /// retain such a value, but fetch it with [`Watcher::large_record`](crate::watch::Watcher::large_record)
-    /// when it needs it.
+    /// retain such a value, but fetch it with
+    /// [`Watcher::large_record`](crate::watch::Watcher::large_record) when it needs it.
     pub fn is_large(&self) -> bool {
         matches!(self, Self::Put { record, .. } if record.value().len() > 64 * 1024)
     }

@@ -16,7 +16,8 @@ use crate::state::contents::State;
 use crate::state::hash;
 use crate::state::idempotency_table::{ByRevision, CachedResponse, IdempotencyEntry};
 
-/// Maximum number of expired responses that one command removes, which keeps each command fast. A command adds at most one response, so an oversized table still shrinks.
+/// Maximum number of expired responses that one command removes, which keeps each command fast. A
+/// command adds at most one response, so an oversized table still shrinks.
 const EVICTIONS_PER_COMMAND_MAX: usize = 64;
 
 impl State {

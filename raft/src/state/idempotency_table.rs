@@ -35,7 +35,8 @@ pub(crate) struct CachedResponse {
 #[derive(Debug, Clone)]
 pub(crate) struct IdempotencyEntry(ThinArc<EntryHeader, u8>);
 
-/// The fixed-size header of an [`IdempotencyEntry`]. It is followed by the key and then the reply, encoded with codec version 2.
+/// The fixed-size header of an [`IdempotencyEntry`]. It is followed by the key and then the reply,
+/// encoded with codec version 2.
 #[derive(Debug)]
 struct EntryHeader {
     /// Stored as bytes because a `u128` would require 16-byte alignment.

@@ -31,7 +31,8 @@ pub struct LockRequest<'a> {
     pub permits: u32,
     /// The value that the session publishes with the lock.
     pub value: &'a [u8],
-    /// The ID of the API token that authenticated the request, or empty if no replicated token was used.
+    /// The ID of the API token that authenticated the request, or empty if no replicated token was
+    /// used.
     pub(crate) token_id: &'a str,
 }
 
@@ -191,7 +192,7 @@ impl State {
                 Some(_) if !wait => return Err(SessionError::LockTaken),
                 Some(LOCK_WAITERS_MAX..) => {
                     return Err(SessionError::TooManyWaiters {
-                        waiting_max: LOCK_WAITERS_MAX as u64,
+                        queue_max: LOCK_WAITERS_MAX as u64,
                     });
                 }
                 Some(_) => (changes.revision(), false),
@@ -227,7 +228,8 @@ impl State {
         }
     }
 
-    /// Removes a waiting entry. Replies with [`Reply::Lock`] instead if the lock was granted or requested again in the meantime.
+    /// Removes a waiting entry. Replies with [`Reply::Lock`] instead if the lock was granted or
+    /// requested again in the meantime.
     pub(super) fn cancel_wait(
         &mut self,
         changes: &mut Changes,
@@ -244,7 +246,8 @@ impl State {
         }
     }
 
-    /// Removes a key that is attached to a session. If it is a granted lock entry, the permit passes to the next waiter.
+    /// Removes a key that is attached to a session. If it is a granted lock entry, the permit
+    /// passes to the next waiter.
     pub(super) fn remove_attached_key(&mut self, changes: &mut Changes, key: &str, change: Change) {
         let is_granted = |record| LockEntry::decode(record).granted;
         let released = lock_name_of_key(key).filter(|_| self.keys.get(key).is_some_and(is_granted));
@@ -254,7 +257,8 @@ impl State {
         }
     }
 
-    /// Grants a free permit to the first waiter whose API token is still valid, and removes the waiters ahead of it.
+    /// Grants a free permit to the first waiter whose API token is still valid, and removes the
+    /// waiters ahead of it.
     fn grant_next(&mut self, changes: &mut Changes, lock: &str) {
         let (mut unauthorized, mut next) = (Vec::new(), None);
         for LockEntry { token, request, .. } in

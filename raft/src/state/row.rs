@@ -23,7 +23,8 @@ impl<'a> Row<'a> {
         .concat()
     }
 
-    /// Decodes the value of `record`. Returns an empty row if the layout is unrecognized, which occurs only in old backups, whose internal keys are dropped after loading.
+    /// Decodes the value of `record`. Returns an empty row if the layout is unrecognized, which
+    /// occurs only in old backups, whose internal keys are dropped after loading.
     pub(super) fn decode(record: &'a Record) -> Self {
         let decode = || {
             let (number, rest) = record.value().split_first_chunk()?;

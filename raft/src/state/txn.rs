@@ -49,15 +49,22 @@ impl State {
 
     /// Returns whether every condition of `txn` holds.
     pub(super) fn conditions_hold(&self, txn: &Txn) -> bool {
-        txn.conditions.iter().all(|Condition { key, predicate: test }| {
-            let record = self.keys.get(key.as_str());
-            match test {
-                Predicate::Precondition(precondition) => {
-                    self.precondition_holds(precondition, record.map(|record| record.revision))
+        txn.conditions.iter().all(
+            |Condition {
+                 key,
+                 predicate: test,
+             }| {
+                let record = self.keys.get(key.as_str());
+                match test {
+                    Predicate::Precondition(precondition) => {
+                        self.precondition_holds(precondition, record.map(|record| record.revision))
+                    }
+                    Predicate::Value(value) => {
+                        record.is_some_and(|record| record.value() == *value)
+                    }
                 }
-                Predicate::Value(value) => record.is_some_and(|record| record.value() == *value),
-            }
-        })
+            },
+        )
     }
 
     fn apply_txn_op(&mut self, changes: &mut Changes, op: TxnOp) -> Result<TxnResult, TxnError> {

@@ -19,7 +19,8 @@ impl ResourceUsage {
         self.total
     }
 
-    /// Returns the limit that `principal` has reached, if any: either its per-principal share of `capacity`, or `capacity` itself.
+    /// Returns the limit that `principal` has reached, if any: either its per-principal share of
+    /// `capacity`, or `capacity` itself.
     pub(crate) fn limit_reached(&self, principal: &str, capacity: u64) -> Option<u64> {
         let share = principal_share(capacity);
         if self

@@ -134,7 +134,10 @@ mod tests {
         quarantine.enter(first);
         quarantine.enter(Divergence { index: 9, ..first });
         assert_eq!(
-            (quarantine.cause(), quarantine.wait_until_quarantined().await),
+            (
+                quarantine.cause(),
+                quarantine.wait_until_quarantined().await
+            ),
             (Some(first), first)
         );
 

@@ -158,7 +158,11 @@ impl LeaderRouter {
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
             _ if leadership.is_leader => {
-                return self.read_index.request_index_uncoalesced().await.map_err(|_| ());
+                return self
+                    .read_index
+                    .request_index_uncoalesced()
+                    .await
+                    .map_err(|_| ());
             }
             Some(leader) => leader,
             None => return Err(()),

@@ -11,7 +11,8 @@ use crate::consensus::state_machine::Raft;
 use crate::store::leader_router::{LeaderRouter, Leadership};
 use crate::transport::peers::Peers;
 
-/// Maximum time that a leader waits for its successor at shutdown. This is the timeout of [`Store::transfer_leadership`](crate::store::Store::transfer_leadership).
+/// Maximum time that a leader waits for its successor at shutdown. This is the timeout of
+/// [`Store::transfer_leadership`](crate::store::Store::transfer_leadership).
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for a voter to report whether it is quarantined.
@@ -42,7 +43,9 @@ impl LeadershipTransfer {
         self.leadership.borrow().is_leader
     }
 
-    /// If this node is the leader, transfers leadership to the most up-to-date voter and waits for completion, with a timeout. If that voter becomes unreachable, for example because all nodes are shutting down, tries the next one. Returns when no eligible voter is left.
+    /// If this node is the leader, transfers leadership to the most up-to-date voter and waits for
+    /// completion, with a timeout. If that voter becomes unreachable, for example because all nodes
+    /// are shutting down, tries the next one. Returns when no eligible voter is left.
     pub(super) async fn transfer_and_wait(&self, router: &LeaderRouter) {
         let mut leadership = self.leadership.clone();
         let transferred =

@@ -16,7 +16,8 @@ use crate::types::raft::{LogId, TypeConfig};
 /// Prometheus values are floats, which represent integers exactly only up to 53 bits.
 pub(crate) const STATE_HASH_MASK: u64 = (1 << 52) - 1;
 
-/// Maximum time without a response for a peer to count as reachable, equal to 100 heartbeat intervals.
+/// Maximum time without a response for a peer to count as reachable, equal to 100 heartbeat
+/// intervals.
 pub(crate) const PEER_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Gauges for the Raft status, updated when metrics are read.

@@ -124,7 +124,8 @@ impl Drop for Store {
 }
 
 impl Store {
-    /// Runs the initial checks of [`Store::open`] without changing anything. A data directory that is in use is not an error.
+    /// Runs the initial checks of [`Store::open`] without changing anything. A data directory that
+    /// is in use is not an error.
     ///
     /// # Errors
     /// See [`Store::open`].
@@ -142,9 +143,12 @@ impl Store {
         &self.identity
     }
 
-    /// Returns this node's latest view without waiting, together with an upper bound on its staleness. The view may lag the cluster. The bound is `None` if this node has not confirmed its freshness.
+    /// Returns this node's latest view without waiting, together with an upper bound on its
+    /// staleness. The view may lag the cluster. The bound is `None` if this node has not confirmed
+    /// its freshness.
     ///
-    /// If the last confirmation is old, a read index is requested in the background for future calls.
+    /// If the last confirmation is old, a read index is requested in the background for future
+    /// calls.
     ///
     /// # Errors
     /// [`ReadError::Quarantined`].
@@ -373,7 +377,8 @@ impl Store {
         self.state.applied_index()
     }
 
-    /// Performs a membership change through the leader, or a dry run of one. Takes up to the request timeout, or twice that if leadership must be transferred first.
+    /// Performs a membership change through the leader, or a dry run of one. Takes up to the
+    /// request timeout, or twice that if leadership must be transferred first.
     ///
     /// # Errors
     /// Every [`ChangeError`] except [`ChangeError::OutcomeUnknown`] means that nothing was changed.

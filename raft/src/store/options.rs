@@ -80,7 +80,8 @@ pub struct StoreOptions {
     pub history_events_max: usize,
     /// Maximum size of the retained events in bytes, including their values.
     pub history_bytes_max: u64,
-    /// Maximum size in bytes of the events that were evicted from the history but that a watcher has not read yet.
+    /// Maximum size in bytes of the events that were evicted from the history but that a watcher
+    /// has not read yet.
     pub backlog_bytes_max: u64,
     /// The tracer that records the spans of traced requests.
     pub tracer: Option<Arc<Tracer>>,

@@ -26,7 +26,8 @@ const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Interval at which idle peers send keepalive frames.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
-/// A connection that receives nothing for this long is closed, because the peer is either paused or has disappeared without closing the connection.
+/// A connection that receives nothing for this long is closed, because the peer is either paused or
+/// has disappeared without closing the connection.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The keepalive frame, which has no record.
@@ -244,7 +245,9 @@ pub(crate) fn coalesce_frames(
 }
 
 /// Builds an `InvalidData` error for unexpected data from a peer.
-pub(crate) fn invalid_data(message: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+pub(crate) fn invalid_data(
+    message: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 

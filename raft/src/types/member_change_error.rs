@@ -112,7 +112,8 @@ pub enum ChangeError {
 pub enum Risk {
     /// One more failure would cause a loss of quorum.
     Quorum,
-    /// The number of voters would be even, which adds no fault tolerance over the next lower odd number. Two voters tolerate no failure.
+    /// The number of voters would be even, which adds no fault tolerance over the next lower odd
+    /// number. Two voters tolerate no failure.
     EvenVoters,
     /// Downgrading to the previous release becomes impossible.
     Downgrade,

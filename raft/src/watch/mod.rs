@@ -72,7 +72,10 @@ impl WaiterIndex {
         let watchers = match self.by_prefix.get_mut(prefix) {
             Some(watchers) => watchers,
             None => {
-                *self.prefix_counts_by_length.entry(prefix.len()).or_default() += 1;
+                *self
+                    .prefix_counts_by_length
+                    .entry(prefix.len())
+                    .or_default() += 1;
                 self.by_prefix.entry(prefix.clone()).or_default()
             }
         };
@@ -138,7 +141,8 @@ impl WatchRegistry {
         old
     }
 
-    /// Collects the wakers of all watchers that match `key`. `sequence` is the sequence number of the key's event.
+    /// Collects the wakers of all watchers that match `key`. `sequence` is the sequence number of
+    /// the key's event.
     fn wake_matching(&mut self, key: &str, sequence: u64, wakeups: &mut Wakeups) {
         let Self {
             waiting,
@@ -293,7 +297,8 @@ impl Watches {
             .cursor(after.unwrap_or(EventId::end_of(shared.history.revision())))?;
         let id = shared.next_watcher_id;
         shared.next_watcher_id += 1;
-        let state = WatcherState::Reading(shared.history.finish_read(&mut cursor, &VecDeque::new()));
+        let state =
+            WatcherState::Reading(shared.history.finish_read(&mut cursor, &VecDeque::new()));
         shared.set_state(id, Some(state));
         Ok(Watcher {
             watches: Arc::clone(self),
@@ -309,7 +314,8 @@ impl Watches {
 pub enum WatchOutcome {
     /// Events were delivered.
     Events,
-    /// The watcher was too slow, and its next events were evicted. Any events that this poll returned are the last.
+    /// The watcher was too slow, and its next events were evicted. Any events that this poll
+    /// returned are the last.
     Overflow,
     /// No more events: the store is closing or quarantined.
     Stopped,

@@ -84,7 +84,9 @@ fn record(watches: &Watches, revision: u64, keys: &[&str]) {
 fn assert_empty(watches: &Watches) {
     let shared = watches.lock();
     assert!(shared.watchers.is_empty());
-    assert!(shared.waiting.by_prefix.is_empty() && shared.waiting.prefix_counts_by_length.is_empty());
+    assert!(
+        shared.waiting.by_prefix.is_empty() && shared.waiting.prefix_counts_by_length.is_empty()
+    );
 }
 
 #[test]

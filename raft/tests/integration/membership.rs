@@ -433,7 +433,9 @@ async fn all_members_change_address_at_once() {
         .map(|(disk, listener)| Member::new(disk.name, listener.local_addr().unwrap().to_string()))
         .collect();
     let opening = disks.iter().zip(listeners).map(|(disk, listener)| {
-        disk.open_at(listener, |options| options.initial_cluster = initial_cluster.clone())
+        disk.open_at(listener, |options| {
+            options.initial_cluster = initial_cluster.clone()
+        })
     });
     let opened = futures_util::future::join_all(opening).await;
     for (store, _) in &opened {

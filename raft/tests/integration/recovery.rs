@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_raft::{
-    BackupReader, RestoreCounts, Member, Op, OpenError, Store, StoreOptions, SurvivingNode, TokenPolicy,
-    rejoin, restore,
+    BackupReader, Member, Op, OpenError, RestoreCounts, Store, StoreOptions, SurvivingNode,
+    TokenPolicy, rejoin, restore,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -259,7 +259,9 @@ async fn rejects_outdated_data_directory_without_modifying_it() {
     }
 }
 
-/// The fixture was saved from a running `hearthd` built at commit 5c7bca9 and must never be regenerated. Besides the data checked here, it holds a token and a session with a key and a lock, which a restore drops. Its TTL and idempotency window expire in 2076.
+/// The fixture was saved from a running `hearthd` built at commit 5c7bca9 and must never be
+/// regenerated. Besides the data checked here, it holds a token and a session with a key and a
+/// lock, which a restore drops. Its TTL and idempotency window expire in 2076.
 #[tokio::test]
 async fn restores_backup_written_by_commit_5c7bca9() {
     let dir = TempDir::new().unwrap();

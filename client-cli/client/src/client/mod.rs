@@ -140,7 +140,8 @@ impl Client {
         self.shared.preferred_index.store(index, Ordering::Relaxed);
     }
 
-    /// Sends the call to each endpoint in turn, retrying until it succeeds, a retry would be unsafe, or the request timeout expires.
+    /// Sends the call to each endpoint in turn, retrying until it succeeds, a retry would be
+    /// unsafe, or the request timeout expires.
     pub async fn call(&self, call: Call) -> Result<HttpResponse, Error> {
         self.call_until(call, Instant::now() + self.options().request_timeout)
             .await
@@ -156,7 +157,8 @@ impl Client {
         let key = key.as_ref();
         let started = Instant::now();
         let mut retry_until = deadline;
-        let mut backoff = EndpointBackoff::new(shared.pools.len(), self.preferred_endpoint(), started);
+        let mut backoff =
+            EndpointBackoff::new(shared.pools.len(), self.preferred_endpoint(), started);
         let mut attempts = FailedAttempts::default();
         while let Some((index, attempt_at)) = backoff.next_endpoint() {
             let Some(connections) = shared.pools.get(index) else {
@@ -177,9 +179,9 @@ impl Client {
                 );
             }
             let sent_at = Instant::now();
-            let attempt_deadline = call
-                .kind
-                .deadline_for_attempt(sent_at, deadline, shared.pools.len());
+            let attempt_deadline =
+                call.kind
+                    .deadline_for_attempt(sent_at, deadline, shared.pools.len());
             let failure = match self.attempt(connections, &call, attempt_deadline).await {
                 Ok(response) => {
                     self.set_preferred_endpoint(index);
@@ -267,7 +269,8 @@ impl Client {
             })
     }
 
-    /// Sends the call to `endpoint` once and returns a streaming response. `deadline` applies only to the response headers.
+    /// Sends the call to `endpoint` once and returns a streaming response. `deadline` applies only
+    /// to the response headers.
     pub(crate) async fn open_stream(
         &self,
         endpoint: &Endpoint,
@@ -392,7 +395,11 @@ impl Client {
     }
 
     /// Builds the HTTP request for `endpoint`.
-    fn build_request(&self, endpoint: &Endpoint, call: &Call) -> Result<Request<Full<Bytes>>, Error> {
+    fn build_request(
+        &self,
+        endpoint: &Endpoint,
+        call: &Call,
+    ) -> Result<Request<Full<Bytes>>, Error> {
         let mut builder = Request::builder()
             .method(call.method.clone())
             .uri(&call.path)
@@ -449,7 +456,8 @@ pub(crate) enum AttemptError {
     ResponseLost(String),
     /// The node rejected the request.
     Rejected(Box<Problem>),
-    /// A non-retryable error: the response did not come from a Hearth node, or the request is invalid.
+    /// A non-retryable error: the response did not come from a Hearth node, or the request is
+    /// invalid.
     Fatal(Error),
 }
 
@@ -516,7 +524,11 @@ impl Call {
     }
 
     /// Creates a write request with an empty body.
-    pub fn write(method: Method, path: impl Into<String>, idempotency_key: Option<&IdempotencyKey>) -> Self {
+    pub fn write(
+        method: Method,
+        path: impl Into<String>,
+        idempotency_key: Option<&IdempotencyKey>,
+    ) -> Self {
         let kind = if idempotency_key.is_some() {
             RequestKind::IdempotentWrite
         } else {
@@ -567,7 +579,8 @@ impl HttpResponse {
         decoded.map_err(|error| self.protocol_error(format!("invalid response body: {error}")))
     }
 
-    /// Returns the body if it is one short line of plain text. A server on the wrong port, such as the peer port, may respond with such a hint.
+    /// Returns the body if it is one short line of plain text. A server on the wrong port, such as
+    /// the peer port, may respond with such a hint.
     fn short_text(&self) -> Option<&str> {
         const BYTES_MAX: usize = 200;
         let text = std::str::from_utf8(&self.body).ok()?.trim_end();

@@ -65,7 +65,10 @@ async fn reconnects_after_server_closes_connection() {
     let server = MockServer::start(vec![close(WRITTEN), close(WRITTEN), json(WRITTEN)]).await;
     let client = server.client();
     for _ in 0..3 {
-        client.kv_put("k", "v", &PutOptions::default()).await.unwrap();
+        client
+            .kv_put("k", "v", &PutOptions::default())
+            .await
+            .unwrap();
     }
     let connections: Vec<usize> = server
         .requests()
@@ -81,7 +84,10 @@ async fn fails_over_and_prefers_working_endpoint() {
     let up = MockServer::start(vec![json(WRITTEN), json("5")]).await;
     let client = client(&[&down, &up.endpoint]);
     assert_eq!(
-        client.kv_put("k", "v", &PutOptions::default()).await.unwrap(),
+        client
+            .kv_put("k", "v", &PutOptions::default())
+            .await
+            .unwrap(),
         WriteResult {
             body: PutResponse {
                 key: "k".to_owned(),
@@ -125,12 +131,18 @@ async fn write_is_not_retried_after_connection_loss() {
     let failing = MockServer::start(vec![Reply::Close]).await;
     let other = MockServer::start(vec![json(WRITTEN)]).await;
     let client = client(&[&failing.endpoint, &other.endpoint]);
-    let error = client.kv_put("k", "v", &PutOptions::default()).await.unwrap_err();
+    let error = client
+        .kv_put("k", "v", &PutOptions::default())
+        .await
+        .unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
     assert!(
         matches!(error, Error::OutcomeUnknown { endpoint, .. } if endpoint == failing.endpoint)
     );
-    assert_eq!((failing.request_lines().len(), other.request_lines().len()), (1, 0));
+    assert_eq!(
+        (failing.request_lines().len(), other.request_lines().len()),
+        (1, 0)
+    );
 }
 
 #[tokio::test]
@@ -138,7 +150,10 @@ async fn write_is_not_retried_after_reused_connection_fails() {
     let server = MockServer::start(vec![json("1"), Reply::Close, json(WRITTEN)]).await;
     let client = server.client();
     client.cpu().await.unwrap();
-    let error = client.kv_put("k", "v", &PutOptions::default()).await.unwrap_err();
+    let error = client
+        .kv_put("k", "v", &PutOptions::default())
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
     assert_eq!(server.request_lines(), ["GET /cpu", "PUT /v1/kv/k"]);
 }
@@ -151,7 +166,10 @@ async fn timed_out_write_has_unknown_outcome() {
         &[&hanging.endpoint, &other.endpoint],
         Duration::from_millis(200),
     );
-    let error = client.kv_delete("k", &DeleteOptions::default()).await.unwrap_err();
+    let error = client
+        .kv_delete("k", &DeleteOptions::default())
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
     assert_eq!(other.request_lines().len(), 0);
 }
@@ -196,7 +214,10 @@ async fn membership_change_rejected_by_leader_is_not_retried() {
             .await
             .unwrap_err();
         assert!(error.has_code("member_unreachable"), "{error:?}");
-        assert_eq!((leader.request_lines().len(), frozen.request_lines().len()), (1, 0));
+        assert_eq!(
+            (leader.request_lines().len(), frozen.request_lines().len()),
+            (1, 0)
+        );
     }
 }
 
@@ -228,7 +249,10 @@ async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
                 .unwrap(),
             []
         );
-        assert_eq!((failing.request_lines().len(), other.request_lines().len()), (1, 1));
+        assert_eq!(
+            (failing.request_lines().len(), other.request_lines().len()),
+            (1, 1)
+        );
     }
 }
 
@@ -460,10 +484,22 @@ async fn health_check_queries_only_the_given_endpoint() {
     let client = client(&[&other]);
     let health = client.check_readiness(&server.endpoint).await.unwrap();
     assert!(!health.healthy);
-    assert_eq!(health.failing_checks().collect::<Vec<_>>(), [("leader", "none")]);
+    assert_eq!(
+        health.failing_checks().collect::<Vec<_>>(),
+        [("leader", "none")]
+    );
     let health = client.check_readiness(&server.endpoint).await.unwrap();
-    assert_eq!(health.failing_checks().collect::<Vec<_>>(), [("ready", "why")]);
-    assert!(client.check_liveness(&server.endpoint).await.unwrap().healthy);
+    assert_eq!(
+        health.failing_checks().collect::<Vec<_>>(),
+        [("ready", "why")]
+    );
+    assert!(
+        client
+            .check_liveness(&server.endpoint)
+            .await
+            .unwrap()
+            .healthy
+    );
     assert!(matches!(
         client.check_readiness(&other).await,
         Err(Error::Unreachable { .. })
@@ -612,7 +648,10 @@ async fn honors_retry_after_within_deadline() {
         started.elapsed() < Duration::from_secs(5),
         "the client waited for a retry that falls after the deadline"
     );
-    assert_eq!((first.request_lines().len(), second.request_lines().len()), (1, 1));
+    assert_eq!(
+        (first.request_lines().len(), second.request_lines().len()),
+        (1, 1)
+    );
 }
 
 #[tokio::test]
@@ -633,7 +672,10 @@ async fn rejection_without_retry_after_is_not_retried_on_same_endpoint() {
         .await
         .unwrap_err();
     assert!(error.has_code("storage_full"), "{error}");
-    assert_eq!((first.request_lines().len(), second.request_lines().len()), (1, 1));
+    assert_eq!(
+        (first.request_lines().len(), second.request_lines().len()),
+        (1, 1)
+    );
 }
 
 #[tokio::test]

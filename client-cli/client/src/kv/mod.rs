@@ -171,7 +171,9 @@ impl Consistency {
     pub fn add_to_query(self, query: Query) -> Query {
         match self {
             Self::Linearizable => query,
-            Self::MaxStaleness(max_staleness) => query.with("max_staleness", &format_ms(max_staleness)),
+            Self::MaxStaleness(max_staleness) => {
+                query.with("max_staleness", &format_ms(max_staleness))
+            }
             Self::Local => query.with("consistency", "local"),
         }
     }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Condition, Consistency, DeleteOptions, DeletePrefixResponse, PutOptions, PutResponse, Value};
+use super::{
+    Condition, Consistency, DeleteOptions, DeletePrefixResponse, PutOptions, PutResponse, Value,
+};
 use crate::age::AppendResponse;
 use crate::error::Error;
 use crate::mock_server::{MockServer, Reply, json, problem, text_reply};
@@ -96,7 +98,10 @@ async fn put_sends_value_verbatim() {
             false
         )
     );
-    let written = client.kv_put("k", "", &PutOptions::default()).await.unwrap();
+    let written = client
+        .kv_put("k", "", &PutOptions::default())
+        .await
+        .unwrap();
     assert_eq!(
         (written.body, written.replayed),
         (
@@ -108,8 +113,18 @@ async fn put_sends_value_verbatim() {
             false
         )
     );
-    assert!(client.kv_delete("k", &DeleteOptions::default()).await.unwrap());
-    assert!(!client.kv_delete("k", &DeleteOptions::default()).await.unwrap());
+    assert!(
+        client
+            .kv_delete("k", &DeleteOptions::default())
+            .await
+            .unwrap()
+    );
+    assert!(
+        !client
+            .kv_delete("k", &DeleteOptions::default())
+            .await
+            .unwrap()
+    );
 
     let requests = server.requests();
     assert_eq!(requests[0].body, [0, 13, 10, 255]);
@@ -267,7 +282,10 @@ async fn failed_precondition_reports_current_revision() {
     let server = MockServer::start(vec![rejection(&["\"9\""]), rejection(&[])]).await;
     let client = server.client();
     for expected in [Some(9), None] {
-        let error = client.kv_delete("k", &DeleteOptions::default()).await.unwrap_err();
+        let error = client
+            .kv_delete("k", &DeleteOptions::default())
+            .await
+            .unwrap_err();
         let Error::Api(problem) = error else {
             panic!("{error:?}")
         };

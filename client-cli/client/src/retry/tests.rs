@@ -203,7 +203,11 @@ fn retry_without_response_depends_on_whether_request_was_sent() {
             Retry(None),
             "{kind:?}"
         );
-        assert_eq!(kind.retry_decision(&FailureKind::ResponseLost), lost, "{kind:?}");
+        assert_eq!(
+            kind.retry_decision(&FailureKind::ResponseLost),
+            lost,
+            "{kind:?}"
+        );
     }
 }
 

@@ -57,12 +57,13 @@ impl Tls {
             None => config.with_no_client_auth(),
             Some(Identity { cert, key }) => {
                 let chain = read_certificates(cert)?;
-                let private_key = PrivateKeyDer::from_pem_slice(&read_file(key)?).map_err(|_| {
-                    Error::Usage(format!(
-                        "{} contains no unencrypted private key",
-                        key.display()
-                    ))
-                })?;
+                let private_key =
+                    PrivateKeyDer::from_pem_slice(&read_file(key)?).map_err(|_| {
+                        Error::Usage(format!(
+                            "{} contains no unencrypted private key",
+                            key.display()
+                        ))
+                    })?;
                 config
                     .with_client_auth_cert(chain, private_key)
                     .map_err(|error| {
@@ -165,7 +166,8 @@ fn describe_handshake_error(error: &io::Error, endpoint: &Endpoint) -> String {
             .unwrap_or_else(|| format!("the server rejected the TLS handshake: {alert:?}")),
         Some(error) => format!("TLS handshake failed: {error}"),
         None => format!(
-            "connection lost during the TLS handshake: if the server does not use TLS, use {http_url}"
+            "connection lost during the TLS handshake: if the server does not use TLS, use \
+             {http_url}"
         ),
     }
 }

@@ -124,7 +124,10 @@ async fn reuses_one_connection_to_trusted_server() {
     let node = MockServer::start_tls(config, vec![json("1"), json(PUT_RESPONSE)]).await;
     let client = client(vec![node.endpoint.clone()], &ca.cert_path(), None);
     assert_eq!(client.cpu().await.unwrap(), 1);
-    client.kv_put("k", "v", &PutOptions::default()).await.unwrap();
+    client
+        .kv_put("k", "v", &PutOptions::default())
+        .await
+        .unwrap();
     let host = format!("host: 127.0.0.1:{}", node.endpoint.port());
     for request in node.requests() {
         assert_eq!(request.connection, 0);
@@ -181,8 +184,11 @@ async fn reports_invalid_server_certificate_without_sending_request() {
              security issue`",
         ),
     ] {
-        let node =
-            MockServer::start_tls(server_config(certificate, None, &TLS13), vec![json(PUT_RESPONSE)]).await;
+        let node = MockServer::start_tls(
+            server_config(certificate, None, &TLS13),
+            vec![json(PUT_RESPONSE)],
+        )
+        .await;
         assert_eq!(
             write_failure_reason(&node, &node.endpoint, &ca.cert_path(), None).await,
             expected
@@ -201,13 +207,22 @@ async fn server_can_require_client_certificate() {
             reason, "the server requires a client certificate: specify --cert FILE --key FILE",
             "{version:?}"
         );
-        let reason =
-            write_failure_reason(&node, &node.endpoint, &ca.cert_path(), Some(other.identity())).await;
+        let reason = write_failure_reason(
+            &node,
+            &node.endpoint,
+            &ca.cert_path(),
+            Some(other.identity()),
+        )
+        .await;
         assert!(
             reason.starts_with("the server rejected the client certificate ("),
             "{version:?}: {reason}"
         );
-        let client = client(vec![node.endpoint.clone()], &ca.cert_path(), Some(ca.identity()));
+        let client = client(
+            vec![node.endpoint.clone()],
+            &ca.cert_path(),
+            Some(ca.identity()),
+        );
         assert_eq!(client.cpu().await.unwrap(), 5, "{version:?}");
     }
 }
@@ -231,7 +246,10 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
         &ca.cert_path(),
         None,
     );
-    let error = client.kv_put("k", "v", &PutOptions::default()).await.unwrap_err();
+    let error = client
+        .kv_put("k", "v", &PutOptions::default())
+        .await
+        .unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
     let expected = format!(
         "no endpoint is reachable: https://{plain} (the server does not use TLS: use \
@@ -245,7 +263,8 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
     )
     .await;
     let authority = node.endpoint.authority();
-    let reason = write_failure_reason(&node, &authority.parse().unwrap(), &ca.cert_path(), None).await;
+    let reason =
+        write_failure_reason(&node, &authority.parse().unwrap(), &ca.cert_path(), None).await;
     assert_eq!(
         reason,
         format!("the endpoint requires TLS: use https://{authority}")
@@ -270,7 +289,10 @@ async fn fails_over_from_untrusted_server() {
         &ca.cert_path(),
         None,
     );
-    client.kv_put("k", "v", &PutOptions::default()).await.unwrap();
+    client
+        .kv_put("k", "v", &PutOptions::default())
+        .await
+        .unwrap();
     assert!(bad.requests().is_empty());
 }
 

@@ -78,8 +78,11 @@ impl ElectionWatch {
                 }
                 ReadOutcome::Malformed(reason) => Err(Error::Protocol { endpoint, reason }),
             };
-            self.opener
-                .prepare_reconnect(stream.endpoint_index, stream.quality(), RECONNECT_TIMEOUT);
+            self.opener.prepare_reconnect(
+                stream.endpoint_index,
+                stream.quality(),
+                RECONNECT_TIMEOUT,
+            );
             self.stream = None;
             return result;
         }

@@ -68,7 +68,8 @@ pub enum WatchUpdate {
 
 /// A watch on a key prefix.
 ///
-/// Invariant: `last_event_id` identifies the last event returned to the caller, or a later position with no matching events in between.
+/// Invariant: `last_event_id` identifies the last event returned to the caller, or a later position
+/// with no matching events in between.
 pub struct Watch {
     client: Client,
     options: WatchOptions,

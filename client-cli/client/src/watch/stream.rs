@@ -113,7 +113,8 @@ impl EventStream {
         }
     }
 
-    /// Returns the last SSE ID received, with or without an event. An ID takes effect only once its whole SSE block has arrived.
+    /// Returns the last SSE ID received, with or without an event. An ID takes effect only once its
+    /// whole SSE block has arrived.
     pub(super) fn last_event_id(&self) -> Option<String> {
         self.decoder.last_event_id().map(|id| id.to_string())
     }

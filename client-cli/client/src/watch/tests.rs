@@ -165,7 +165,10 @@ async fn resumes_on_another_node_after_last_event() {
         ],
         StreamEnd::Close,
     );
-    let second = stream_reply(&[&revision_header(6), &put_event("8", "c")], StreamEnd::Hang);
+    let second = stream_reply(
+        &[&revision_header(6), &put_event("8", "c")],
+        StreamEnd::Hang,
+    );
     let (first_server, second_server) = (
         MockServer::start(vec![first]).await,
         MockServer::start(vec![second]).await,
@@ -194,7 +197,10 @@ async fn resumes_on_another_node_after_last_event() {
     assert_eq!(watch.next().await.unwrap(), reopened);
     assert_eq!(watch.next_event().await.unwrap().id, "8");
     assert_eq!(
-        (last_event_id_headers(&first_server), last_event_id_headers(&second_server)),
+        (
+            last_event_id_headers(&first_server),
+            last_event_id_headers(&second_server)
+        ),
         (vec![None], vec![Some("6".to_owned())])
     );
 }
@@ -205,7 +211,10 @@ async fn heartbeat_advances_resume_position() {
         &[&revision_header(5), ": heartbeat\nid: 17\n\n"],
         StreamEnd::Close,
     );
-    let second = stream_reply(&[&revision_header(17), &put_event("20", "a")], StreamEnd::Hang);
+    let second = stream_reply(
+        &[&revision_header(17), &put_event("20", "a")],
+        StreamEnd::Hang,
+    );
     let server = MockServer::start(vec![first, second]).await;
     let mut watch = server.client().watch(options_after("4.2"));
     assert_eq!(
@@ -214,7 +223,10 @@ async fn heartbeat_advances_resume_position() {
     );
     let line = "GET /v1/watch?prefix=&after=4.2";
     assert_eq!(server.request_lines(), [line, line]);
-    assert_eq!(last_event_id_headers(&server), [None, Some("17".to_owned())]);
+    assert_eq!(
+        last_event_id_headers(&server),
+        [None, Some("17".to_owned())]
+    );
 }
 
 #[tokio::test]
@@ -276,7 +288,10 @@ async fn slow_reader_resumes_after_last_received_event() {
     );
     let server = MockServer::start(vec![
         first,
-        stream_reply(&[&revision_header(6), &put_event("7", "b")], StreamEnd::Hang),
+        stream_reply(
+            &[&revision_header(6), &put_event("7", "b")],
+            StreamEnd::Hang,
+        ),
     ])
     .await;
     let mut watch = server.client().watch(WatchOptions::default());
@@ -304,8 +319,8 @@ async fn tries_every_node_once_after_compaction() {
         StreamEnd::Hang,
     )])
     .await;
-    let mut watch =
-        client(&[&first.endpoint, &second.endpoint, &longer_history.endpoint]).watch(options_after("5"));
+    let mut watch = client(&[&first.endpoint, &second.endpoint, &longer_history.endpoint])
+        .watch(options_after("5"));
     assert_eq!(next_events(&mut watch, 1).await.len(), 1);
 
     let start_compacted = || async { MockServer::start(vec![compacted_reply(70)]).await };
@@ -327,7 +342,10 @@ async fn tries_every_node_once_after_compaction() {
         "{error:?}"
     );
     assert_eq!(error.to_string(), "events were missed: oldest is 50");
-    assert_eq!((first.request_lines().len(), second.request_lines().len()), (1, 1));
+    assert_eq!(
+        (first.request_lines().len(), second.request_lines().len()),
+        (1, 1)
+    );
 }
 
 #[tokio::test]
@@ -380,8 +398,11 @@ async fn fails_if_initially_unreachable_or_reconnect_times_out() {
 
 #[tokio::test]
 async fn backs_off_after_short_lived_streams() {
-    let server =
-        MockServer::start(vec![stream_reply(&[&revision_header(5)], StreamEnd::Close); 100]).await;
+    let server = MockServer::start(vec![
+        stream_reply(&[&revision_header(5)], StreamEnd::Close);
+        100
+    ])
+    .await;
     let mut watch = server.client().watch(WatchOptions::default());
     let steps = async {
         loop {

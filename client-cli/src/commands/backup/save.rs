@@ -141,7 +141,11 @@ impl Save {
                 progress.set_length(header.data_bytes.max(1));
             }
             // The expected length excludes the framing around the data.
-            progress.set_position(verifier.bytes_processed().min(progress.length().unwrap_or_default()));
+            progress.set_position(
+                verifier
+                    .bytes_processed()
+                    .min(progress.length().unwrap_or_default()),
+            );
         }
         progress.finish_and_clear();
         verifier

@@ -6,7 +6,7 @@ use hearth_client::backup::Header;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::{format_size, escape_control_chars};
+use crate::support::text::{escape_control_chars, format_size};
 
 /// Prints the backup header, either one field per line or as JSON.
 pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {
@@ -27,7 +27,7 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
         ("data", format_size(header.data_bytes)),
         ("state hash", header.state_hash.clone()),
     ];
-    fields
-        .iter()
-        .try_for_each(|(name, value)| output.line(&format!("{name}: {}", escape_control_chars(value))))
+    fields.iter().try_for_each(|(name, value)| {
+        output.line(&format!("{name}: {}", escape_control_chars(value)))
+    })
 }

@@ -41,7 +41,8 @@ impl HdrLog {
         Ok(log)
     }
 
-    /// Appends the samples of one interval. `start_offset` is relative to the start of the measurement.
+    /// Appends the samples of one interval. `start_offset` is relative to the start of the
+    /// measurement.
     pub(super) fn write(
         &mut self,
         samples: &Samples,

@@ -210,7 +210,8 @@ fn create_requesters(
         .zip(endpoints.iter().cycle())
         .map(|(_, endpoint)| {
             let encoded = requests.iter().map(|request| {
-                let bytes = client.encode_request(endpoint, &(request.make_call)(KEY_PLACEHOLDER)?)?;
+                let bytes =
+                    client.encode_request(endpoint, &(request.make_call)(KEY_PLACEHOLDER)?)?;
                 Ok::<_, Error>(
                     Request::new(bytes, request.body_bytes)
                         .with_forbidden_text(request.forbidden_text),
@@ -243,7 +244,8 @@ impl Observable for LoadRunner {
     }
 }
 
-/// Collects statistics from `runner` until it finishes or is interrupted. `window` is the measurement window, which excludes the warm-up.
+/// Collects statistics from `runner` until it finishes or is interrupted. `window` is the
+/// measurement window, which excludes the warm-up.
 pub(super) async fn collect_measurements(
     mut runner: impl Observable,
     window: Range<Instant>,

@@ -342,7 +342,8 @@ fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> Option<f64> {
         .then(|| round_ms(histogram.value_at_quantile(quantile) as f64 / NS_PER_MS))
 }
 
-/// Samples the latency distribution on a logarithmic scale (ten points from p90 to p99, and so on), until less than one request remains in the tail.
+/// Samples the latency distribution on a logarithmic scale (ten points from p90 to p99, and so on),
+/// until less than one request remains in the tail.
 fn distribution(histogram: &Histogram<u64>) -> Vec<QuantilePoint> {
     let quantiles = (0..).map(|step| 1.0 - 10_f64.powf(-0.1 * f64::from(step)));
     let quantile_max = 1.0 - 1.0 / (histogram.len().max(1) as f64);

@@ -72,7 +72,9 @@ impl Watch {
         });
         // The total number of events, once the writer has finished.
         let (total_tx, total_rx) = watch::channel(None);
-        let mut tasks = self.open_streams(client, &endpoints, &shared, &total_rx).await?;
+        let mut tasks = self
+            .open_streams(client, &endpoints, &shared, &total_rx)
+            .await?;
         let (wall_start, begin) = (SystemTime::now(), Instant::now());
         let end = begin + self.duration;
         let writer = self.write_keys(client.clone(), Arc::clone(&shared), begin..end);
@@ -166,7 +168,9 @@ impl Watch {
 impl Shared {
     fn send_times(&self) -> MutexGuard<'_, Vec<Instant>> {
         // A panic cannot leave the vector half-updated.
-        self.send_times.lock().unwrap_or_else(PoisonError::into_inner)
+        self.send_times
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the arrival of an event and returns its sequence number.

@@ -38,7 +38,13 @@ const DURATION_MAX: Duration = Duration::from_secs(3600);
 /// history: reads return the latest value, each write is applied once, and no event is missing.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Exits with code 0 only if the check is conclusive and finds no violations. It is inconclusive if there are too few responses, a member does not respond at the end, or the injected faults have no effect.\nThe check writes under its own prefix and removes its data afterwards. It needs a token that covers this prefix.\nWith -o json: {\"linearizable\",\"answers\",\"violations\":[{\"what\",\"operations\"}],…}."
+    after_help = "Exits with code 0 only if the check is conclusive and finds no violations. It \
+        is inconclusive if there are too few responses, a member does not respond at the end, or \
+        the injected faults have no effect.\n\
+        The check writes under its own prefix and removes its data afterwards. It needs a token \
+        that covers this prefix.\n\
+        With -o json: \
+        {\"linearizable\",\"answers\",\"violations\":[{\"what\",\"operations\"}],…}."
 )]
 pub struct Check {
     /// Number of concurrent clients. Each sends one request at a time

@@ -42,10 +42,16 @@ fn missing_member_is_reported_unless_faults_were_injected() {
             lists,
             missing_members: missing,
         };
-        Verdict::new(CheckRun { history: record, faults }, 0)
-            .ensure_success()
-            .unwrap_err()
-            .to_string()
+        Verdict::new(
+            CheckRun {
+                history: record,
+                faults,
+            },
+            0,
+        )
+        .ensure_success()
+        .unwrap_err()
+        .to_string()
     };
     assert!(error_text(None).contains("n2 did not respond"));
     let killed = Fault {

@@ -348,9 +348,12 @@ fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
             }
         }
     }
-    let has_compute_requests = operations
-        .iter()
-        .any(|operation| matches!(operation.request, Request::ComputeSum | Request::RunLocalProgram));
+    let has_compute_requests = operations.iter().any(|operation| {
+        matches!(
+            operation.request,
+            Request::ComputeSum | Request::RunLocalProgram
+        )
+    });
     let count = if has_compute_requests {
         CATEGORIES.len()
     } else {
@@ -401,7 +404,10 @@ fn find_inconclusive_reasons(
 
 /// Runs the search-based checker on the history of each register. Returns the numbers of
 /// linearizable and undecided histories.
-fn check_key_histories(operations: &[Operation], violations: &mut Vec<Violation>) -> (usize, usize) {
+fn check_key_histories(
+    operations: &[Operation],
+    violations: &mut Vec<Violation>,
+) -> (usize, usize) {
     let mut by_key = BTreeMap::<Key, Vec<usize>>::new();
     for (i, operation) in operations.iter().enumerate() {
         if let Some(key @ Key::Register(_)) = operation.request.key() {

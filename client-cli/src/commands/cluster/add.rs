@@ -13,7 +13,11 @@ use crate::support::output::{Format, Output};
 /// Reserves a member ID for a new node and prints the command that starts it.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The new member first catches up with the cluster. It is then promoted automatically if doing so results in an odd number of voters. Otherwise it remains a standby learner and is promoted together with the next new member.\nWith -o json: the response of POST /v1/cluster/members, plus the command for the new machine in \"start\" if the join addresses could be retrieved."
+    after_help = "The new member first catches up with the cluster. It is then promoted \
+        automatically if doing so results in an odd number of voters. Otherwise it remains a \
+        standby learner and is promoted together with the next new member.\n\
+        With -o json: the response of POST /v1/cluster/members, plus the command for the new \
+        machine in \"start\" if the join addresses could be retrieved."
 )]
 pub struct Add {
     /// Name of the new member. Must be unique in the cluster

@@ -91,7 +91,8 @@ pub(super) fn cannot_reach_members(node: &NewNode<'_>, cluster: &ClusterStatus) 
     !is_loopback(node.peer.host()) && joinable_members(cluster).all(is_local)
 }
 
-/// Returns the first port, starting at [`DEFAULT_HTTP_PORT`], that no member on `host` uses for clients.
+/// Returns the first port, starting at [`DEFAULT_HTTP_PORT`], that no member on `host` uses for
+/// clients.
 fn free_http_port(host: &str, cluster: &ClusterStatus) -> u16 {
     let http = cluster
         .members
@@ -130,7 +131,10 @@ mod tests {
         let expected =
             format!("hearthd --config n4/hearthd.toml --name n4 --join host1:7080 {addresses}");
         assert_eq!(start_command(&node(true), &cluster), expected);
-        assert_eq!(issue_credentials_command(&node(true)), "hearth security issue n4=host4");
+        assert_eq!(
+            issue_credentials_command(&node(true)),
+            "hearth security issue n4=host4"
+        );
         let expected =
             format!("hearthd --name n4 --join host1:7080 {addresses} --insecure --no-auth");
         assert_eq!(start_command(&node(false), &cluster), expected);

@@ -35,7 +35,11 @@ impl Verify {
             output.line("")?;
             let has_mismatch = verification.has_mismatch();
             let summary = output.paint(
-                if has_mismatch { Colour::Red } else { Colour::Green },
+                if has_mismatch {
+                    Colour::Red
+                } else {
+                    Colour::Green
+                },
                 summary(&verification),
             );
             output.line(&format!(

@@ -4,7 +4,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use crate::commands::tests::{Transcript, run_parsed, parser_without_env};
+use crate::commands::tests::{Transcript, parser_without_env, run_parsed};
 use crate::support::context_file::Contexts;
 use crate::usage::parse;
 
@@ -78,7 +78,11 @@ async fn stores_absolute_paths() {
     let mut cli = parse(parser_without_env(), args).unwrap();
     cli.connection.contexts = Some(file.clone());
     run_parsed(cli).await.2.unwrap();
-    let context = Contexts::read(&file).unwrap().into_context(None).unwrap().unwrap();
+    let context = Contexts::read(&file)
+        .unwrap()
+        .into_context(None)
+        .unwrap()
+        .unwrap();
     let cwd = std::env::current_dir().unwrap();
     assert_eq!(
         (context.ca, context.key),

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 
-use crate::support::text::{format_size, escape_control_chars};
+use crate::support::text::{escape_control_chars, format_size};
 
 /// Maximum number of characters of a value shown in a table.
 const PREVIEW_CHARS_MAX: usize = 60;
@@ -45,7 +45,8 @@ pub(super) fn preview_value(bytes: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return format!("({}, binary)", format_size(bytes.len() as u64));
     };
-    let mut truncated: String = escape_control_chars(&text.chars().take(PREVIEW_CHARS_MAX).collect::<String>());
+    let mut truncated: String =
+        escape_control_chars(&text.chars().take(PREVIEW_CHARS_MAX).collect::<String>());
     if text.chars().nth(PREVIEW_CHARS_MAX).is_some() {
         truncated.push('…');
     }

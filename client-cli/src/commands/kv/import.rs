@@ -28,7 +28,8 @@ const EXIT_INTERRUPTED: u8 = 130;
 /// JSON size of an operation, excluding its key, value and content type.
 const OPERATION_OVERHEAD_BYTES: usize = 200;
 
-/// Writes keys from JSON lines in the format of `hearth kv export`. Fails over to another node if one fails. After any other error, prints the line from which to resume.
+/// Writes keys from JSON lines in the format of `hearth kv export`. Fails over to another node if
+/// one fails. After any other error, prints the line from which to resume.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Each line is an object with key and either value (text) or value_base64, and \
@@ -51,7 +52,7 @@ pub struct Import {
     pub after_line: u64,
     /// Do not overwrite existing keys
     #[arg(long)]
-    pub keep: bool,
+    pub skip_existing: bool,
     /// Fencing options.
     #[command(flatten)]
     pub fencing: FenceArgs,
@@ -152,7 +153,11 @@ impl Import {
             _ = tokio::signal::ctrl_c() => Err(Failure::Exit(EXIT_INTERRUPTED)),
         };
         bar.finish_and_clear();
-        let Progress { imported: set, skipped: kept, last_line: line } = progress;
+        let Progress {
+            imported: set,
+            skipped: kept,
+            last_line: line,
+        } = progress;
         if let Err(error) = sent {
             output.note(&format!(
                 "{set} keys were set; resume with --after-line {line}"
@@ -161,7 +166,7 @@ impl Import {
         }
         match output.format {
             Format::Json => output.json(&json!({"set": set, "kept": kept, "lines": line})),
-            Format::Table if self.keep => {
+            Format::Table if self.skip_existing => {
                 output.line(&format!("{set} keys set, {kept} already existed"))
             }
             Format::Table => output.line(&format!("{set} keys set")),
@@ -182,8 +187,9 @@ impl Import {
                 .by_ref()
                 .take(LINE_BYTES_MAX)
                 .read_until(b'\n', &mut text);
-            let read = read
-                .map_err(|error| Failure::Failed(format!("cannot read line {line_number}: {error}")))?;
+            let read = read.map_err(|error| {
+                Failure::Failed(format!("cannot read line {line_number}: {error}"))
+            })?;
             if read == 0 {
                 break;
             }
@@ -197,7 +203,7 @@ impl Import {
             if line_number <= self.after_line || text.trim_ascii().is_empty() {
                 continue;
             }
-            let (operation, bytes) = match ImportLine::parse(&text, self.keep) {
+            let (operation, bytes) = match ImportLine::parse(&text, self.skip_existing) {
                 Ok(read) => read,
                 Err(reason) => {
                     batch.send(client, progress).await?;
@@ -226,7 +232,8 @@ impl PendingBatch {
         if operations.is_empty() {
             return Ok(());
         }
-        // One invalid operation makes the node reject the entire request. In that case, resend only the operations that precede it.
+        // One invalid operation makes the node reject the entire request. In that case, resend only
+        // the operations that precede it.
         let mut validation_error = None;
         let results = loop {
             let batch_error = match client

@@ -6,7 +6,8 @@ use std::path::Path;
 
 use crate::support::failure::Failure;
 
-/// Maximum input size. It is above every server limit and only prevents an oversized file or unbounded stdin from exhausting memory. The server enforces the actual limits.
+/// Maximum input size. It is above every server limit and only prevents an oversized file or
+/// unbounded stdin from exhausting memory. The server enforces the actual limits.
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads a file, or stdin for `-`. Blocking is fine because nothing else runs concurrently.

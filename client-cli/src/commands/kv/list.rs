@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::format::{ValueOutput, preview_value, to_millis};
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
-use crate::support::output::{StreamingTable, Format, Output};
+use crate::support::output::{Format, Output, StreamingTable};
 use crate::support::text::{format_size, format_ttl};
 
 /// Lists keys in byte order.

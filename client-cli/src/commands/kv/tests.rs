@@ -15,7 +15,10 @@ fn value_reply(bytes: &[u8]) -> Reply {
 
 #[tokio::test]
 async fn kv_get_prints_value() {
-    assert_eq!(stdout_of(value_reply(b"text"), &["kv", "get", "k"]).await, "text");
+    assert_eq!(
+        stdout_of(value_reply(b"text"), &["kv", "get", "k"]).await,
+        "text"
+    );
     assert_eq!(
         stdout_of(value_reply(b"text"), &["kv", "get", "k", "-o", "json"]).await,
         "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":4,\"value\":\"text\"}\n\
@@ -33,7 +36,11 @@ async fn kv_get_writes_a_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("value");
     let file = path.to_str().unwrap();
-    let text = stdout_of(value_reply(&[0, 255]), &["kv", "get", "k", "--out-file", file]).await;
+    let text = stdout_of(
+        value_reply(&[0, 255]),
+        &["kv", "get", "k", "--out-file", file],
+    )
+    .await;
     assert_eq!(text, format!("wrote 2 bytes of revision 5 to {file}\n"));
     assert_eq!(std::fs::read(&path).unwrap(), [0, 255]);
     let text = stdout_of(
@@ -241,7 +248,10 @@ async fn sends_preconditions_and_ttl() {
         let server = MockServer::start(vec![failed]).await;
         let args: Vec<&str> = args.split(' ').collect();
         let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
-        assert_eq!((text.as_str(), server.request_lines()), ("", vec![line.to_owned()]));
+        assert_eq!(
+            (text.as_str(), server.request_lines()),
+            ("", vec![line.to_owned()])
+        );
         assert!(
             server.requests()[0].headers.contains(&header.to_owned()),
             "{:?}",
@@ -305,7 +315,10 @@ async fn kv_delete_prefix_prompts_and_prints_count() {
             "{question} Cannot ask for confirmation because stdin is not a terminal: pass --yes"
         )
     );
-    assert_eq!(server.request_lines(), ["GET /v1/kv?prefix=a%2F&limit=1000"]);
+    assert_eq!(
+        server.request_lines(),
+        ["GET /v1/kv?prefix=a%2F&limit=1000"]
+    );
 }
 
 fn page_reply(keys: &[&str], next: Option<&str>) -> Reply {
@@ -352,7 +365,10 @@ async fn kv_list_paginates_up_to_limit() {
         ),
         (
             &["--limit", "3"],
-            vec![page_reply(&["a", "b"], Some("b")), page_reply(&["c", "d"], None)],
+            vec![
+                page_reply(&["a", "b"], Some("b")),
+                page_reply(&["c", "d"], None),
+            ],
             "abc",
             true,
         ),
@@ -364,7 +380,10 @@ async fn kv_list_paginates_up_to_limit() {
         ),
         (
             &["--all"],
-            vec![page_reply(&["a", "b"], Some("b")), page_reply(&["c", "d"], None)],
+            vec![
+                page_reply(&["a", "b"], Some("b")),
+                page_reply(&["c", "d"], None),
+            ],
             "abcd",
             false,
         ),

@@ -48,7 +48,9 @@ impl Txn {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
         let txn = txn::Txn::from_json(&read_input(&self.file)?)?;
-        let response = client.txn(&txn, Some(&self.idempotency.key_or_random())).await?;
+        let response = client
+            .txn(&txn, Some(&self.idempotency.key_or_random()))
+            .await?;
         if output.format == Format::Json {
             return output.json(&response);
         }
@@ -103,7 +105,11 @@ fn row(op_result: &TxnOpResult) -> [String; 3] {
         } => (
             "get",
             key,
-            format!("revision {}: {}", stored.revision, preview_value(&stored.value)),
+            format!(
+                "revision {}: {}",
+                stored.revision,
+                preview_value(&stored.value)
+            ),
         ),
     };
     [op.to_owned(), key.clone(), result]

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::format::{ValueOutput, preview_value, to_millis};
 use crate::support::duration;
 use crate::support::failure::Failure;
-use crate::support::output::{StreamingTable, Format, Output};
+use crate::support::output::{Format, Output, StreamingTable};
 use crate::support::text::format_size;
 
 /// Streams every change to keys with a prefix, in revision order and exactly once. Stop it with
@@ -76,8 +76,8 @@ impl Watch {
             reconnect_timeout: self.reconnect_timeout,
             ..WatchOptions::default()
         });
-        let mut table =
-            StreamingTable::new(["REVISION", "EVENT", "KEY", "VALUE"]).with_min_widths([8, 6, 32, 0]);
+        let mut table = StreamingTable::new(["REVISION", "EVENT", "KEY", "VALUE"])
+            .with_min_widths([8, 6, 32, 0]);
         let (mut remaining, mut is_reconnecting) = (self.limit, false);
         let mut interrupted = pin!(tokio::signal::ctrl_c());
         while remaining != Some(0) {

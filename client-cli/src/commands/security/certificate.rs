@@ -96,7 +96,9 @@ fn alt_names(certificate: &X509Certificate<'_>) -> Vec<String> {
         .iter()
         .filter_map(|name| match name {
             GeneralName::DNSName(name) => Some((*name).to_owned()),
-            GeneralName::IPAddress(octets) => parse_ip_address(octets).map(|address| address.to_string()),
+            GeneralName::IPAddress(octets) => {
+                parse_ip_address(octets).map(|address| address.to_string())
+            }
             _ => None,
         });
     formatted.collect()

@@ -73,8 +73,8 @@ impl Client {
             name: &name,
             role: self.role,
         };
-        let issued =
-            CertificateAuthority::load(&dir, "ca")?.issue(subject, Validity::from_now(self.valid_for))?;
+        let issued = CertificateAuthority::load(&dir, "ca")?
+            .issue(subject, Validity::from_now(self.valid_for))?;
         issued.write(&dir, &name)?;
         let expiry = issued
             .not_after

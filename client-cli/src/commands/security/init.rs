@@ -11,9 +11,12 @@ use serde::Serialize;
 use super::DIR;
 use super::authority::{CertificateAuthority, Subject, Validity};
 use super::node::{
-    Authorities, Node, NodeAddresses, NodeLocation, Peers, write_config, copy_shared_files,
+    Authorities, Node, NodeAddresses, NodeLocation, Peers, copy_shared_files, write_config,
 };
-use super::secret::{CertificateEntry, TOKEN_FILE_COMMENT, TokenFile, hex, random_bytes, generate_secret, generate_token};
+use super::secret::{
+    CertificateEntry, TOKEN_FILE_COMMENT, TokenFile, generate_secret, generate_token, hex,
+    random_bytes,
+};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::shell_quote;
@@ -22,7 +25,8 @@ use crate::support::{duration, private_files};
 /// Name of the initial token and client certificate.
 const ADMIN: &str = "admin";
 
-/// Generates the security files for a new multi-host cluster: CAs, certificates, a peer secret, an admin token, and a configuration directory for each node.
+/// Generates the security files for a new multi-host cluster: CAs, certificates, a peer secret, an
+/// admin token, and a configuration directory for each node.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example: hearth security init n1=10.0.0.1,node1.example n2=10.0.0.2 \
@@ -124,8 +128,10 @@ impl Init {
             Validity::from_now(self.valid_for),
             Validity::from_now(self.ca_valid_for),
         );
-        let (http, ca) = CertificateAuthority::create(&format!("Hearth CA {ca_suffix}"), ca_validity)?;
-        let (peer, peer_ca) = CertificateAuthority::create(&format!("Hearth peer CA {ca_suffix}"), ca_validity)?;
+        let (http, ca) =
+            CertificateAuthority::create(&format!("Hearth CA {ca_suffix}"), ca_validity)?;
+        let (peer, peer_ca) =
+            CertificateAuthority::create(&format!("Hearth peer CA {ca_suffix}"), ca_validity)?;
         let authorities = Authorities { http, peer };
         ca.write(dir, "ca")?;
         peer_ca.write(dir, "peer-ca")?;
@@ -156,7 +162,10 @@ impl Init {
             &format!("{TOKEN_FILE_COMMENT}{tokens}"),
         )?;
         private_files::write(&dir.join("admin.token"), &format!("{token}\n"))?;
-        private_files::write(&dir.join("peer.secret"), &format!("{}\n", generate_secret()?))?;
+        private_files::write(
+            &dir.join("peer.secret"),
+            &format!("{}\n", generate_secret()?),
+        )?;
 
         let mut members = Vec::new();
         for node in &self.nodes {

@@ -10,8 +10,8 @@ use super::DIR;
 use super::authority::Validity;
 use super::init::{NodeOutput, check_install_dir};
 use super::node::{
-    Authorities, Node, NodeAddresses, NodeLocation, Peers, write_config, configured_install_dir,
-    configured_nodes, copy_shared_files, is_configured,
+    Authorities, Node, NodeAddresses, NodeLocation, Peers, configured_install_dir,
+    configured_nodes, copy_shared_files, is_configured, write_config,
 };
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};

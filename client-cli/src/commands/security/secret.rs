@@ -61,7 +61,11 @@ pub(super) fn generate_secret() -> Result<String, Failure> {
 
 /// Generates a token and the entry that a node stores for it.
 pub(super) fn generate_token(name: &str, role: Role) -> Result<(String, TokenEntry), Failure> {
-    let (id, salt, secret) = (hex(&random_bytes::<8>()?), random_bytes::<16>()?, generate_secret()?);
+    let (id, salt, secret) = (
+        hex(&random_bytes::<8>()?),
+        random_bytes::<16>()?,
+        generate_secret()?,
+    );
     let token = format!("hearth_{id}_{secret}");
     let (name, hash) = (name.to_owned(), hash_secret(&salt, &secret));
     Ok((

@@ -225,7 +225,11 @@ impl CertificateStatus {
     /// Returns the renewal command if renewal is due, for certificates created by `security issue`
     /// or `security client`.
     fn renewal_command(&self) -> Option<String> {
-        if self.is_revoked || self.days_left.is_some_and(|days| days >= RENEWAL_THRESHOLD_DAYS) {
+        if self.is_revoked
+            || self
+                .days_left
+                .is_some_and(|days| days >= RENEWAL_THRESHOLD_DAYS)
+        {
             return None;
         }
         let Certificate {

@@ -19,7 +19,7 @@ use super::authority::{CertificateAuthority, Subject, Validity};
 use super::certificate::Certificate;
 use super::node::Node;
 use super::secret::{TokenFile, hash_secret};
-use crate::commands::tests::{Transcript, run_parsed, parser_without_env};
+use crate::commands::tests::{Transcript, parser_without_env, run_parsed};
 use crate::support::failure::Failure;
 use crate::usage::parse;
 
@@ -164,11 +164,19 @@ async fn certificates_are_valid_only_for_their_purpose() {
         "127.0.0.1",
         "::1",
     ] {
-        assert!(is_valid_server_cert(&dir, "n1/server.crt", "ca.crt", name), "{name}");
+        assert!(
+            is_valid_server_cert(&dir, "n1/server.crt", "ca.crt", name),
+            "{name}"
+        );
     }
     assert!(is_valid_server_cert(&dir, "n2/server.crt", "ca.crt", "::2"));
     assert!(!is_valid_server_cert(&dir, "n1/server.crt", "ca.crt", "n2"));
-    assert!(!is_valid_server_cert(&dir, "n1/server.crt", "peer-ca.crt", "n1"));
+    assert!(!is_valid_server_cert(
+        &dir,
+        "n1/server.crt",
+        "peer-ca.crt",
+        "n1"
+    ));
     assert!(
         !is_valid_client_cert(&dir, "n1/server.crt", "ca.crt"),
         "a server certificate must not work as a client credential"
@@ -178,9 +186,17 @@ async fn certificates_are_valid_only_for_their_purpose() {
         is_valid_server_cert(&dir, "n1/peer.crt", "peer-ca.crt", "n1")
             && is_valid_client_cert(&dir, "n1/peer.crt", "peer-ca.crt")
     );
-    assert!(!is_valid_server_cert(&dir, "n1/peer.crt", "peer-ca.crt", "localhost"));
+    assert!(!is_valid_server_cert(
+        &dir,
+        "n1/peer.crt",
+        "peer-ca.crt",
+        "localhost"
+    ));
 
-    assert!(is_valid_client_cert(&dir, "admin.crt", "ca.crt") && !is_valid_client_cert(&dir, "admin.crt", "peer-ca.crt"));
+    assert!(
+        is_valid_client_cert(&dir, "admin.crt", "ca.crt")
+            && !is_valid_client_cert(&dir, "admin.crt", "peer-ca.crt")
+    );
     let load = |file: &str| {
         Certificate::parse_all(read(&dir, file).as_bytes(), &dir)
             .unwrap()
@@ -247,7 +263,10 @@ async fn admin_token_matches_stored_hash() {
 #[test]
 fn hash_is_hmac_sha256() {
     let expected = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
-    assert_eq!(hash_secret(b"Jefe", "what do ya want for nothing?"), expected);
+    assert_eq!(
+        hash_secret(b"Jefe", "what do ya want for nothing?"),
+        expected
+    );
 }
 
 #[tokio::test]
@@ -287,7 +306,8 @@ async fn generated_files_suffice_for_mutual_tls() {
 
 #[tokio::test]
 async fn configurations_list_all_nodes_and_files() {
-    let (_root, dir) = init_temp_dir("init n1=127.0.0.1 n2=127.0.0.1 n3=fd00::3,node3.example").await;
+    let (_root, dir) =
+        init_temp_dir("init n1=127.0.0.1 n2=127.0.0.1 n3=fd00::3,node3.example").await;
     let table = |file: &str| toml::from_str::<toml::Table>(&read(&dir, file)).unwrap();
     let (first, second, third) = (
         table("n1/hearthd.toml"),
@@ -358,8 +378,18 @@ async fn issue_adds_new_node_and_renews_existing_node() {
         r#"["10.0.0.1:7080", "10.0.0.2:7080"]"#
     );
     assert_eq!(table["peer_advertise"].as_str(), Some("10.0.0.2:7081"));
-    assert!(is_valid_server_cert(&dir, "n4/server.crt", "ca.crt", "n4.example"));
-    assert!(is_valid_server_cert(&dir, "n4/peer.crt", "peer-ca.crt", "n4"));
+    assert!(is_valid_server_cert(
+        &dir,
+        "n4/server.crt",
+        "ca.crt",
+        "n4.example"
+    ));
+    assert!(is_valid_server_cert(
+        &dir,
+        "n4/peer.crt",
+        "peer-ca.crt",
+        "n4"
+    ));
 
     let before = read(&dir, "n1/server.crt");
     let moved = run_security("issue n1=10.0.0.9", &dir)
@@ -393,7 +423,10 @@ async fn issue_adds_new_node_and_renews_existing_node() {
         read(&other, "ca.crt") + &read(&dir, "ca.crt"),
     )
     .unwrap();
-    run_security("client reader --role read", &dir).await.1.unwrap();
+    run_security("client reader --role read", &dir)
+        .await
+        .1
+        .unwrap();
     fs::copy(dir.join("n4/ca.crt"), dir.join("own.crt")).unwrap();
     assert!(is_valid_client_cert(&dir, "reader.crt", "own.crt"));
     fs::copy(other.join("ca.key"), dir.join("peer-ca.key")).unwrap();
@@ -427,7 +460,12 @@ async fn revocation_applies_to_all_nodes() {
             expected
         );
     }
-    assert!(run_security("client admin --role admin", &dir).await.1.is_err());
+    assert!(
+        run_security("client admin --role admin", &dir)
+            .await
+            .1
+            .is_err()
+    );
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use hearth_client::client::Client;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
-pub mod end;
+pub mod close;
 pub mod list;
 
 /// Subcommands of `hearth session`.
@@ -14,7 +14,7 @@ pub enum Session {
     /// List all sessions, with the locks that they hold or wait for
     List(list::List),
     /// Close a session, deleting its keys and releasing its locks
-    End(end::End),
+    Close(close::Close),
 }
 
 impl Session {
@@ -22,7 +22,7 @@ impl Session {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
             Self::List(command) => command.run(client, output).await,
-            Self::End(command) => command.run(client, output).await,
+            Self::Close(command) => command.run(client, output).await,
         }
     }
 }

@@ -25,7 +25,8 @@ pub struct Create {
     /// Role granted by the token
     #[arg(long, value_parser = role_parser())]
     pub role: Role,
-    /// Restrict the token to keys, age lists, locks and elections with this prefix; may be repeated [default: no restriction]
+    /// Restrict the token to keys, age lists, locks and elections with this prefix; may be repeated
+    /// [default: no restriction]
     #[arg(long = "prefix", value_name = "PREFIX")]
     pub prefixes: Vec<String>,
     /// Validity period, e.g. 12h or 30d [default: valid until revoked]

@@ -126,7 +126,8 @@ pub struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
-    /// Gives flags precedence over environment variables, even across different options: for example, `--token-file` overrides `HEARTH_TOKEN`.
+    /// Gives flags precedence over environment variables, even across different options: for
+    /// example, `--token-file` overrides `HEARTH_TOKEN`.
     pub(crate) fn prefer_flags(&mut self, matches: &ArgMatches) {
         let is_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
         self.token_from_flag = is_flag("token");

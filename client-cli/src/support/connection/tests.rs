@@ -7,7 +7,7 @@ use std::path::Path;
 
 use hearth_client::mock_server::{MockServer, json};
 
-use crate::commands::tests::{run_parsed, parser_without_env};
+use crate::commands::tests::{parser_without_env, run_parsed};
 use crate::support::failure::Failure;
 use crate::usage::parse;
 

@@ -46,7 +46,9 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
         };
         appended[position_in_list] = Some(*i);
         match operations[*i].response {
-            Response::Applied { revision: response_revision } => revisions[position_in_list] = Some(response_revision),
+            Response::Applied {
+                revision: response_revision,
+            } => revisions[position_in_list] = Some(response_revision),
             Response::Rejected => report("a rejected age is present".to_owned(), vec![*i]),
             _ => {}
         }
@@ -69,14 +71,21 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
         .zip(&appended)
         .filter_map(|(response_revision, append)| Some(((*response_revision)?, (*append)?)))
         .collect();
-    for pair in known_revisions.windows(2).filter(|pair| pair[0].0 >= pair[1].0) {
+    for pair in known_revisions
+        .windows(2)
+        .filter(|pair| pair[0].0 >= pair[1].0)
+    {
         report(
             "two ages are not in revision order".to_owned(),
             vec![pair[0].1, pair[1].1],
         );
     }
     for i in indexes {
-        let Response::Listed { revision: response_revision, ages: observed } = &operations[*i].response else {
+        let Response::Listed {
+            revision: response_revision,
+            ages: observed,
+        } = &operations[*i].response
+        else {
             continue;
         };
         if !ages.starts_with(observed) {
@@ -91,13 +100,14 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
             .iter()
             .enumerate()
             .find(|(position_in_list, revision)| {
-                revision
-                    .is_some_and(|revision| (revision <= *response_revision) != (*position_in_list < observed.len()))
+                revision.is_some_and(|revision| {
+                    (revision <= *response_revision) != (*position_in_list < observed.len())
+                })
             });
         if let Some((position_in_list, _)) = mismatch {
             let description = format!(
-                "a read at revision {response_revision} returned {} ages, which does not match the list at that \
-                 revision",
+                "a read at revision {response_revision} returned {} ages, which does not match \
+                 the list at that revision",
                 observed.len()
             );
             report(

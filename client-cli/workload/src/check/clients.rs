@@ -71,7 +71,8 @@ struct SharedCounters {
     completed: Arc<AtomicU32>,
 }
 
-/// Runs the clients for the configured duration and returns their history. `completed` counts completed operations.
+/// Runs the clients for the configured duration and returns their history. `completed` counts
+/// completed operations.
 pub async fn run(
     client: &Client,
     endpoints: &[Endpoint],
@@ -235,15 +236,20 @@ impl Worker {
     async fn resend(&mut self, request: Request, idempotency_key: IdempotencyKey) {
         let mut endpoints = self.client.endpoints();
         let index = self.random.random_range(0..endpoints.len());
-        if let (Some(endpoint), Ok(call)) =
-            (endpoints.nth(index), self.build_call(request, Some(idempotency_key)))
-        {
+        if let (Some(endpoint), Ok(call)) = (
+            endpoints.nth(index),
+            self.build_call(request, Some(idempotency_key)),
+        ) {
             drop(self.client.send_to(endpoint, &call).await);
         }
     }
 
     /// Sends a request once or, with an idempotency key, retries it until its outcome is known.
-    async fn execute(&mut self, request: Request, idempotency_key: Option<&IdempotencyKey>) -> Response {
+    async fn execute(
+        &mut self,
+        request: Request,
+        idempotency_key: Option<&IdempotencyKey>,
+    ) -> Response {
         let (deadline, mut maybe_applied) = (
             Instant::now() + self.client.options().request_timeout,
             false,
@@ -346,7 +352,9 @@ impl Worker {
 
 /// Interprets the HTTP response to `request`.
 fn interpret_response(request: &Request, response: &connection::HttpResponse) -> Response {
-    if let (200, Request::ComputeSum | Request::RunLocalProgram) = (response.status.as_u16(), request) {
+    if let (200, Request::ComputeSum | Request::RunLocalProgram) =
+        (response.status.as_u16(), request)
+    {
         return response
             .json()
             .map_or(Response::Unknown, Response::Computed);
@@ -364,7 +372,10 @@ fn interpret_response(request: &Request, response: &connection::HttpResponse) ->
                 value: Some(value),
             })
         }
-        (404, Request::Get(_)) => Response::Found { revision, value: None },
+        (404, Request::Get(_)) => Response::Found {
+            revision,
+            value: None,
+        },
         (200, Request::ListAges(_)) => {
             match serde_json::from_slice::<Vec<(String, u8)>>(&response.body) {
                 Ok(ages) => Response::Listed {
@@ -375,7 +386,10 @@ fn interpret_response(request: &Request, response: &connection::HttpResponse) ->
             }
         }
         (200 | 201 | 204, _) => Response::Applied { revision },
-        (404, Request::Delete(_)) => Response::ConditionFailed { revision, current: None },
+        (404, Request::Delete(_)) => Response::ConditionFailed {
+            revision,
+            current: None,
+        },
         (412, _) => Response::ConditionFailed {
             revision,
             current: etag(),

@@ -87,8 +87,9 @@ async fn read_ages(
         .headers
         .get("hearth-node")
         .and_then(|node| node.to_str().ok());
-    let node = node
-        .ok_or_else(|| response.protocol_error("the response has no Hearth-Node header".to_owned()))?;
+    let node = node.ok_or_else(|| {
+        response.protocol_error("the response has no Hearth-Node header".to_owned())
+    })?;
     let ages: Vec<(String, u8)> = response.json()?;
     Ok((
         node.to_owned(),

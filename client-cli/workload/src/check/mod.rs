@@ -92,7 +92,8 @@ pub enum Request {
 /// The observed revision and value of a key, or `None` if the key did not exist.
 pub type ObservedValue = Option<(u64, i64)>;
 
-/// The result of a request. Where present, `revision` is the revision at which the request took effect.
+/// The result of a request. Where present, `revision` is the revision at which the request took
+/// effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Response {
     /// The write was applied.

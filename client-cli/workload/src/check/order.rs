@@ -18,7 +18,9 @@ pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Vi
             .revision()
             .or_else(|| applied.get(&i).copied())
     };
-    let mut by_start: Vec<usize> = (0..operations.len()).filter(|i| revision(*i).is_some()).collect();
+    let mut by_start: Vec<usize> = (0..operations.len())
+        .filter(|i| revision(*i).is_some())
+        .collect();
     let mut by_end: Vec<usize> = by_start
         .iter()
         .copied()
@@ -42,11 +44,12 @@ pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Vi
         if revision < highest_revision || is_write && revision == highest_revision {
             let description = match is_write {
                 true => format!(
-                    "a write got revision {revision} after revision {highest_revision} had already been returned"
+                    "a write got revision {revision} after revision {highest_revision} had \
+                     already been returned"
                 ),
                 false => format!(
-                    "stale: a read saw revision {revision} after revision {highest_revision} had already been \
-                     returned"
+                    "stale: a read saw revision {revision} after revision {highest_revision} had \
+                     already been returned"
                 ),
             };
             violations.push(Violation {

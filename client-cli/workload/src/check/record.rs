@@ -38,7 +38,10 @@ pub struct History {
 }
 
 impl History {
-    /// Runs the clients described by `options`, with one watch stream per endpoint. `concurrent_task` runs alongside them and must leave the cluster available. All times, including the clients' run duration, are measured from `started`. `completed` counts the clients' operations.
+    /// Runs the clients described by `options`, with one watch stream per endpoint.
+    /// `concurrent_task` runs alongside them and must leave the cluster available. All times,
+    /// including the clients' run duration, are measured from `started`. `completed` counts the
+    /// clients' operations.
     ///
     /// # Errors
     /// Fails if a stream cannot be opened or resumed, or if the cluster is unavailable at the end.
@@ -66,7 +69,8 @@ impl History {
             .kv_put(&format!("{}{}", options.prefix, Key::End), "0", &sentinel)
             .await?;
         let streams = collect_streams(streams).await?;
-        let (lists, missing) = lists::read_from_all_members(client, endpoints, &operations, &options.prefix).await?;
+        let (lists, missing) =
+            lists::read_from_all_members(client, endpoints, &operations, &options.prefix).await?;
         Ok((
             Self {
                 operations,

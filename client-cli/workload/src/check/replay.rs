@@ -23,8 +23,9 @@ pub fn check(
     for (revision, is_read, i) in key_operations_by_revision(operations) {
         // A write observes the state before its revision. A read observes the state including its
         // revision.
-        let is_before =
-            |group: &&[Change]| group[0].revision < revision || is_read && group[0].revision == revision;
+        let is_before = |group: &&[Change]| {
+            group[0].revision < revision || is_read && group[0].revision == revision
+        };
         while let Some(group) = groups.next_if(is_before) {
             replay.apply(group, None);
         }
@@ -39,8 +40,8 @@ pub fn check(
             (Response::Applied { .. }, None) => {
                 replay.report(
                     format!(
-                        "lost: a write was acknowledged at revision {revision}, but that revision has \
-                         no changes"
+                        "lost: a write was acknowledged at revision {revision}, but that revision \
+                         has no changes"
                     ),
                     vec![i],
                 );
@@ -50,7 +51,8 @@ pub fn check(
                 if let Some(group) = group {
                     replay.report(
                         format!(
-                            "a write was reported as a no-op, but its revision {revision} has changes"
+                            "a write was reported as a no-op, but its revision {revision} has \
+                             changes"
                         ),
                         vec![i],
                     );
@@ -68,7 +70,10 @@ pub fn check(
 fn key_operations_by_revision(operations: &[Operation]) -> Vec<(u64, bool, usize)> {
     // Age list operations also have a revision, but do not touch keys.
     let on_keys = |operation: &Operation| {
-        !matches!(operation.request, Request::Append { .. } | Request::ListAges(_))
+        !matches!(
+            operation.request,
+            Request::Append { .. } | Request::ListAges(_)
+        )
     };
     let all = operations
         .iter()
@@ -182,7 +187,12 @@ impl<'a> Replay<'a> {
                 }
             }
             (Response::Applied { .. }, true) => {}
-            (Response::Applied { revision: acknowledged_revision }, false) => {
+            (
+                Response::Applied {
+                    revision: acknowledged_revision,
+                },
+                false,
+            ) => {
                 self.report(
                     format!("applied twice: at revisions {acknowledged_revision} and {revision}"),
                     vec![i],

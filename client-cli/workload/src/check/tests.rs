@@ -83,7 +83,12 @@ fn both_checkers_accept_valid_history() {
             },
             Response::Applied { revision: 14 },
         ),
-        op(12, 13, Request::Delete(K), Response::Applied { revision: 15 }),
+        op(
+            12,
+            13,
+            Request::Delete(K),
+            Response::Applied { revision: 15 },
+        ),
         op(
             14,
             15,
@@ -377,9 +382,10 @@ async fn reports_members_that_return_no_age_lists() {
     let server = MockServer::start(vec![json(members), ages]).await;
     let operations = [op(0, 1, Request::ListAges(0), Response::Unknown)];
     let endpoints = [server.endpoint.clone()];
-    let (lists, missing) = lists::read_from_all_members(&server.client(), &endpoints, &operations, "p/")
-        .await
-        .unwrap();
+    let (lists, missing) =
+        lists::read_from_all_members(&server.client(), &endpoints, &operations, "p/")
+            .await
+            .unwrap();
     assert_eq!(
         lists,
         BTreeMap::from([("n1".to_owned(), BTreeMap::from([(0, vec![36])]))])
@@ -435,9 +441,13 @@ fn search_classifies_random_histories() {
         let mut rng = StdRng::seed_from_u64(seed);
         let (mut value, mut revision, mut operations) = (None, 0, Vec::new());
         for number in 0..60_u32 {
-            // Operation `number` takes effect at 100 + 10 × `number` ms. Its start and end times overlap up to three operations on either side.
+            // Operation `number` takes effect at 100 + 10 × `number` ms. Its start and end times
+            // overlap up to three operations on either side.
             let effective_at = 100 + number * 10;
-            let (begin, end) = (effective_at - rng.random_range(0..30), effective_at + rng.random_range(1..30));
+            let (begin, end) = (
+                effective_at - rng.random_range(0..30),
+                effective_at + rng.random_range(1..30),
+            );
             revision += 1;
             operations.push(match rng.random_range(0..4) {
                 0 => {

@@ -137,10 +137,16 @@ impl Display for Response {
                     "not applied at revision {at}: the key has revision {current}"
                 )
             }
-            Self::ConditionFailed { revision: at, current: None } => {
+            Self::ConditionFailed {
+                revision: at,
+                current: None,
+            } => {
                 write!(f, "not applied at revision {at}: the key does not exist")
             }
-            Self::Found { revision: at, value } => write!(f, "{}, at revision {at}", DisplayValue(*value)),
+            Self::Found {
+                revision: at,
+                value,
+            } => write!(f, "{}, at revision {at}", DisplayValue(*value)),
             Self::Listed { revision: at, ages } => write!(f, "{ages:?}, at revision {at}"),
             Self::Computed(result) => write!(f, "{result}"),
             Self::Rejected => f.write_str("rejected"),

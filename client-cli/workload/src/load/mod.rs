@@ -139,7 +139,11 @@ struct RequestTimer {
 
 impl RequestTimer {
     /// Awaits `request`, which started at `started`. Returns `None` if it times out.
-    async fn run_with_timeout<T>(&mut self, request: impl Future<Output = T>, started: Instant) -> Option<T> {
+    async fn run_with_timeout<T>(
+        &mut self,
+        request: impl Future<Output = T>,
+        started: Instant,
+    ) -> Option<T> {
         let (mut request, end) = (pin!(request), started + self.timeout);
         loop {
             tokio::select! {

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep_until;
 
-/// Maximum timer wake-up delay that is excluded from latencies. Any longer delay is counted, even though the load generator's machine caused it.
+/// Maximum timer wake-up delay that is excluded from latencies. Any longer delay is counted, even
+/// though the load generator's machine caused it.
 const TIMER_DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// The request schedule of one connection.
@@ -27,7 +28,12 @@ impl Pace {
     /// Returns the schedule of connection `number`, such that all `connections` together send
     /// `per_second` evenly spaced requests, starting at `begin`. Returns `None` if the rate is not
     /// positive or the interval is not representable.
-    pub fn open_loop(per_second: f64, number: u32, connections: u32, begin: Instant) -> Option<Self> {
+    pub fn open_loop(
+        per_second: f64,
+        number: u32,
+        connections: u32,
+        begin: Instant,
+    ) -> Option<Self> {
         let interval = Duration::try_from_secs_f64(f64::from(connections) / per_second).ok()?;
         let first = interval.mul_f64(f64::from(number) / f64::from(connections));
         (!interval.is_zero()).then_some(Self::Open {
@@ -40,7 +46,11 @@ impl Pace {
     /// Returns `None` if no request is due before `end`. `now` is the completion time of the
     /// previous request.
     pub async fn wait_until_due(&mut self, now: Instant, end: Instant) -> Option<Instant> {
-        let Self::Open { next_due: next, interval } = self else {
+        let Self::Open {
+            next_due: next,
+            interval,
+        } = self
+        else {
             return (now < end).then_some(now);
         };
         let due = *next;

@@ -17,7 +17,8 @@ const ATTEMPTS_MAX: u32 = 50;
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Sends the requesters' first request type once for each of `keys`, in roughly ascending order, retrying on failure. Increments `completed_keys` after each key.
+/// Sends the requesters' first request type once for each of `keys`, in roughly ascending order,
+/// retrying on failure. Increments `completed_keys` after each key.
 ///
 /// # Errors
 /// Returns the last error if all attempts for a key fail.

@@ -64,7 +64,12 @@ impl Samples {
     /// Returns the number of successful requests of one type that completed before the run ended.
     pub fn successes_of(&self, operation: usize) -> u64 {
         let total = self.latency.get(operation).map_or(0, Histogram::len);
-        total.saturating_sub(self.late_responses.get(operation).copied().unwrap_or_default())
+        total.saturating_sub(
+            self.late_responses
+                .get(operation)
+                .copied()
+                .unwrap_or_default(),
+        )
     }
 
     /// Returns the number of failed requests.

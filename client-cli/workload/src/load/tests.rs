@@ -99,7 +99,10 @@ async fn warm_up_is_not_counted() {
         let mut runner =
             LoadRunner::start(plan(vec![1], 100 * unit, 100 * unit), connections, 1, 1).unwrap();
         runner.join().await;
-        let (stats, request_count) = (runner.take_samples(), request_count.load(Ordering::Relaxed) - 10);
+        let (stats, request_count) = (
+            runner.take_samples(),
+            request_count.load(Ordering::Relaxed) - 10,
+        );
         stats.successes() > 0 && stats.successes() < request_count
     })
     .await;
@@ -109,8 +112,9 @@ async fn warm_up_is_not_counted() {
 async fn open_loop_load_sends_at_target_rate() {
     with_enough_time(async |unit| {
         let plan = plan(vec![1], Duration::ZERO, 500 * unit);
-        let pace =
-            |number| Pace::open_loop(1.0 / (5 * unit).as_secs_f64(), number, 4, plan.begin).unwrap();
+        let pace = |number| {
+            Pace::open_loop(1.0 / (5 * unit).as_secs_f64(), number, 4, plan.begin).unwrap()
+        };
         let request_count = Arc::new(AtomicU64::new(10));
         let connections = (0..4)
             .map(|number| {

@@ -53,7 +53,10 @@ impl Cluster {
 
     /// Waits until the first leader has committed the HTTP address of every started node.
     ///
-    /// The leader does this with a membership change shortly after it becomes ready. Until then, that change can consume a revision between two test requests, or block other membership changes if a test partitions the network. The change is visible only in the nodes' log output, so this returns immediately with `--log-level=error`.
+    /// The leader does this with a membership change shortly after it becomes ready. Until then,
+    /// that change can consume a revision between two test requests, or block other membership
+    /// changes if a test partitions the network. The change is visible only in the nodes' log
+    /// output, so this returns immediately with `--log-level=error`.
     ///
     /// # Errors
     /// Fails if the addresses are not committed within [`READY_TIMEOUT`].

@@ -19,7 +19,8 @@ impl Cluster {
     /// connected, and clients still reach every node.
     ///
     /// # Errors
-    /// Fails if the cluster has no simulated network. See [`NetworkMode`](super::options::NetworkMode).
+    /// Fails if the cluster has no simulated network. See
+    /// [`NetworkMode`](super::options::NetworkMode).
     pub fn partition(&self, nodes: &[usize]) -> Result<()> {
         let network = self
             .network

@@ -291,7 +291,11 @@ impl Client {
     ///
     /// # Errors
     /// The node is unreachable, or the status is not 200.
-    pub async fn open_event_stream(&self, path: &str, headers: &[(&str, &str)]) -> Result<EventStream> {
+    pub async fn open_event_stream(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+    ) -> Result<EventStream> {
         let response = timeout(
             STREAM_TIMEOUT,
             self.send_streaming(Method::GET, path, headers, Bytes::new()),
@@ -360,7 +364,12 @@ impl Client {
     }
 
     /// Sets the value of a key. Retries with the same idempotency key are applied only once.
-    pub async fn put_key_idempotent(&self, key: &str, value: &str, idempotency_key: &str) -> Outcome {
+    pub async fn put_key_idempotent(
+        &self,
+        key: &str,
+        value: &str,
+        idempotency_key: &str,
+    ) -> Outcome {
         let headers = [TEXT, (IDEMPOTENCY_KEY, idempotency_key)];
         classify_write(
             self.request(Method::PUT, &self.key_url(key), &headers, value.to_owned())

@@ -17,7 +17,8 @@ use crate::wait;
 
 /// Interval between readiness probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for which a node counts as ready after a probe is sent. It is shorter than the node's shutdown delay, because this process may stall and probe too late.
+/// Time for which a node counts as ready after a probe is sent. It is shorter than the node's
+/// shutdown delay, because this process may stall and probe too late.
 const READINESS_TTL: Duration = Duration::from_secs(1);
 /// Timeout for [`BalancedLoad::wait_for_successes`].
 const RESPONSES_TIMEOUT: Duration = Duration::from_secs(60);

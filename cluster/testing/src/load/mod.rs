@@ -60,14 +60,7 @@ impl<R: Requester + Send + 'static> Load<R> {
                     client: &mut client,
                     stop,
                 };
-                drive(
-                    stoppable,
-                    plan,
-                    Pace::Closed,
-                    seed::rng(number),
-                    recorder,
-                )
-                .await;
+                drive(stoppable, plan, Pace::Closed, seed::rng(number), recorder).await;
                 client
             }
         });
@@ -187,7 +180,8 @@ impl Window {
         self.results.successes() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// Returns the latency at `quantile` (0 to 1) in milliseconds, to three significant digits, or NaN if no request succeeded.
+    /// Returns the latency at `quantile` (0 to 1) in milliseconds, to three significant digits, or
+    /// NaN if no request succeeded.
     #[must_use]
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
         let latency_ns = self.results.all_latencies();

@@ -27,7 +27,8 @@ struct Episode {
     path: String,
     /// Fencing tokens that a response or a linearizable read showed to be granted.
     granted: Vec<u64>,
-    /// Whether every request was reported as cancelled. A request with an unknown outcome may still be granted.
+    /// Whether every request was reported as cancelled. A request with an unknown outcome may still
+    /// be granted.
     is_cancelled: bool,
 }
 
@@ -42,7 +43,9 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
             actor.random_delay().as_millis()
         );
         let (misbehave_after, held_for) = (actor.random_delay() / 2, actor.random_delay());
-        actor.request_with_retries(Method::PUT, &holder_path, "", &[200]).await?;
+        actor
+            .request_with_retries(Method::PUT, &holder_path, "", &[200])
+            .await?;
 
         let first = actor.home_node().send(Method::PUT, waiter_path.clone());
         let waits = async {
@@ -67,7 +70,9 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
         };
         let release = async {
             sleep(held_for).await;
-            actor.request_with_retries(Method::DELETE, &holder_path, "", &[204, 412]).await?;
+            actor
+                .request_with_retries(Method::DELETE, &holder_path, "", &[204, 412])
+                .await?;
             observe(&actor, &path, waiter).await
         };
         let (replies, observed) = tokio::join!(waits, release);
@@ -127,7 +132,10 @@ struct Observation {
 }
 
 async fn observe(actor: &Actor, path: &str, session: u64) -> Result<Observation> {
-    let lock = actor.request_with_retries(Method::GET, path, "", &[200]).await?.json()?;
+    let lock = actor
+        .request_with_retries(Method::GET, path, "", &[200])
+        .await?
+        .json()?;
     let token = |list: &str| {
         lock[list]
             .as_array()?
@@ -145,7 +153,10 @@ async fn verify(actor: &Actor, episode: &Episode, waiter: u64) -> Result<()> {
     let observation = observe(actor, &episode.path, waiter).await?;
     let evidence = || format!("session {waiter}: {episode:?}, then {observation:?}");
     if !episode.granted.is_empty() {
-        let holds = episode.granted.iter().all(|token| observation.held == Some(*token));
+        let holds = episode
+            .granted
+            .iter()
+            .all(|token| observation.held == Some(*token));
         actor.record_check(Invariant::LockStaysHeld, holds, evidence());
     }
     if episode.is_cancelled {

@@ -1,7 +1,9 @@
 //! Clients that abandon and duplicate lock waits, read streams late and use revoked tokens, and
 //! that check each [`Invariant`] while the caller injects faults.
 //!
-//! Each client misbehaves on one fixed node, its home node, even if that node is faulty. For setup and verification it uses any node that responds. It works in episodes, each with its own lock, token or key, so a request that is delayed indefinitely cannot affect another episode.
+//! Each client misbehaves on one fixed node, its home node, even if that node is faulty. For setup
+//! and verification it uses any node that responds. It works in episodes, each with its own lock,
+//! token or key, so a request that is delayed indefinitely cannot affect another episode.
 
 mod actor;
 mod locks;

@@ -34,7 +34,8 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
             .await?;
         let acknowledged_after = requested_at.elapsed();
         let next = stream.next_event().await;
-        let staleness = (HEARTBEAT_INTERVAL * stream.heartbeats()).saturating_sub(acknowledged_after);
+        let staleness =
+            (HEARTBEAT_INTERVAL * stream.heartbeats()).saturating_sub(acknowledged_after);
         let evidence =
             format!("{key}: heartbeats continued for {staleness:?} after the write, then {next:?}");
         actor.record_check(

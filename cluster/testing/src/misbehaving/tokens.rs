@@ -21,7 +21,9 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
             .await?;
         if created.status == 409 {
             // An earlier attempt created the token, and its response was lost.
-            actor.request_with_retries(Method::DELETE, &token, "", &[204, 404]).await?;
+            actor
+                .request_with_retries(Method::DELETE, &token, "", &[204, 404])
+                .await?;
             continue;
         }
         let client = actor.home_node().with_token(Some(
@@ -31,8 +33,12 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
         ));
         let stream = client.watch(&format!("{name}/"), "").await;
         sleep(actor.random_delay()).await;
-        actor.request_with_retries(Method::DELETE, &token, "", &[204, 404]).await?;
-        actor.request_with_retries(Method::PUT, &secret, "", &[200, 201]).await?;
+        actor
+            .request_with_retries(Method::DELETE, &token, "", &[204, 404])
+            .await?;
+        actor
+            .request_with_retries(Method::PUT, &secret, "", &[200, 201])
+            .await?;
 
         let (write, read) = tokio::join!(
             client.send(Method::PUT, forbidden.clone()),
@@ -60,7 +66,9 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
     }
     // Writes with an unknown outcome must not have been applied either.
     for key in forbidden_keys {
-        let reply = actor.request_with_retries(Method::GET, &key, "", &[200, 404]).await?;
+        let reply = actor
+            .request_with_retries(Method::GET, &key, "", &[200, 404])
+            .await?;
         actor.record_check(
             Invariant::NoEffectAfterRevocation,
             reply.status == 404,

@@ -64,7 +64,8 @@ const DELAY_MS: std::ops::Range<u64> = 5..300;
 const CLOCK_SKEW_SECONDS_MAX: i64 = 86_400;
 /// Timeout for a leadership transfer, which cannot complete without a quorum.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Server flags for frequent checkpoints, and for retaining enough log to resume any watch stream. Only joining nodes need a snapshot.
+/// Server flags for frequent checkpoints, and for retaining enough log to resume any watch stream.
+/// Only joining nodes need a snapshot.
 const FLAGS: [&str; 4] = [
     misbehaving::HEARTBEAT_FLAG,
     "--storage-checkpoint-entries=2000",
@@ -131,7 +132,8 @@ impl fmt::Display for RoundReport {
         if *operations == 0 {
             return write!(
                 f,
-                "no operations checked because no watch stream could be resumed; all states equal at log index {}",
+                "no operations checked because no watch stream could be resumed; all states equal \
+                 at log index {}",
                 state.0
             );
         }

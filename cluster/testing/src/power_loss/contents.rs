@@ -197,7 +197,12 @@ fn copy_page(from: &PagedBytes, to: &mut PagedBytes, page_index: usize) {
     }
 }
 
-fn copy_part(from: &PagedBytes, to: &mut PagedBytes, page_index: usize, part: std::ops::Range<usize>) {
+fn copy_part(
+    from: &PagedBytes,
+    to: &mut PagedBytes,
+    page_index: usize,
+    part: std::ops::Range<usize>,
+) {
     let Some(page) = to.pages.get_mut(page_index) else {
         return;
     };
@@ -217,7 +222,8 @@ fn offset_in_page(offset: u64) -> usize {
     usize::try_from(offset % PAGE_BYTES as u64).unwrap_or(0)
 }
 
-/// Returns the offset of `position` within its page, and the number of bytes from there to `end` or the page boundary, whichever comes first.
+/// Returns the offset of `position` within its page, and the number of bytes from there to `end` or
+/// the page boundary, whichever comes first.
 fn page_span(position: u64, end: u64) -> (usize, usize) {
     let begin = offset_in_page(position);
     (

@@ -197,7 +197,10 @@ fn reply_entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
 
 impl Filesystem for SharedDisk {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        reply_entry(self.entry_attributes(|image| image.lookup(parent.0, name)), reply);
+        reply_entry(
+            self.entry_attributes(|image| image.lookup(parent.0, name)),
+            reply,
+        );
     }
 
     fn getattr(&self, _: &Request, number: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
@@ -258,7 +261,9 @@ impl Filesystem for SharedDisk {
         reply: ReplyEntry,
     ) {
         reply_entry(
-            self.entry_attributes(|image| image.create_directory(parent.0, name, permissions(mode, umask))),
+            self.entry_attributes(|image| {
+                image.create_directory(parent.0, name, permissions(mode, umask))
+            }),
             reply,
         );
     }

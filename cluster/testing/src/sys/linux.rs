@@ -114,7 +114,8 @@ pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
     Ok(from_ticks(stat.utime + stat.stime))
 }
 
-/// Returns the CPU time that the whole machine has used since boot. Interrupt time is excluded, as it is from per-process CPU time.
+/// Returns the CPU time that the whole machine has used since boot. Interrupt time is excluded, as
+/// it is from per-process CPU time.
 ///
 /// # Errors
 /// `/proc/stat` cannot be read or parsed.

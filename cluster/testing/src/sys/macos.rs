@@ -1,4 +1,5 @@
-//! Process control and measurements for macOS, which has no `/proc`, no parent-death signal and only one loopback address.
+//! Process control and measurements for macOS, which has no `/proc`, no parent-death signal and
+//! only one loopback address.
 
 use std::io;
 use std::mem::MaybeUninit;

@@ -53,7 +53,13 @@ async fn names_are_plain_data_on_every_node() {
     }
     for name in ["nobody", "ada", "Ada ", "a/b//c", "%"] {
         assert!(
-            cluster.node(0).client.get_ages(name).await.unwrap().is_empty(),
+            cluster
+                .node(0)
+                .client
+                .get_ages(name)
+                .await
+                .unwrap()
+                .is_empty(),
             "{name:?}"
         );
     }

@@ -9,7 +9,9 @@ use crate::fixture::start_single_node;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn administration_and_denials_are_logged_without_secrets_or_values() {
     let (cluster, admin) = start_single_node(&["--log-format=json", "--log-level=error"]).await;
-    let app = admin.create_token(json!({ "name": "app", "role": "write" })).await;
+    let app = admin
+        .create_token(json!({ "name": "app", "role": "write" }))
+        .await;
     let secret = app.client.token().unwrap();
     app.send_ok("PUT /v1/kv/a/1", "confidential").await;
     app.send_ok("DELETE /v1/kv?prefix=a/", "").await;

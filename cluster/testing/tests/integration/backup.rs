@@ -84,7 +84,9 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
         .unwrap();
     let before = before.stop().await.unwrap();
     assert_eq!(
-        clients[0].put_key_idempotent("once", "first", "a-key").await,
+        clients[0]
+            .put_key_idempotent("once", "first", "a-key")
+            .await,
         Outcome::Acknowledged
     );
 
@@ -103,8 +105,13 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     workload_during.stop().await.unwrap();
     let revision = header["revision"].as_u64().unwrap();
     let last_revision = cluster.wait_converged().await.unwrap();
-    println!("backup taken at revision {revision}; the cluster advanced to {last_revision}: {header}");
-    assert!(last_revision > revision, "no writes were applied after the backup");
+    println!(
+        "backup taken at revision {revision}; the cluster advanced to {last_revision}: {header}"
+    );
+    assert!(
+        last_revision > revision,
+        "no writes were applied after the backup"
+    );
 
     let mut restored = prepare_single_node();
     expect_success(&restore(&restored, &dir.join("b")));
@@ -125,7 +132,11 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
         client.put_key_idempotent("once", "first", "a-key").await,
         Outcome::Acknowledged
     );
-    assert_eq!(client.applied_index_and_hash().await.unwrap().1, hash, "applied twice");
+    assert_eq!(
+        client.applied_index_and_hash().await.unwrap().1,
+        hash,
+        "applied twice"
+    );
     assert_eq!(
         client.put_key("after", "value").await,
         Outcome::Acknowledged
@@ -397,7 +408,10 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
     let mut seen = BTreeSet::new();
     wait_for_new_backups(shared.path(), &mut seen, 5).await;
     let current_files = file_names(shared.path());
-    assert!(foreign.iter().all(|name| current_files.contains(*name)), "{current_files:?}");
+    assert!(
+        foreign.iter().all(|name| current_files.contains(*name)),
+        "{current_files:?}"
+    );
     // Poll, because another node takes over while the first follower is unresponsive, and the file
     // may be rotated out before it is read.
     let written = wait::until(

@@ -6,7 +6,9 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::fixture::{ApiClient, LONG_LOCK_WAIT, ThreeNodes, assert_error, start_single_node, read_status, wait_until};
+use crate::fixture::{
+    ApiClient, LONG_LOCK_WAIT, ThreeNodes, assert_error, read_status, start_single_node, wait_until,
+};
 
 const ALLOCATED_BYTES_METRIC: &str = "hearth_allocator_allocated_bytes";
 const BUFFER_BYTES_METRIC: &str = "hearth_http_buffer_bytes";
@@ -25,12 +27,18 @@ async fn concurrent_transactions_cannot_exceed_the_data_quota() {
         };
         let pending_requests: Vec<_> = (0..8).map(prepare).collect();
         cluster.pause(0).unwrap();
-        let sent: Vec<_> = pending_requests.into_iter().map(|send_body| send_body()).collect();
+        let sent: Vec<_> = pending_requests
+            .into_iter()
+            .map(|send_body| send_body())
+            .collect();
         cluster.resume(0).unwrap();
         let mut statuses: Vec<_> = sent.into_iter().map(read_status).collect();
         statuses.sort_unstable();
         assert_eq!(statuses, [200, 507, 507, 507, 507, 507, 507, 507]);
-        assert_eq!(admin.send_ok("DELETE /v1/kv?prefix=k/", "").await["deleted"], 2);
+        assert_eq!(
+            admin.send_ok("DELETE /v1/kv?prefix=k/", "").await["deleted"],
+            2
+        );
     }
 }
 
@@ -62,7 +70,10 @@ async fn failed_adds_do_not_copy_values_into_the_idempotency_table() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_wait_does_not_retain_deleted_values() {
-    assert_deleted_values_freed_during(async |admin| admin.spawn_lock_wait("job", LONG_LOCK_WAIT).await).await;
+    assert_deleted_values_freed_during(async |admin| {
+        admin.spawn_lock_wait("job", LONG_LOCK_WAIT).await
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,7 +109,7 @@ async fn unread_lists_do_not_block_writes() {
     // With these timeouts, a write that queues behind a list fails the test instead of being slow.
     let flags = [
         "--http-buffer-bytes-max=16MiB",
-        "--http-waiting-timeout=10m",
+        "--http-queue-timeout=10m",
         "--http-write-timeout=10m",
     ];
     let (_cluster, admin) = start_single_node(&flags).await;
@@ -142,7 +153,10 @@ async fn unread_transaction_responses_count_against_the_buffer_budget() {
     for send_body in pending_requests {
         unread.push(send_body());
         sleep(Duration::from_millis(100)).await;
-        let growth = follower.metric(ALLOCATED_BYTES_METRIC).await.saturating_sub(before);
+        let growth = follower
+            .metric(ALLOCATED_BYTES_METRIC)
+            .await
+            .saturating_sub(before);
         assert!(
             growth < 48 << 20,
             "{} unread responses take {growth} bytes",
@@ -162,7 +176,10 @@ async fn one_principal_cannot_open_all_streams() {
     // A node notices a closed stream when it sends a heartbeat.
     let (_cluster, admin) =
         start_single_node(&["--watch-streams-max=8", "--watch-heartbeat-interval=200ms"]).await;
-    let (greedy, other) = (admin.create_tenant("greedy").await, admin.create_tenant("other").await);
+    let (greedy, other) = (
+        admin.create_tenant("greedy").await,
+        admin.create_tenant("other").await,
+    );
     let mut streams = Vec::new();
     for _ in 0..6 {
         streams.push(greedy.client.watch("greedy/", "").await.unwrap());
@@ -188,7 +205,10 @@ async fn one_principal_cannot_open_all_streams() {
 async fn one_principal_cannot_fill_the_idempotency_table() {
     for limit in ["--idempotency-bytes-max=8KiB", "--idempotency-keys-max=16"] {
         let (_cluster, admin) = start_single_node(&[limit]).await;
-        let (greedy, other) = (admin.create_tenant("greedy").await, admin.create_tenant("other").await);
+        let (greedy, other) = (
+            admin.create_tenant("greedy").await,
+            admin.create_tenant("other").await,
+        );
         for i in 0.. {
             let reply = greedy
                 .send(

@@ -239,7 +239,11 @@ async fn retains_log_for_snapshot_receiver() {
 async fn retained_log_respects_catch_up_limit() {
     let _serial = SERIAL.lock().await;
     let mut cluster = start("64KiB").await.unwrap();
-    let PauseObservation { last_index: last, purged_index: purged, .. } = pause_receiver(&mut cluster).await.unwrap();
+    let PauseObservation {
+        last_index: last,
+        purged_index: purged,
+        ..
+    } = pause_receiver(&mut cluster).await.unwrap();
     assert!(
         purged > last,
         "purged only up to {purged}: the log exceeds the limit for a node that needs the entries \

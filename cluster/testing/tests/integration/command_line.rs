@@ -56,11 +56,7 @@ impl CliRunner {
     async fn expect_success(&self, args: &str) -> Result<String> {
         let (output, result) = self.run(args).await;
         result.with_context(|| format!("hearth {args}"))?;
-        ensure!(
-            output.stderr.is_empty(),
-            "hearth {args}: {}",
-            output.stderr
-        );
+        ensure!(output.stderr.is_empty(), "hearth {args}: {}", output.stderr);
         Ok(output.stdout)
     }
 
@@ -135,11 +131,19 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
         "--max-staleness 10s",
         "--consistency linearizable",
     ] {
-        assert_eq!(a.expect_success(&format!("kv get t {freshness}")).await.unwrap(), "x");
+        assert_eq!(
+            a.expect_success(&format!("kv get t {freshness}"))
+                .await
+                .unwrap(),
+            "x"
+        );
     }
 
     // A retry with the same idempotency key returns the same result through any node.
-    let first = a.expect_success("kv put once v --idempotency-key p-1").await.unwrap();
+    let first = a
+        .expect_success("kv put once v --idempotency-key p-1")
+        .await
+        .unwrap();
     for hearth in [&a, &b, &c] {
         assert_eq!(
             hearth
@@ -171,7 +175,10 @@ async fn list_txn_age_and_compute_commands_work() {
     let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let hearth = CliRunner::new(&cluster.endpoints());
     for n in 0..5 {
-        hearth.expect_success(&format!("kv put list/{n} v{n}")).await.unwrap();
+        hearth
+            .expect_success(&format!("kv put list/{n} v{n}"))
+            .await
+            .unwrap();
     }
     let keys = |text: &str| -> Vec<String> {
         let key = |line| {
@@ -182,7 +189,12 @@ async fn list_txn_age_and_compute_commands_work() {
         };
         text.lines().map(key).collect()
     };
-    let listed = keys(&hearth.expect_success("kv list list/ --all -o json").await.unwrap());
+    let listed = keys(
+        &hearth
+            .expect_success("kv list list/ --all -o json")
+            .await
+            .unwrap(),
+    );
     assert_eq!(listed, ["list/0", "list/1", "list/2", "list/3", "list/4"]);
     let backwards = hearth
         .expect_success("kv list list/ --reverse --after list/3 --values -o json")
@@ -198,10 +210,19 @@ async fn list_txn_age_and_compute_commands_work() {
         "hearth: more keys are available: continue with --after \"list/1\", or use --all\n"
     );
     assert_eq!(
-        hearth.expect_success("kv delete --prefix list/ --yes").await.unwrap(),
+        hearth
+            .expect_success("kv delete --prefix list/ --yes")
+            .await
+            .unwrap(),
         "deleted 5 keys\n"
     );
-    assert_eq!(hearth.expect_success("kv list list/ -o json").await.unwrap(), "");
+    assert_eq!(
+        hearth
+            .expect_success("kv list list/ -o json")
+            .await
+            .unwrap(),
+        ""
+    );
 
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("txn.json");
@@ -240,16 +261,25 @@ async fn list_txn_age_and_compute_commands_work() {
         hearth.expect_success("age get Ann").await.unwrap(),
         "NAME  AGE\nAnn   41\nAnn   42\n"
     );
-    assert_eq!(hearth.expect_success("age delete Ann").await.unwrap(), "deleted\n");
-    assert_eq!(hearth.expect_success("age get Ann -o json").await.unwrap(), "[]\n");
+    assert_eq!(
+        hearth.expect_success("age delete Ann").await.unwrap(),
+        "deleted\n"
+    );
+    assert_eq!(
+        hearth.expect_success("age get Ann -o json").await.unwrap(),
+        "[]\n"
+    );
 
     let sums = hearth.expect_success("cpu --count 3").await.unwrap();
-    let is_plausible_sum = |line: &str| (4_900_000..5_100_000).contains(&line.parse::<u32>().unwrap());
+    let is_plausible_sum =
+        |line: &str| (4_900_000..5_100_000).contains(&line.parse::<u32>().unwrap());
     assert!(
         sums.lines().count() == 3 && sums.lines().all(is_plausible_sum),
         "{sums}"
     );
-    assert!(is_plausible_sum(hearth.expect_success("cpu").await.unwrap().trim()));
+    assert!(is_plausible_sum(
+        hearth.expect_success("cpu").await.unwrap().trim()
+    ));
     let status: u8 = hearth
         .expect_success("local-program")
         .await
@@ -258,7 +288,15 @@ async fn list_txn_age_and_compute_commands_work() {
         .parse()
         .unwrap();
     assert!(status <= 99);
-    assert_eq!(hearth.expect_success("health").await.unwrap().lines().count(), 3);
+    assert_eq!(
+        hearth
+            .expect_success("health")
+            .await
+            .unwrap()
+            .lines()
+            .count(),
+        3
+    );
     assert_eq!(
         hearth.run_json("status").await.unwrap()["members"]
             .as_array()
@@ -304,7 +342,10 @@ async fn commands_succeed_while_leaders_are_killed_or_hung() {
             .unwrap();
         expected.push_str(&format!("n     {round}\n"));
         assert_eq!(
-            hearth.expect_success("age get n --timeout 30s").await.unwrap(),
+            hearth
+                .expect_success("age get n --timeout 30s")
+                .await
+                .unwrap(),
             expected
         );
         assert_eq!(
@@ -350,7 +391,10 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     );
     println!("without a quorum: {error}");
     assert_eq!(
-        hearth.expect_success("kv get k --consistency local").await.unwrap(),
+        hearth
+            .expect_success("kv get k --consistency local")
+            .await
+            .unwrap(),
         "v"
     );
     let (status, result) = hearth.run("status").await;
@@ -390,7 +434,8 @@ async fn watch_resumes_on_another_node() {
                     let open = node.client.metric("hearth_watch_streams").await;
                     streams.push(open.map_err(|error| format!("{error:#}"))?);
                 }
-                let serving_nodes: Vec<usize> = (0..streams.len()).filter(|i| streams[*i] > 0).collect();
+                let serving_nodes: Vec<usize> =
+                    (0..streams.len()).filter(|i| streams[*i] > 0).collect();
                 if let [node] = serving_nodes[..] {
                     Ok(node)
                 } else {
@@ -400,9 +445,18 @@ async fn watch_resumes_on_another_node() {
         );
         let serving_node = serving_node.await.unwrap();
         cluster.kill(serving_node).unwrap();
-        hearth.expect_success("kv put w/2 two --timeout 30s").await.unwrap();
-        hearth.expect_success("kv put other x --timeout 30s").await.unwrap();
-        hearth.expect_success("kv delete w/1 --timeout 30s").await.unwrap();
+        hearth
+            .expect_success("kv put w/2 two --timeout 30s")
+            .await
+            .unwrap();
+        hearth
+            .expect_success("kv put other x --timeout 30s")
+            .await
+            .unwrap();
+        hearth
+            .expect_success("kv delete w/1 --timeout 30s")
+            .await
+            .unwrap();
         put
     });
     let (printed, result) = watch_result.unwrap();

@@ -326,8 +326,11 @@ async fn lock_waiters_survive_leader_crash() {
         cluster.kill(leader).unwrap();
         sleep(Duration::from_secs(1)).await;
         holder.close().await.unwrap();
-        let all_finished = async { while waiters.join_next().await.transpose().unwrap().is_some() {} };
-        tokio::time::timeout(WAIT_TIMEOUT, all_finished).await.unwrap();
+        let all_finished =
+            async { while waiters.join_next().await.transpose().unwrap().is_some() {} };
+        tokio::time::timeout(WAIT_TIMEOUT, all_finished)
+            .await
+            .unwrap();
         cluster.restart(leader).await.unwrap();
     }
 }
@@ -382,7 +385,8 @@ async fn command_runs_only_while_lock_is_held() {
         .unwrap();
     assert_eq!(output.status.code(), Some(127), "{output:?}");
 
-    // The scripts print a line once they are running. Wait for that line, because the cluster lists a holder before `hearth` learns that it has acquired the lock.
+    // The scripts print a line once they are running. Wait for that line, because the cluster lists
+    // a holder before `hearth` learns that it has acquired the lock.
     let script = "echo; exec sleep 600";
     let mut child = hearth(&["lock", "jobs", "--ttl", "3s", "--", "sh", "-c", script])
         .stdout(Stdio::piped())

@@ -53,7 +53,9 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
             }
             output => Err(format!("{output:?}")),
         };
-        wait::until(READY_TIMEOUT, command_line, attempt).await.unwrap()
+        wait::until(READY_TIMEOUT, command_line, attempt)
+            .await
+            .unwrap()
     };
     let listed = wait_for_result(by_certificate, true).await;
     assert!(

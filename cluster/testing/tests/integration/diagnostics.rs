@@ -54,7 +54,8 @@ async fn fetch_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Valu
         .collect()
 }
 
-/// Like `fetch_logs`, but retries until every member responds, because the server omits the logs of a member that stalls for a second.
+/// Like `fetch_logs`, but retries until every member responds, because the server omits the logs of
+/// a member that stalls for a second.
 async fn fetch_complete_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
     wait::until(WAIT_TIMEOUT, "log lines from all members", async || {
         let found = fetch_logs(cluster, i, query)
@@ -86,7 +87,9 @@ async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
         send_logged_request(&cluster, i, "r-1").await.unwrap();
     }
     for i in 0..3 {
-        let found = fetch_complete_logs(&cluster, i, "request_id=r-1").await.unwrap();
+        let found = fetch_complete_logs(&cluster, i, "request_id=r-1")
+            .await
+            .unwrap();
         let nodes: Vec<&str> = field_values(&found, "node");
         assert_eq!(
             nodes,
@@ -134,7 +137,8 @@ async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
                 .last()
                 .and_then(|notice| notice["unreachable"].as_str())
                 .unwrap_or_default();
-            let is_expected = field_values(&found, "node") == ["n1", "n3"] && reason.contains("refused");
+            let is_expected =
+                field_values(&found, "node") == ["n1", "n3"] && reason.contains("refused");
             if is_expected {
                 Ok(())
             } else {

@@ -149,12 +149,14 @@ fn backup_flag(cluster: &Cluster) -> String {
     )
 }
 
-/// Restarts n1 with an empty disk while the other nodes are down, then starts them and asserts that n1 stops.
+/// Restarts n1 with an empty disk while the other nodes are down, then starts them and asserts that
+/// n1 stops.
 async fn assert_superseded(mut cluster: Cluster) {
     cluster.kill_all().unwrap();
     cluster.wipe_data_dir(0).unwrap();
     cluster.restart(0).await.unwrap();
-    // Pause n1, because n2 and n3 are configured to join through it, and a node refuses to start if its join address responds only as a different cluster.
+    // Pause n1, because n2 and n3 are configured to join through it, and a node refuses to start if
+    // its join address responds only as a different cluster.
     cluster.pause(0).unwrap();
     for i in [1, 2] {
         cluster.spawn(i).unwrap();
@@ -342,7 +344,9 @@ async fn bootstraps_from_newest_backup_only_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
     let (mut cluster, admin) = start_single_node(&[]).await;
-    let app = admin.create_token(json!({ "name": "app", "role": "write" })).await;
+    let app = admin
+        .create_token(json!({ "name": "app", "role": "write" }))
+        .await;
     let session = admin.open_session().await;
     let (acquire, idempotency_header) = (
         format!("PUT /v1/locks/job?session={session}"),

@@ -66,7 +66,12 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         let count = total / WRITERS + usize::from(writer < total % WRITERS);
-        writers.spawn(append(clients.clone(), writer, count, Arc::clone(&appended)));
+        writers.spawn(append(
+            clients.clone(),
+            writer,
+            count,
+            Arc::clone(&appended),
+        ));
     }
     let mut kills = 0;
     for part in 1..=4 {
@@ -137,12 +142,19 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
         ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
 
         cluster.pause(paused).unwrap();
-        open_connection.write_all(put_age_request(&name, 2).as_bytes()).unwrap();
-        let mut queued_connection = raw::send(cluster.node(paused).http, put_age_request(&name, 3)).unwrap();
+        open_connection
+            .write_all(put_age_request(&name, 2).as_bytes())
+            .unwrap();
+        let mut queued_connection =
+            raw::send(cluster.node(paused).http, put_age_request(&name, 3)).unwrap();
         let client = cluster.node(other).client.clone();
         let mut outcomes = Vec::new();
         for age in [2, 3] {
-            outcomes.push(client.put_age_idempotent(&name, age, &idempotency_key(&name, age)).await);
+            outcomes.push(
+                client
+                    .put_age_idempotent(&name, age, &idempotency_key(&name, age))
+                    .await,
+            );
         }
         // Let the window pass on the cluster clock, which keeps advancing.
         tokio::time::sleep(WINDOW + Duration::from_secs(2)).await;

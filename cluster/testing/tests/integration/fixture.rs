@@ -55,7 +55,8 @@ impl ThreeNodes {
             .unwrap();
         let leader = cluster.leader().await.unwrap();
         let follower_index = (leader + 1) % 3;
-        let [leader, follower] = [leader, follower_index].map(|i| ApiClient::admin(cluster.node(i)));
+        let [leader, follower] =
+            [leader, follower_index].map(|i| ApiClient::admin(cluster.node(i)));
         Self {
             cluster,
             leader,
@@ -65,7 +66,8 @@ impl ThreeNodes {
     }
 }
 
-/// A client that sends one principal's requests to one node. A `line` argument is an HTTP method and a target, such as `GET /v1/kv/a`.
+/// A client that sends one principal's requests to one node. A `line` argument is an HTTP method
+/// and a target, such as `GET /v1/kv/a`.
 #[derive(Clone)]
 pub struct ApiClient {
     pub client: Client,
@@ -94,8 +96,10 @@ impl ApiClient {
 
     /// Creates a token with write access to the prefix `name/`, and returns a client that uses it.
     pub async fn create_tenant(&self, name: &str) -> Self {
-        self.create_token(json!({ "name": name, "role": "write", "prefixes": [format!("{name}/")] }))
-            .await
+        self.create_token(
+            json!({ "name": name, "role": "write", "prefixes": [format!("{name}/")] }),
+        )
+        .await
     }
 
     pub async fn send(&self, line: &str, headers: &[(&str, &str)], body: impl ToString) -> Reply {
@@ -188,7 +192,8 @@ impl ApiClient {
         session
     }
 
-    /// Requests `lock` in the background with a new session. Returns the session ID and the request task once the session is queued or the request has finished.
+    /// Requests `lock` in the background with a new session. Returns the session ID and the request
+    /// task once the session is queued or the request has finished.
     pub async fn spawn_lock_wait(&self, lock: &str, wait: Duration) -> (u64, JoinHandle<Reply>) {
         let session = self.open_session().await;
         let request = self.spawn(

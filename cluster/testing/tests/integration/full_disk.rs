@@ -59,18 +59,26 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
 
     for node in cluster.nodes() {
         // Leave more than half of the required free space, so that overwrites are still allowed.
-        node.volume.as_ref().unwrap().fill_leaving(18 * MIB).unwrap();
+        node.volume
+            .as_ref()
+            .unwrap()
+            .fill_leaving(18 * MIB)
+            .unwrap();
     }
     // Use a new key each time, because overwriting a key would not grow the data.
     let mut tries = 0;
     for client in &clients[1..] {
-        let rejected = wait::until(WAIT_TIMEOUT, "writes that add data are rejected", async || {
-            tries += 1;
-            match client.put_key_reply(&format!("try{tries}"), "value").await {
-                Ok(reply) if reply.status == 507 => Ok(reply),
-                other => Err(format!("{:?}", other.map(|reply| reply.text()))),
-            }
-        });
+        let rejected = wait::until(
+            WAIT_TIMEOUT,
+            "writes that add data are rejected",
+            async || {
+                tries += 1;
+                match client.put_key_reply(&format!("try{tries}"), "value").await {
+                    Ok(reply) if reply.status == 507 => Ok(reply),
+                    other => Err(format!("{:?}", other.map(|reply| reply.text()))),
+                }
+            },
+        );
         let rejected = rejected.await.unwrap();
         assert_eq!(rejected.json().unwrap()["code"], "storage_full");
         assert!(
@@ -121,12 +129,14 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
     for node in cluster.nodes() {
         node.volume.as_ref().unwrap().remove_filler().unwrap();
     }
-    wait::until(WAIT_TIMEOUT, "writes that add data are accepted", async || {
-        match clients[1].put_key("c", "value").await {
+    wait::until(
+        WAIT_TIMEOUT,
+        "writes that add data are accepted",
+        async || match clients[1].put_key("c", "value").await {
             Outcome::Acknowledged => Ok(()),
             other => Err(format!("{other:?}")),
-        }
-    })
+        },
+    )
     .await
     .unwrap();
     cluster.wait_ready().await.unwrap();
@@ -172,7 +182,13 @@ async fn deletes_succeed_when_another_process_fills_disk() {
         })
     })
     .await;
-    cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
+    cluster
+        .node(0)
+        .volume
+        .as_ref()
+        .unwrap()
+        .fill_leaving(0)
+        .unwrap();
     for_each_key(&|number| {
         let client = client.clone();
         tokio::spawn(async move {
@@ -308,7 +324,13 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     for key in ["deleted", "large", "small"] {
         assert_eq!(client.put_key(key, &value).await, Outcome::Acknowledged);
     }
-    cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
+    cluster
+        .node(0)
+        .volume
+        .as_ref()
+        .unwrap()
+        .fill_leaving(0)
+        .unwrap();
     let log = cluster.node(0).log.clone();
     let log_contains =
         |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
@@ -316,7 +338,13 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     wait::until(WAIT_TIMEOUT, "a checkpoint runs out of space", async || {
         // The node frees space when it releases its ballast or removes old files, and one page is
         // enough for a journal.
-        cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
+        cluster
+            .node(0)
+            .volume
+            .as_ref()
+            .unwrap()
+            .fill_leaving(0)
+            .unwrap();
         // This fits in the log's preallocated space. Only the first iteration deletes the key.
         assert!([204, 404].contains(&client.delete_key_status("small").await.unwrap()));
         if log_contains("not enough disk space for a checkpoint") {
@@ -327,7 +355,10 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     })
     .await
     .unwrap();
-    assert_eq!(client.get_key("large").await.unwrap().as_deref(), Some(&*value));
+    assert_eq!(
+        client.get_key("large").await.unwrap().as_deref(),
+        Some(&*value)
+    );
     wait::until(
         WAIT_TIMEOUT,
         "the node detects the full disk",
@@ -366,5 +397,8 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     cluster.restart(0).await.unwrap();
     assert_eq!(client.get_key("deleted").await.unwrap(), None);
     assert_eq!(client.get_key("small").await.unwrap(), None);
-    assert_eq!(client.get_key("large").await.unwrap().as_deref(), Some(&*value));
+    assert_eq!(
+        client.get_key("large").await.unwrap().as_deref(),
+        Some(&*value)
+    );
 }

@@ -216,9 +216,9 @@ impl Operation<'_> {
 fn collect_leaves(value: &Value, pointer: &str, pointers: &mut Vec<String>) {
     match value {
         Value::Object(properties) => {
-            properties
-                .iter()
-                .for_each(|(name, value)| collect_leaves(value, &format!("{pointer}/{name}"), pointers));
+            properties.iter().for_each(|(name, value)| {
+                collect_leaves(value, &format!("{pointer}/{name}"), pointers)
+            });
         }
         Value::Array(items) => {
             items

@@ -212,7 +212,9 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
     // every node.
     let idempotent_headers = [json_type, ("idempotency-key", "order-1")];
     let add = json!({"then": [{"op": "add", "key": "counter", "by": 1}]}).to_string();
-    let first = send(a, Method::POST, "v1/txn", &idempotent_headers, &add).await.unwrap();
+    let first = send(a, Method::POST, "v1/txn", &idempotent_headers, &add)
+        .await
+        .unwrap();
     assert_eq!(
         (first.status, first.header("hearth-idempotent-replay")),
         (200, "")
@@ -387,7 +389,8 @@ async fn apply_random_write(
             let (response, revision) = (reply.json()?, revision(&reply)?);
             let succeeded = model.contains_key("b") == must_exist;
             ensure!(response["succeeded"] == json!(succeeded), "{response}");
-            let created = |old: Option<&ModelEntry>| old.map_or(revision, |entry| entry.created_revision);
+            let created =
+                |old: Option<&ModelEntry>| old.map_or(revision, |entry| entry.created_revision);
             if succeeded {
                 let sum = current
                     .as_ref()

@@ -162,7 +162,8 @@ async fn quickly_restarted_leader_starts_new_term() {
         .unwrap();
         let term_after = client.metric("hearth_raft_term").await.unwrap();
         println!(
-            "leader {leader} restarted in term {term_before}; {new_leader} is leader in term {term_after}"
+            "leader {leader} restarted in term {term_before}; {new_leader} is leader in term \
+             {term_after}"
         );
         assert!(
             term_after > term_before,

@@ -63,8 +63,12 @@ async fn cancel_duplicate_after_grant(wait: Duration) {
     let before = leader.revision().await;
     let client = follower.client.clone();
     let path = format!("v1/locks/job?session={waiter}&wait={}s", wait.as_secs());
-    let duplicate =
-        tokio::spawn(async move { client.send_and_disconnect(Method::PUT, &path, pending()).await.unwrap() });
+    let duplicate = tokio::spawn(async move {
+        client
+            .send_and_disconnect(Method::PUT, &path, pending())
+            .await
+            .unwrap()
+    });
     wait_until("the duplicate is applied", async || {
         follower.revision().await > before
     })

@@ -84,7 +84,10 @@ async fn survives_disk_loss_during_bootstrap() {
             .await
             .unwrap();
         for node in cluster.nodes().iter().filter(|node| node.is_started()) {
-            assert_eq!(node.client.get_key("k").await.unwrap().as_deref(), Some("v"));
+            assert_eq!(
+                node.client.get_key("k").await.unwrap().as_deref(),
+                Some("v")
+            );
         }
     }
 }

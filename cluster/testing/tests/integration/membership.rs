@@ -13,7 +13,8 @@ use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::membership::{
-    change_membership, leaders_by_term, remove_member, status_from, status_from_leader, wait_for_members, wait_removed,
+    change_membership, leaders_by_term, remove_member, status_from, status_from_leader,
+    wait_for_members, wait_removed,
 };
 use hearth_testing::process::run_to_exit;
 use hearth_testing::workload::{Workload, put_until_acknowledged};
@@ -97,12 +98,16 @@ async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
         .map(|node| node.client.clone())
         .collect();
     let all_node_writes = Workload::start(&clients, 1, "all");
-    all_node_writes.wait_acknowledged(&[0, 1, 2, 3, 4], 5, WAIT_TIMEOUT)
+    all_node_writes
+        .wait_acknowledged(&[0, 1, 2, 3, 4], 5, WAIT_TIMEOUT)
         .await
         .unwrap();
 
     for removed in ["n4", "n2"] {
-        if let Some(changed) = remove_member(&cluster.running_nodes(), removed, None).await.unwrap() {
+        if let Some(changed) = remove_member(&cluster.running_nodes(), removed, None)
+            .await
+            .unwrap()
+        {
             println!(
                 "{}: quorum {} -> {}",
                 changed.change, changed.before.quorum, changed.after.quorum
@@ -124,10 +129,14 @@ async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
     wait_for_members(&cluster, &["n1", "n3", "n5"], &[], WAIT_TIMEOUT)
         .await
         .unwrap();
-    all_node_writes.wait_acknowledged(&[0, 2, 4], 5, WAIT_TIMEOUT)
+    all_node_writes
+        .wait_acknowledged(&[0, 2, 4], 5, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let ledgers = [writes.stop().await.unwrap(), all_node_writes.stop().await.unwrap()];
+    let ledgers = [
+        writes.stop().await.unwrap(),
+        all_node_writes.stop().await.unwrap(),
+    ];
     cluster.wait_replicas_equal().await.unwrap();
     for ledger in &ledgers {
         println!("{} acknowledged", ledger.count(Outcome::Acknowledged));
@@ -162,7 +171,8 @@ async fn replaces_dead_voter_with_new_or_same_name() {
     );
     cluster.retire(2).unwrap();
 
-    // After a disk loss the node cannot resume its old identity, so it joins under the same name, replacing the old member.
+    // After a disk loss the node cannot resume its old identity, so it joins under the same name,
+    // replacing the old member.
     cluster.kill(3).unwrap();
     let before = status_from_leader(&cluster).await.unwrap();
     join_nodes(&mut cluster, &["n4"], &["--replace", "n4"]).await;
@@ -270,7 +280,9 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     let leader = cluster.leader().await.unwrap();
     let name = cluster.node(leader).name.clone();
     let started = Instant::now();
-    let changed = remove_member(&cluster.running_nodes(), &name, None).await.unwrap();
+    let changed = remove_member(&cluster.running_nodes(), &name, None)
+        .await
+        .unwrap();
     let new_leader = changed.and_then(|changed| changed.after.leader);
     println!(
         "the leader was removed after {:?}; the new leader is {new_leader:?}",
@@ -288,7 +300,9 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     let offline = (leader + 1) % 5;
     let name = cluster.node(offline).name.clone();
     cluster.kill(offline).unwrap();
-    remove_member(&cluster.running_nodes(), &name, None).await.unwrap();
+    remove_member(&cluster.running_nodes(), &name, None)
+        .await
+        .unwrap();
     cluster.spawn(offline).unwrap();
     println!(
         "{name}: {}",
@@ -336,7 +350,9 @@ async fn learner_removed_while_paused_reports_removal() {
         .await
         .unwrap();
     cluster.pause(3).unwrap();
-    remove_member(&cluster.running_nodes()[..3], "n4", None).await.unwrap();
+    remove_member(&cluster.running_nodes()[..3], "n4", None)
+        .await
+        .unwrap();
     cluster.resume(3).unwrap();
     println!(
         "n4: {}",
@@ -539,7 +555,10 @@ async fn concurrent_changes_are_serialized() {
     accepted.unwrap();
     assert_eq!(
         members().await,
-        [name_and_peer("n5", "127.0.0.1:3"), name_and_peer("n6", "127.0.0.1:4")]
+        [
+            name_and_peer("n5", "127.0.0.1:3"),
+            name_and_peer("n6", "127.0.0.1:4")
+        ]
     );
 }
 
@@ -585,9 +604,18 @@ async fn rejects_invalid_and_unsafe_changes() {
     cluster.block_replication(&[]).unwrap();
 
     for (requested, expected) in [
-        (MembershipChange::Remove(member_name("n9")), "member_not_found"),
-        (MembershipChange::Promote(member_name("n1")), "pointless_change"),
-        (MembershipChange::Demote(member_name("n4")), "pointless_change"),
+        (
+            MembershipChange::Remove(member_name("n9")),
+            "member_not_found",
+        ),
+        (
+            MembershipChange::Promote(member_name("n1")),
+            "pointless_change",
+        ),
+        (
+            MembershipChange::Demote(member_name("n4")),
+            "pointless_change",
+        ),
         (
             MembershipChange::TransferLeadership(Some(member_name("n4"))),
             "impossible_change",
@@ -612,7 +640,9 @@ async fn rejects_invalid_and_unsafe_changes() {
     cluster.kill(follower).unwrap();
     let requested = MembershipChange::Demote(other);
     assert_eq!(
-        rejection_code(change_membership(&cluster.running_nodes(), &requested, Some("even-voters")).await),
+        rejection_code(
+            change_membership(&cluster.running_nodes(), &requested, Some("even-voters")).await
+        ),
         "no_quorum"
     );
     assert_eq!(
@@ -704,7 +734,13 @@ async fn survives_change_of_all_addresses() {
     .unwrap();
     for i in 0..3 {
         assert_eq!(
-            cluster.node(i).client.get_key("k").await.unwrap().as_deref(),
+            cluster
+                .node(i)
+                .client
+                .get_key("k")
+                .await
+                .unwrap()
+                .as_deref(),
             Some("v")
         );
     }
@@ -749,7 +785,8 @@ async fn writes_resume_while_transfer_target_is_paused() {
         // Make the target miss an entry, so that it cannot become leader before it is paused.
         cluster.block_replication(&[target])?;
         let put = client.put_key("k", "v").await;
-        let transfer = MembershipChange::TransferLeadership(Some(cluster.node(target).name.clone()));
+        let transfer =
+            MembershipChange::TransferLeadership(Some(cluster.node(target).name.clone()));
         let via_leader = [cluster.node(leader)];
         let pause_after = Duration::from_millis(random.random_range(100..300));
         let writes = longest_gap(&client, 4 * ELECTION_TIMEOUT);
@@ -758,8 +795,11 @@ async fn writes_resume_while_transfer_target_is_paused() {
             cluster.pause(target).unwrap();
             client.metric("hearth_raft_term").await
         };
-        let (result, gap, term_at_pause) =
-            tokio::join!(change_membership(&via_leader, &transfer, None), writes, pause_target);
+        let (result, gap, term_at_pause) = tokio::join!(
+            change_membership(&via_leader, &transfer, None),
+            writes,
+            pause_target
+        );
         let outcome = result
             .as_ref()
             .map_or_else(ToString::to_string, |_| "the transfer succeeded".to_owned());
@@ -779,12 +819,16 @@ async fn writes_resume_while_transfer_target_is_paused() {
                         client.put_key("k", "w").await,
                         client.metric("hearth_raft_term").await,
                     );
-                    let has_recovered =
-                        put == Outcome::Acknowledged && current_term.as_ref().is_ok_and(|current_term| *current_term > term);
+                    let has_recovered = put == Outcome::Acknowledged
+                        && current_term
+                            .as_ref()
+                            .is_ok_and(|current_term| *current_term > term);
                     if has_recovered {
                         Ok(())
                     } else {
-                        Err(format!("{put:?} in term {current_term:?}, previous term {term}"))
+                        Err(format!(
+                            "{put:?} in term {current_term:?}, previous term {term}"
+                        ))
                     }
                 },
             )

@@ -55,9 +55,7 @@ async fn soak_composed_faults_break_no_guarantee() {
 
 async fn run_for_at_least(duration: Duration) {
     let (mut nemesis, started) = (
-        Nemesis::start(3, CONTENDERS, seed::rng(9))
-            .await
-            .unwrap(),
+        Nemesis::start(3, CONTENDERS, seed::rng(9)).await.unwrap(),
         Instant::now(),
     );
     let is_enough = |nemesis: &Nemesis| {
@@ -66,7 +64,10 @@ async fn run_for_at_least(duration: Duration) {
     while started.elapsed() < duration || !is_enough(&nemesis) && started.elapsed() < DURATION_MAX {
         match nemesis.run_round(ROUND_DURATION).await {
             Ok(report) => println!("{report}"),
-            Err(error) => panic!("{error:#}\ndata and logs: {}", nemesis.preserve_data_dir().display()),
+            Err(error) => panic!(
+                "{error:#}\ndata and logs: {}",
+                nemesis.preserve_data_dir().display()
+            ),
         }
     }
     println!(

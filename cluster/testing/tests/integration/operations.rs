@@ -8,7 +8,8 @@
 //! - Each host is a loopback address, and its `/etc/hearth` and `/var/lib/hearth` are temporary
 //!   directories.
 //! - All machines share one working directory and one user.
-//! - `systemctl` is emulated by this test. Like systemd, it waits for the node's readiness notification.
+//! - `systemctl` is emulated by this test. Like systemd, it waits for the node's readiness
+//!   notification.
 //! - `--yes` is added to commands that would prompt.
 
 use std::collections::BTreeMap;
@@ -452,7 +453,10 @@ fn inline_commands_also_appear_in_sh_blocks() {
             .iter()
             .any(|other| command.starts_with(other));
         assert!(
-            is_elsewhere || executed_commands.iter().any(|line| line.starts_with(command)),
+            is_elsewhere
+                || executed_commands
+                    .iter()
+                    .any(|line| line.starts_with(command)),
             "add this command to an sh block as well: {command}"
         );
     }

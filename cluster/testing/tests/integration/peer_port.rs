@@ -1,4 +1,5 @@
-//! Hostile and invalid input on the peer port. Such input never stops a node, and rejected peers receive a reason.
+//! Hostile and invalid input on the peer port. Such input never stops a node, and rejected peers
+//! receive a reason.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,7 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hearth_testing::address::free_address;
 use hearth_testing::cluster::node::node_arguments;
-use hearth_testing::peer::{CHANNELS, Channel, Handshake, PeerConnection, VERSION, encode_write_request};
+use hearth_testing::peer::{
+    CHANNELS, Channel, Handshake, PeerConnection, VERSION, encode_write_request,
+};
 use hearth_testing::process::{Process, run_to_exit};
 use hearth_testing::{Cluster, Options, binary, peer_fuzz, seed, wait};
 use tokio::io::AsyncReadExt;
@@ -102,7 +105,8 @@ async fn rejects_outdated_peer_with_migration_advice() {
     .unwrap();
 }
 
-/// If a command that cannot be applied reached the log, every node would stop on applying it, and again after every restart.
+/// If a command that cannot be applied reached the log, every node would stop on applying it, and
+/// again after every restart.
 #[tokio::test]
 async fn rejects_inapplicable_command_before_logging_it() {
     let (mut cluster, id) = start_with_absent_member().await.unwrap();

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use hearth_testing::fault_injection::{
-    FREQUENT_CHECKPOINT_FLAGS, Fault, Injection, Phase, FaultTarget, Trial,
+    FREQUENT_CHECKPOINT_FLAGS, Fault, FaultTarget, Injection, Phase, Trial,
 };
 use hearth_testing::http::Outcome;
 use hearth_testing::power_loss::Disk;
@@ -54,19 +54,20 @@ fn file_names(path: &Path) -> io::Result<BTreeSet<String>> {
 fn unsynced_data_is_lost_fully_or_partially() {
     for loss in [Loss::All, Loss::Pages, Loss::Sectors] {
         let overwrite = |with_sync: bool| {
-            let (disk, _directory) = disk_after_power_loss(DirectorySemantics::Ext4, loss, 7, |path| {
-                let mut file = File::create_new(path.join("file")).unwrap();
-                file.write_all(&[1; 32 * PAGE_BYTES]).unwrap();
-                file.sync_all().unwrap();
-                file.write_all_at(&[2; 32 * PAGE_BYTES], 0).unwrap();
-                if with_sync {
-                    file.sync_data().unwrap();
-                } else {
-                    // Starts writeback and waits for it, but does not guarantee durability.
-                    sync_file_range(&file);
-                }
-            })
-            .unwrap();
+            let (disk, _directory) =
+                disk_after_power_loss(DirectorySemantics::Ext4, loss, 7, |path| {
+                    let mut file = File::create_new(path.join("file")).unwrap();
+                    file.write_all(&[1; 32 * PAGE_BYTES]).unwrap();
+                    file.sync_all().unwrap();
+                    file.write_all_at(&[2; 32 * PAGE_BYTES], 0).unwrap();
+                    if with_sync {
+                        file.sync_data().unwrap();
+                    } else {
+                        // Starts writeback and waits for it, but does not guarantee durability.
+                        sync_file_range(&file);
+                    }
+                })
+                .unwrap();
             fs::read(disk.path().join("file")).unwrap()
         };
         assert!(

@@ -7,7 +7,9 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::raw;
 use serde_json::json;
 
-use crate::fixture::{LONG_LOCK_WAIT, ThreeNodes, assert_error, next_event, start_single_node, read_status};
+use crate::fixture::{
+    LONG_LOCK_WAIT, ThreeNodes, assert_error, next_event, read_status, start_single_node,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_expired_token_as_expired() {
@@ -40,7 +42,10 @@ async fn reports_expired_token_as_expired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn predicted_session_id_does_not_bypass_ownership() {
     let (_cluster, admin) = start_single_node(&[]).await;
-    let (intruder, owner) = (admin.create_tenant("intruder").await, admin.create_tenant("owner").await);
+    let (intruder, owner) = (
+        admin.create_tenant("intruder").await,
+        admin.create_tenant("owner").await,
+    );
     // A session's ID is its revision. Several guesses allow for background log entries.
     let next_revision = admin.revision().await + 1;
     let put = |id| {
@@ -49,13 +54,17 @@ async fn predicted_session_id_does_not_bypass_ownership() {
             "x".to_owned(),
         )
     };
-    let puts: Vec<_> = (next_revision..next_revision + 10).map(|id| (id, put(id))).collect();
+    let puts: Vec<_> = (next_revision..next_revision + 10)
+        .map(|id| (id, put(id)))
+        .collect();
     let session = owner.open_session().await;
 
     let (_, send_body) = puts.into_iter().find(|(id, _)| *id == session).unwrap();
     assert_eq!(read_status(send_body()), 403);
     assert_eq!(
-        owner.send_ok(&format!("GET /v1/sessions/{session}"), "").await["keys"],
+        owner
+            .send_ok(&format!("GET /v1/sessions/{session}"), "")
+            .await["keys"],
         0
     );
 }

@@ -6,7 +6,8 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::load::balanced::BalancedLoad;
 use hearth_testing::{Cluster, Options};
 
-/// Time for which a node still accepts requests after shutdown begins. It spans several of the clients' readiness probes.
+/// Time for which a node still accepts requests after shutdown begins. It spans several of the
+/// clients' readiness probes.
 const STOP_DELAY: Duration = Duration::from_secs(2);
 const CLIENTS: usize = 8;
 const ROUNDS: usize = 2;
@@ -17,7 +18,7 @@ async fn rolling_restart_causes_no_failed_requests() {
     // A request may arrive while a slow disk delays the next leader. It should wait rather than be
     // rejected.
     flags.extend([
-        format!("--stop-delay={}s", STOP_DELAY.as_secs()),
+        format!("--shutdown-delay={}s", STOP_DELAY.as_secs()),
         "--request-timeout=60s".to_owned(),
     ]);
     let mut cluster = Cluster::start(Options {

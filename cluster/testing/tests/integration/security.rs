@@ -11,7 +11,7 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::membership::status_from_leader;
 use hearth_testing::peer::{
-    CHANNELS, Channel, Handshake, PeerConnection, cluster_id, golden_records, encode_introduction,
+    CHANNELS, Channel, Handshake, PeerConnection, cluster_id, encode_introduction, golden_records,
 };
 use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, credentials, wait};
@@ -357,10 +357,11 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
     other_id[33..41].copy_from_slice(&3_u64.to_le_bytes());
     for handshake in [handshake(3), other_id] {
         let stream = connect(n1_address, 1, &n2_dir).await;
-        let rejection = PeerConnection::handshake(stream, &handshake, &encode_introduction(1, 0, ""))
-            .await
-            .unwrap_err()
-            .to_string();
+        let rejection =
+            PeerConnection::handshake(stream, &handshake, &encode_introduction(1, 0, ""))
+                .await
+                .unwrap_err()
+                .to_string();
         // The rejection states that the certificate is not valid for n3.
         assert!(
             rejection.ends_with("\u{8}\0\0\0\u{2}\0\0\0\0\0\0\0n3"),
@@ -406,7 +407,8 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
             .encode();
             let stream = connect(cluster.node(i).peer, i + 1, &n4_dir).await;
             let forged_introduction = encode_introduction(1, u64::MAX, "");
-            let mut intruder = PeerConnection::handshake(stream, &handshake, &forged_introduction).await?;
+            let mut intruder =
+                PeerConnection::handshake(stream, &handshake, &forged_introduction).await?;
             intruder.send(&append_request(4, term + 1)).await?;
             let response = intruder.receive(WAIT_TIMEOUT).await;
             ensure!(

@@ -52,7 +52,9 @@ async fn follower_catches_up_by_snapshot_under_load() {
                 let purged = clients[other].metric("hearth_raft_purged_index").await;
                 let purged = purged.map_err(|error| format!("{error:#}"))?;
                 if purged <= last_index {
-                    return Err(format!("purged up to {purged}, expected more than {last_index}"));
+                    return Err(format!(
+                        "purged up to {purged}, expected more than {last_index}"
+                    ));
                 }
             }
             Ok(())
@@ -75,8 +77,8 @@ async fn follower_catches_up_by_snapshot_under_load() {
     let ledger = writes.stop().await.unwrap();
     let applied = cluster.wait_converged().await.unwrap();
     println!(
-        "killed at log index {last_index} or earlier, caught up to {applied}, {installs} snapshots \
-         installed"
+        "killed at log index {last_index} or earlier, caught up to {applied}, {installs} \
+         snapshots installed"
     );
     let values = local_values(&clients[lagging], &ledger).await.unwrap();
     assert!(
@@ -149,7 +151,8 @@ async fn snapshot_install_is_atomic_under_kills() {
     put_all(&clients[leader], &mut hashes, |number| value(number, 0))
         .await
         .unwrap();
-    let (mut old_starts, mut new_starts, mut kills_while_receiving, mut kills_after_install) = (0, 0, 0, 0);
+    let (mut old_starts, mut new_starts, mut kills_while_receiving, mut kills_after_install) =
+        (0, 0, 0, 0);
     let (mut round, mut max_kill_delay_ms) = (0, KILL_DELAY_MS_MAX);
     cluster.wait_converged().await.unwrap();
     let mut old_state = clients[lagging].applied_index_and_hash().await.unwrap();
@@ -180,7 +183,11 @@ async fn snapshot_install_is_atomic_under_kills() {
             let before = hashes.entry(*index).or_insert_with(|| hash.clone());
             assert_eq!(before, hash, "two different states at log index {index}");
         }
-        let state_kind = if recovered.0 <= old_state.0 { "old" } else { "new" };
+        let state_kind = if recovered.0 <= old_state.0 {
+            "old"
+        } else {
+            "new"
+        };
         if recovered.0 <= old_state.0 {
             old_starts += 1
         } else {
@@ -230,8 +237,8 @@ async fn snapshot_install_is_atomic_under_kills() {
         );
     }
     println!(
-        "{old_starts} starts with the old state, {new_starts} with a newer state; {kills_while_receiving} \
-         kills while receiving, {kills_after_install} after installing"
+        "{old_starts} starts with the old state, {new_starts} with a newer state; \
+         {kills_while_receiving} kills while receiving, {kills_after_install} after installing"
     );
     assert!(
         old_starts > 0 && kills_while_receiving > 0,
@@ -296,7 +303,12 @@ async fn first_reported_state(client: &Client) -> Result<(u64, String)> {
     wait::until(
         WAIT_TIMEOUT,
         "the node responds after starting",
-        async || client.applied_index_and_hash().await.map_err(|error| format!("{error:#}")),
+        async || {
+            client
+                .applied_index_and_hash()
+                .await
+                .map_err(|error| format!("{error:#}"))
+        },
     )
     .await
 }

@@ -155,7 +155,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn node_with_stalled_disk_still_shuts_down() {
-    let flags = ["--storage-disk-free-min=8MiB", "--stop-timeout=2s"]
+    let flags = ["--storage-disk-free-min=8MiB", "--shutdown-timeout=2s"]
         .map(str::to_owned)
         .to_vec();
     let options = Options {

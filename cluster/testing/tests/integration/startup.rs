@@ -18,7 +18,8 @@ use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum leadership transfer time. It is well below an election timeout, which shows that leadership was transferred rather than lost.
+/// Maximum leadership transfer time. It is well below an election timeout, which shows that
+/// leadership was transferred rather than lost.
 const TRANSFER_TIME_MAX: Duration = Duration::from_millis(500);
 const TRANSFER_ATTEMPTS: usize = 5;
 
@@ -118,7 +119,8 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
     .await
     .unwrap();
     let owner = cluster.node(0);
-    let (data_dir, valid_arguments, own_peer) = (owner.data_dir.clone(), owner.arguments.clone(), owner.peer);
+    let (data_dir, valid_arguments, own_peer) =
+        (owner.data_dir.clone(), owner.arguments.clone(), owner.peer);
     let empty = tempfile::tempdir().unwrap();
     let config = cluster.directory().join("unknown.toml");
     std::fs::write(&config, "name = \"n1\"\nno_such_key = 1\n").unwrap();
@@ -188,14 +190,20 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
         },
         InvalidStart {
             description: "unknown key in the file",
-            arguments: with_extra(valid_arguments.clone(), &["--config", &config.display().to_string()]),
+            arguments: with_extra(
+                valid_arguments.clone(),
+                &["--config", &config.display().to_string()],
+            ),
             code: 2,
             expected_in_stderr: to_strings(&["no_such_key", "unknown.toml"]),
             untouched: &data_dir,
         },
         InvalidStart {
             description: "HTTP port in use, new directory",
-            arguments: with_overrides(&single_node_arguments("n1", empty.path()), &[("--http-listen", &address_in_use)]),
+            arguments: with_overrides(
+                &single_node_arguments("n1", empty.path()),
+                &[("--http-listen", &address_in_use)],
+            ),
             code: 1,
             expected_in_stderr: to_strings(&[&address_in_use]),
             untouched: empty.path(),
@@ -342,7 +350,8 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
             assert!(errors.is_empty(), "n{}: {errors:#?}", i + 1);
             let shutdown_lines = log.lines().skip(before);
             transfer_timeouts.extend(
-                shutdown_lines.filter(|line| line.contains("transfer did not complete"))
+                shutdown_lines
+                    .filter(|line| line.contains("transfer did not complete"))
                     .map(str::to_owned),
             );
         }
@@ -454,7 +463,13 @@ async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
     }
     cluster.wait_ready().await.unwrap();
     assert_eq!(
-        cluster.node(1).client.get_key("kept").await.unwrap().as_deref(),
+        cluster
+            .node(1)
+            .client
+            .get_key("kept")
+            .await
+            .unwrap()
+            .as_deref(),
         Some("value")
     );
 

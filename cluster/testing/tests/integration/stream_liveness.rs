@@ -1,4 +1,5 @@
-//! Streams and lock waits stay open regardless of the writes applied, and end when their node becomes stale.
+//! Streams and lock waits stay open regardless of the writes applied, and end when their node
+//! becomes stale.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::fixture::{
-    LONG_LOCK_WAIT, ThreeNodes, WAIT_TIMEOUT, assert_error, next_event, start_single_node, wait_until,
+    LONG_LOCK_WAIT, ThreeNodes, WAIT_TIMEOUT, assert_error, next_event, start_single_node,
+    wait_until,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -344,7 +344,10 @@ async fn command_that_handles_or_ignores_signal_keeps_lock() {
     kill_process(pid(&holder), Signal::HUP).unwrap();
     kill_process(pid(&holder), Signal::USR1).unwrap();
     fixture.wait_for_file("log", "reload").await;
-    assert_eq!(fixture.client.get_lock("job").await.unwrap().holders.len(), 1);
+    assert_eq!(
+        fixture.client.get_lock("job").await.unwrap().holders.len(),
+        1
+    );
     kill_process(pid(&holder), Signal::TERM).unwrap();
     assert_eq!(wait_for_exit(holder).await.code(), Some(9));
     assert_eq!(fixture.client.list_sessions().await.unwrap(), []);
@@ -490,7 +493,14 @@ async fn waiter_reports_process_and_host_and_exits_on_sigint() {
     );
     let waiter = fixture.shell(&script).spawn().unwrap();
     fixture.wait_for_waiter().await;
-    let name = fixture.client.list_sessions().await.unwrap().pop().unwrap().name;
+    let name = fixture
+        .client
+        .list_sessions()
+        .await
+        .unwrap()
+        .pop()
+        .unwrap()
+        .name;
     let host = rustix::system::uname()
         .nodename()
         .to_string_lossy()
@@ -514,7 +524,7 @@ async fn every_write_honours_the_fence() {
         "kv put k v",
         "kv delete k",
         "kv txn txn",
-        "kv import lines --keep",
+        "kv import lines --skip-existing",
         "kv delete --prefix k --yes",
         "age put Ada 36",
         "age delete Ada",

@@ -18,7 +18,10 @@ const OPENMETRICS: (&str, &str) = (
 
 async fn start(nodes: usize, collector: &Collector, percent: &str) -> Result<Cluster> {
     let mut flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
-    flags.extend([collector.trace_endpoint_flag(), format!("--trace-percent={percent}")]);
+    flags.extend([
+        collector.trace_endpoint_flag(),
+        format!("--trace-percent={percent}"),
+    ]);
     Cluster::start(Options {
         nodes,
         flags,
@@ -134,7 +137,10 @@ async fn traces_write_from_follower_to_leader_disk() {
             .starts_with("application/openmetrics-text")
     );
     let text = metrics.text();
-    let exemplar = text.lines().find(|line| line.contains(TRACE_ID)).expect(&text);
+    let exemplar = text
+        .lines()
+        .find(|line| line.contains(TRACE_ID))
+        .expect(&text);
     assert!(
         exemplar.starts_with("hearth_http_request_duration_seconds_bucket{"),
         "{exemplar}"

@@ -58,7 +58,10 @@ async fn put(client: &Client, key: &str, ttl: Duration) -> ExpiringKey {
 /// Reads a key, retrying until there is a leader.
 async fn read_key(client: &Client, key: &str) -> Option<String> {
     let found = wait::until(READY_TIMEOUT, "a linearizable read", async || {
-        client.get_key(key).await.map_err(|error| format!("{error:#}"))
+        client
+            .get_key(key)
+            .await
+            .map_err(|error| format!("{error:#}"))
     });
     found.await.unwrap()
 }
@@ -72,7 +75,9 @@ impl ExpiringKey {
         loop {
             let read_started = Instant::now();
             if read_key(client, &self.key).await.is_none() {
-                let early = self.earliest_expiry.saturating_duration_since(Instant::now());
+                let early = self
+                    .earliest_expiry
+                    .saturating_duration_since(Instant::now());
                 assert!(early.is_zero(), "{}: expired {early:?} early", self.key);
                 return max_lateness;
             }
@@ -197,8 +202,8 @@ async fn ttls_survive_failover_and_restart() {
             );
             let long_ttl_lateness = long_lived.wait_for_expiry(&reader).await;
             println!(
-                "{scenario}: the short TTL expired {short_ttl_lateness:?} after the election, and the long TTL \
-                 {long_ttl_lateness:?} late; the limit is {LATENESS_MAX:?}"
+                "{scenario}: the short TTL expired {short_ttl_lateness:?} after the election, and \
+                 the long TTL {long_ttl_lateness:?} late; the limit is {LATENESS_MAX:?}"
             );
             Ok(())
         });
@@ -222,7 +227,9 @@ async fn ttl_margin_ms(client: &Client, expiring: &ExpiringKey) -> i64 {
     });
     let reply = reply.await.unwrap();
     // Computed after the response, so this is a lower bound on the remaining TTL.
-    let minimum = expiring.earliest_expiry.saturating_duration_since(Instant::now());
+    let minimum = expiring
+        .earliest_expiry
+        .saturating_duration_since(Instant::now());
     let remaining_ms: i64 = reply
         .header("hearth-expires-in")
         .strip_suffix("ms")
@@ -259,14 +266,16 @@ async fn ttls_ignore_skewed_wall_clocks() {
     cluster.leader_among(&others).await.unwrap();
     let rolling_restart_margin_ms = ttl_margin_ms(&cluster.node(others[0]).client, &expiring).await;
 
-    cluster.set_wall_clock_ahead(others[0], -CLOCK_SKEW_S).unwrap();
+    cluster
+        .set_wall_clock_ahead(others[0], -CLOCK_SKEW_S)
+        .unwrap();
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();
     cluster.leader().await.unwrap();
     let full_restart_margin_ms = ttl_margin_ms(&cluster.node(first).client, &expiring).await;
     println!(
-        "expiry delayed by {rolling_restart_margin_ms} ms after a rolling restart, and by {full_restart_margin_ms} ms after a full \
-         restart"
+        "expiry delayed by {rolling_restart_margin_ms} ms after a rolling restart, and by \
+         {full_restart_margin_ms} ms after a full restart"
     );
     for margin_ms in [rolling_restart_margin_ms, full_restart_margin_ms] {
         assert!((0..=LATENESS_MS_MAX).contains(&margin_ms), "{margin_ms} ms");

@@ -153,7 +153,11 @@ async fn watchers_receive_exactly_written_changes_across_failovers() {
                 position: 0,
                 ..change.clone()
             };
-            assert_eq!(without_position(received), without_position(expected), "event {index}");
+            assert_eq!(
+                without_position(received),
+                without_position(expected),
+                "event {index}"
+            );
         }
         assert_eq!(writer_changes.len(), expected.len());
         if prefix == "w/" {
@@ -492,7 +496,8 @@ async fn installing_snapshot_closes_watch_streams() {
                 let purged = purged.map_err(|error| format!("{error:#}"))?;
                 if purged <= last_index + 20 {
                     return Err(format!(
-                        "purged up to {purged}, expected more than {last_index} plus in-flight entries"
+                        "purged up to {purged}, expected more than {last_index} plus in-flight \
+                         entries"
                     ));
                 }
             }

@@ -61,7 +61,9 @@ async fn watch_delivers_each_change_once_across_node_failures() {
     .unwrap();
     let (endpoint_sender, serving_endpoint) = channel(None);
     let watcher = watch(client(&cluster).unwrap(), endpoint_sender);
-    let node = wait_for_serving_node(&cluster, &serving_endpoint).await.unwrap();
+    let node = wait_for_serving_node(&cluster, &serving_endpoint)
+        .await
+        .unwrap();
     println!("watching on {}", cluster.node(node).name);
 
     let (mut written, mut number) = (Vec::new(), 0);
@@ -71,7 +73,9 @@ async fn watch_delivers_each_change_once_across_node_failures() {
             writers.spawn(write(client(&cluster).unwrap(), writer, number));
         }
         number += WRITES;
-        let node = wait_for_serving_node(&cluster, &serving_endpoint).await.unwrap();
+        let node = wait_for_serving_node(&cluster, &serving_endpoint)
+            .await
+            .unwrap();
         println!("{outage:?}: {}", cluster.node(node).name);
         match outage {
             Outage::Killed => cluster.kill(node).unwrap(),
@@ -112,8 +116,8 @@ async fn watch_delivers_each_change_once_across_node_failures() {
     written.sort();
     let (received, disconnects) = watcher.await.unwrap().unwrap();
     println!("{} changes, {disconnects} disconnects", received.len());
-    if let Some(index) =
-        (0..written.len().max(received.len())).find(|index| written.get(*index) != received.get(*index))
+    if let Some(index) = (0..written.len().max(received.len()))
+        .find(|index| written.get(*index) != received.get(*index))
     {
         panic!(
             "change {index}: written {:?}, received {:?}",
@@ -152,7 +156,9 @@ fn watch(
         let (mut received, mut disconnects) = (Vec::new(), 0);
         loop {
             match watch.next().await? {
-                WatchUpdate::Opened { endpoint, .. } => drop(serving_endpoint.send_replace(Some(endpoint))),
+                WatchUpdate::Opened { endpoint, .. } => {
+                    drop(serving_endpoint.send_replace(Some(endpoint)))
+                }
                 WatchUpdate::Disconnected { endpoint, reason } => {
                     println!("lost the connection to {endpoint}: {reason}");
                     serving_endpoint.send_replace(None);
@@ -189,9 +195,15 @@ fn record_from_event(event: Event, previous: Option<&ChangeRecord>) -> ChangeRec
 }
 
 /// Waits until a node serves the stream, and returns its index.
-async fn wait_for_serving_node(cluster: &Cluster, serving_endpoint: &Receiver<Option<Endpoint>>) -> Result<usize> {
+async fn wait_for_serving_node(
+    cluster: &Cluster,
+    serving_endpoint: &Receiver<Option<Endpoint>>,
+) -> Result<usize> {
     let endpoint = wait::until(WAIT_TIMEOUT, "a stream", async || {
-        serving_endpoint.borrow().clone().ok_or_else(|| "none".to_owned())
+        serving_endpoint
+            .borrow()
+            .clone()
+            .ok_or_else(|| "none".to_owned())
     });
     let endpoint = endpoint.await?;
     cluster
@@ -278,9 +290,18 @@ async fn watch_from_compacted_revision_fails() {
             .kv_put("k", number.to_string(), &PutOptions::default())
             .await
             .unwrap();
-        first_revision = if number == 0 { written.revision } else { first_revision };
+        first_revision = if number == 0 {
+            written.revision
+        } else {
+            first_revision
+        };
     }
-    assert!(client.kv_delete("k", &DeleteOptions::default()).await.unwrap());
+    assert!(
+        client
+            .kv_delete("k", &DeleteOptions::default())
+            .await
+            .unwrap()
+    );
     // Each node has its own history, and a lagging node would still advance its oldest revision.
     cluster.wait_converged().await.unwrap();
     let options = WatchOptions {
@@ -295,7 +316,10 @@ async fn watch_from_compacted_revision_fails() {
     else {
         panic!("{error:?}")
     };
-    assert!(oldest > first_revision, "{oldest} is not after {first_revision}");
+    assert!(
+        oldest > first_revision,
+        "{oldest} is not after {first_revision}"
+    );
     // Watching from the oldest revision succeeds.
     let options = WatchOptions {
         after: Some(oldest.to_string()),

@@ -35,7 +35,10 @@ const WORKER_BATCH_JOBS: usize = 16;
 /// Maximum duration of a sum that may be computed on the async threads.
 const INLINE_DURATION_MAX: Duration = Duration::from_micros(20);
 
-/// Time a worker sleeps after each batch of background sums. Each sum creates work for the async threads (the response and the client's next request), and nothing preempts them: without a pause they process that work back to back until the 4 ms scheduler tick. Also, Linux migrates waiting threads from other CPUs only when this low-priority thread sleeps, not while it is runnable.
+/// Time a worker sleeps after each batch of background sums. Each sum creates work for the async
+/// threads (the response and the client's next request), and nothing preempts them: without a pause
+/// they process that work back to back until the 4 ms scheduler tick. Also, Linux migrates waiting
+/// threads from other CPUs only when this low-priority thread sleeps, not while it is runnable.
 const BACKGROUND_PAUSE: Duration = Duration::from_millis(2);
 
 /// Retry delay suggested to a rejected caller. The queue drains much faster, but `Retry-After` has
@@ -48,9 +51,9 @@ pub struct CpuConfig {
     /// `compute.cpu.threads`: number of worker threads, at least 1. More threads than cores bring
     /// no benefit.
     pub threads: usize,
-    /// `compute.cpu.waiting_max`: maximum number of queued sums. Further requests are rejected. One
+    /// `compute.cpu.queue_max`: maximum number of queued sums. Further requests are rejected. One
     /// core computes about 100,000 sums per second.
-    pub waiting_max: usize,
+    pub queue_max: usize,
     /// `compute.cpu.pool` and its limits.
     pub pool: PoolConfig,
 }
@@ -121,8 +124,8 @@ impl Cpu {
         if config.threads == 0 {
             return Err(CpuSetupError::Zero("compute.cpu.threads"));
         }
-        if config.waiting_max == 0 {
-            return Err(CpuSetupError::Zero("compute.cpu.waiting_max"));
+        if config.queue_max == 0 {
+            return Err(CpuSetupError::Zero("compute.cpu.queue_max"));
         }
         let samplers: Result<Vec<_>, _> = (0..config.threads)
             .map(|_| Sampler::from_system())
@@ -131,7 +134,7 @@ impl Cpu {
         let workers = Workers::start(
             "cpu",
             NICENESS,
-            config.waiting_max,
+            config.queue_max,
             WORKER_BATCH_JOBS,
             samplers,
         )
@@ -314,7 +317,7 @@ mod tests {
         Cpu::new(
             &CpuConfig {
                 threads: 2,
-                waiting_max: 10,
+                queue_max: 10,
                 pool,
             },
             &metrics,
@@ -372,7 +375,10 @@ mod tests {
             .sums(1000, CpuPriority::Immediate)
             .await
             .unwrap();
-        assert_eq!((batch.value.len(), batch.source), (1000, ResultSource::Live));
+        assert_eq!(
+            (batch.value.len(), batch.source),
+            (1000, ResultSource::Live)
+        );
         assert!(
             batch.value.iter().all(|sum| is_plausible(*sum)),
             "{:?}",

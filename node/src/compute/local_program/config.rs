@@ -22,9 +22,9 @@ pub struct LocalProgramConfig {
     pub timeout: Duration,
     /// `compute.local_program.running_max`: maximum number of concurrent runs, at least 1.
     pub running_max: usize,
-    /// `compute.local_program.waiting_max`: maximum number of queued requests. Further requests are
+    /// `compute.local_program.queue_max`: maximum number of queued requests. Further requests are
     /// rejected.
-    pub waiting_max: usize,
+    pub queue_max: usize,
     /// `compute.local_program.output_bytes_max`: maximum output retained for the log, at least 1.
     /// The rest is read and discarded. A program that writes 1024 times this much is killed.
     pub output_bytes_max: usize,
@@ -46,7 +46,9 @@ impl LocalProgramConfig {
     /// practical value.
     const PERMITS_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
-    /// Returns the maximum number of concurrent runs that fill the pool: a quarter of `running_max`, limited by the pool size. Half of the run permits are always reserved for requests.
+    /// Returns the maximum number of concurrent runs that fill the pool: a quarter of
+    /// `running_max`, limited by the pool size. Half of the run permits are always reserved for
+    /// requests.
     pub fn precompute_runs_max(&self) -> usize {
         (self.running_max / 4).min(self.pool.size)
     }
@@ -84,12 +86,12 @@ impl LocalProgramConfig {
                 "must be greater than zero",
             ));
         }
-        if self.running_max.saturating_add(self.waiting_max) > Self::PERMITS_MAX {
+        if self.running_max.saturating_add(self.queue_max) > Self::PERMITS_MAX {
             return Err(ConfigError::new(
-                "compute.local_program.waiting_max",
+                "compute.local_program.queue_max",
                 format!(
                     "{} is too large: its sum with running_max must be at most {}",
-                    self.waiting_max,
+                    self.queue_max,
                     Self::PERMITS_MAX
                 ),
             ));

@@ -96,7 +96,9 @@ impl LocalProgramError {
         }
         let path = config.program.clone();
         match source.raw_os_error().map(Errno::from_raw_os_error) {
-            Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Self::ExecutableNotFound { path, source },
+            Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {
+                Self::ExecutableNotFound { path, source }
+            }
             Some(Errno::ACCESS | Errno::PERM | Errno::NOEXEC | Errno::ISDIR | Errno::INVAL) => {
                 Self::NotExecutable { path, source }
             }

@@ -68,7 +68,7 @@ impl Metrics {
         let waiting = IntGauge::new(
             "hearth_local_program_waiting",
             "Number of requests queued for a local program run. Limited by \
-             compute.local_program.waiting_max.",
+             compute.local_program.queue_max.",
         )?;
         let duration_seconds = Histogram::with_opts(
             HistogramOpts::new(
@@ -116,7 +116,8 @@ impl Metrics {
         RunningGuard(self.running.clone())
     }
 
-    /// Counts a queued request until the guard is dropped. The request counts as cancelled unless it was dequeued to run.
+    /// Counts a queued request until the guard is dropped. The request counts as cancelled unless
+    /// it was dequeued to run.
     pub(super) fn track_queued(&self) -> QueuedGuard<'_> {
         self.waiting.inc();
         QueuedGuard {

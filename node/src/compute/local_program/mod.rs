@@ -8,7 +8,7 @@
 //! - The program, arguments and environment are fixed. No shell, search path or request data is
 //!   involved.
 //! - At most `running_max` programs exist, including zombies and programs being killed, and at most
-//!   `waiting_max` requests are queued. Processes left in a program's group are killed with it, and
+//!   `queue_max` requests are queued. Processes left in a program's group are killed with it, and
 //!   reaped by [`crate::reaper`] if they are reparented to this process.
 //! - The process group is killed and the program reaped before its permits are released.
 //! - The response does not wait for leftover processes, even if they hold the output pipe open.
@@ -38,7 +38,7 @@ use tracing::warn;
 use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::local_program::error::{LocalProgramError, LocalProgramSetupError};
 use crate::compute::local_program::metrics::{Metrics, Outcome};
-use crate::compute::local_program::runs::{RunResult, RunPurpose, RunnerState, RunPermits};
+use crate::compute::local_program::runs::{RunPermits, RunPurpose, RunResult, RunnerState};
 use crate::compute::pool::{ComputeMetrics, ComputeResult, Pool, ResultSource};
 use crate::compute::workers::Workers;
 use crate::compute::{NICENESS, PRODUCER_NICENESS};
@@ -91,7 +91,7 @@ impl LocalProgram {
         let precompute_limit = config.precompute_runs_max();
         let shared = RunnerState {
             metrics: Metrics::new(registry)?,
-            admission_permits: Arc::new(Semaphore::new(config.running_max + config.waiting_max)),
+            admission_permits: Arc::new(Semaphore::new(config.running_max + config.queue_max)),
             run_permits: Arc::new(Semaphore::new(config.running_max)),
             average_run_ms: AtomicU64::new(0),
             spawners: Workers::start(
@@ -160,10 +160,16 @@ impl LocalProgram {
             _admission_permit: Some(admission),
             _run_permit: run_permit,
         };
-        tokio::spawn(shared.clone().supervise(permits, RunPurpose::Request, reply));
-        response
-            .await
-            .unwrap_or_else(|_| Err(LocalProgramError::exit_status_lost("the node is shutting down")))
+        tokio::spawn(
+            shared
+                .clone()
+                .supervise(permits, RunPurpose::Request, reply),
+        );
+        response.await.unwrap_or_else(|_| {
+            Err(LocalProgramError::exit_status_lost(
+                "the node is shutting down",
+            ))
+        })
     }
 }
 

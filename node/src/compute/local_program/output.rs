@@ -55,7 +55,9 @@ impl Output {
     pub(super) fn into_text(mut self) -> String {
         // The last output may still be in the pipe. The size limit ends the loop if a leftover
         // process keeps writing.
-        while self.retained.len() < self.retained_bytes_max && self.read().is_ok_and(|bytes| bytes > 0) {}
+        while self.retained.len() < self.retained_bytes_max
+            && self.read().is_ok_and(|bytes| bytes > 0)
+        {}
         String::from_utf8_lossy(&self.retained).into_owned()
     }
 
@@ -63,7 +65,8 @@ impl Output {
         let mut buffer = [0; READ_BYTES];
         let bytes = self.reader.try_read(&mut buffer)?;
         let remaining = self.retained_bytes_max - self.retained.len();
-        self.retained.extend_from_slice(&buffer[..bytes.min(remaining)]);
+        self.retained
+            .extend_from_slice(&buffer[..bytes.min(remaining)]);
         self.total_bytes += bytes as u64;
         Ok(bytes)
     }

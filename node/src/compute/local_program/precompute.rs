@@ -14,7 +14,7 @@ use tracing::debug;
 
 use crate::compute::PRODUCER_POLL_INTERVAL;
 use crate::compute::local_program::error::LocalProgramError;
-use crate::compute::local_program::runs::{RunResult, RunPurpose, RunnerState, RunPermits};
+use crate::compute::local_program::runs::{RunPermits, RunPurpose, RunResult, RunnerState};
 
 /// Assumed CPU time of a run until the first run has been measured.
 const INITIAL_CPU_ESTIMATE: Duration = Duration::from_millis(2);
@@ -70,7 +70,11 @@ async fn run(shared: Arc<RunnerState>, permits: RunPermits) -> Result<Duration, 
     Arc::clone(&shared)
         .supervise(permits, RunPurpose::Precompute, reply)
         .await;
-    let lost = |_| Err(LocalProgramError::exit_status_lost("the node is shutting down"));
+    let lost = |_| {
+        Err(LocalProgramError::exit_status_lost(
+            "the node is shutting down",
+        ))
+    };
     let RunResult { status, cpu_time } = response.await.unwrap_or_else(lost)?;
     shared.pool.fill([status]);
     Ok(cpu_time)

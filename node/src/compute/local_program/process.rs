@@ -67,8 +67,8 @@ impl SpawnedProcess {
     /// preempted while holding one.
     ///
     /// # Errors
-    /// Returns [`LocalProgramError::ExitStatusLost`] if the program was started, and kills it. Any other
-    /// error means that it never started.
+    /// Returns [`LocalProgramError::ExitStatusLost`] if the program was started, and kills it. Any
+    /// other error means that it never started.
     pub(super) fn start(config: &LocalProgramConfig) -> Result<Self, LocalProgramError> {
         let (group, output) = Self::spawn(config)
             .map_err(|error| LocalProgramError::from_spawn_error(config, error))?;
@@ -109,7 +109,8 @@ impl SpawnedProcess {
         Ok(self)
     }
 
-    /// Registers the program and its output with the runtime. At most `retained_bytes_max` bytes of output are retained.
+    /// Registers the program and its output with the runtime. At most `retained_bytes_max` bytes of
+    /// output are retained.
     ///
     /// Must be called within a Tokio runtime.
     pub(super) fn register(self, retained_bytes_max: usize) -> io::Result<(Process, Output)> {
@@ -174,7 +175,8 @@ impl Group {
         // An error means that something else reaped the program. The PID may be reused in either
         // case.
         self.reaped = true;
-        try_wait(self.id)?.ok_or_else(|| io::Error::other("the program exited but has no exit status"))
+        try_wait(self.id)?
+            .ok_or_else(|| io::Error::other("the program exited but has no exit status"))
     }
 }
 

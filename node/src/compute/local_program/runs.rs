@@ -221,7 +221,7 @@ impl RunnerState {
 
     /// Estimates the time until the currently queued requests have been served.
     pub(super) fn retry_after(&self) -> Duration {
-        let rounds = self.config.waiting_max / self.config.running_max + 1;
+        let rounds = self.config.queue_max / self.config.running_max + 1;
         let average_run_time = Duration::from_millis(self.average_run_ms.load(Ordering::Relaxed));
         let drain_time = average_run_time.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX));
         drain_time.min(self.config.timeout).max(RETRY_AFTER_MIN)

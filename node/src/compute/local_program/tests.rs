@@ -25,7 +25,7 @@ fn config(program: impl Into<PathBuf>, args: &[&str]) -> LocalProgramConfig {
         working_dir: "/".into(),
         timeout: TIMEOUT,
         running_max: 4,
-        waiting_max: 4,
+        queue_max: 4,
         output_bytes_max: 1024,
         memory_bytes_max: 1 << 30,
         files_max: 256,
@@ -296,10 +296,10 @@ fn invalid_setting_error_names_the_key() {
         ),
         (
             LocalProgramConfig {
-                waiting_max: usize::MAX,
+                queue_max: usize::MAX,
                 ..valid.clone()
             },
-            "waiting_max",
+            "queue_max",
         ),
         (
             LocalProgramConfig {
@@ -531,7 +531,7 @@ async fn rejects_requests_beyond_limits() {
     );
     let fixture = Fixture::new(LocalProgramConfig {
         running_max: 2,
-        waiting_max: 3,
+        queue_max: 3,
         ..shell(&script)
     });
     let call = || {
@@ -562,7 +562,11 @@ async fn rejects_requests_beyond_limits() {
         assert_eq!(caller.await.unwrap().unwrap().value, 8);
     }
     assert_eq!(
-        (fixture.exit_count("overloaded"), fixture.exit_count("ok"), started()),
+        (
+            fixture.exit_count("overloaded"),
+            fixture.exit_count("ok"),
+            started()
+        ),
         (1, 5, 5)
     );
     assert_eq!(
@@ -598,7 +602,10 @@ async fn returns_each_precomputed_status_once() {
         running_max: 4,
         ..shell(&script)
     });
-    wait_until("three results are pooled", || fixture.metric(POOL_READY_METRIC) == 3).await;
+    wait_until("three results are pooled", || {
+        fixture.metric(POOL_READY_METRIC) == 3
+    })
+    .await;
     for expected in 1..=3 {
         let result = fixture.run_with_source().await.unwrap();
         assert_eq!(
@@ -614,7 +621,10 @@ async fn returns_each_precomputed_status_once() {
         fixture.metric(POOL_READY_METRIC) == 3
     })
     .await;
-    assert_eq!(fixture.run_with_source().await.unwrap().source, ResultSource::Pool);
+    assert_eq!(
+        fixture.run_with_source().await.unwrap().source,
+        ResultSource::Pool
+    );
     let source = "hearth_compute_source_total{endpoint=\"local_program\",source=\"pool\"}";
     assert_eq!(fixture.metric(source), 4);
 }
@@ -653,7 +663,10 @@ async fn precompute_runs_are_limited_and_low_priority() {
     let niceness: Vec<i32> = niceness.lines().map(|line| line.parse().unwrap()).collect();
     // The tests themselves may run under `nice`.
     let own_niceness = rustix::process::getpriority_process(None).unwrap();
-    assert_eq!(niceness[..2], [(own_niceness + PRODUCER_NICENESS).min(19); 2]);
+    assert_eq!(
+        niceness[..2],
+        [(own_niceness + PRODUCER_NICENESS).min(19); 2]
+    );
     assert_eq!(niceness[2..], [(own_niceness + NICENESS).min(19); 6]);
     fs::write(&lock, "").unwrap();
     for caller in callers {

@@ -30,12 +30,17 @@ pub fn wait_for_lock_file(mut exists: impl FnMut() -> bool, mut pause: impl FnMu
     }
 }
 
-/// Returns a uniform sample from `0..STATUS_COUNT` using uniform 32-bit words, or `None` if `word` fails.
+/// Returns a uniform sample from `0..STATUS_COUNT` using uniform 32-bit words, or `None` if `word`
+/// fails.
 ///
 /// Words above the largest multiple of `STATUS_COUNT` are rejected to avoid modulo bias.
 pub fn sample_status(mut word: impl FnMut() -> Option<u32>) -> Option<u8> {
     const ACCEPTED: u32 = u32::MAX - u32::MAX % STATUS_COUNT;
-    const { assert!(ACCEPTED.is_multiple_of(STATUS_COUNT) && STATUS_COUNT <= STATUS_NO_RANDOMNESS as u32) };
+    const {
+        assert!(
+            ACCEPTED.is_multiple_of(STATUS_COUNT) && STATUS_COUNT <= STATUS_NO_RANDOMNESS as u32
+        )
+    };
     loop {
         let word = word()?;
         if word < ACCEPTED {
@@ -58,7 +63,10 @@ mod tests {
     /// Returns the number of waits if the lock file appears after the given number of waits.
     fn waits(appears_after_waits: u32) -> u32 {
         let waits = std::cell::Cell::new(0);
-        wait_for_lock_file(|| waits.get() >= appears_after_waits, || waits.set(waits.get() + 1));
+        wait_for_lock_file(
+            || waits.get() >= appears_after_waits,
+            || waits.set(waits.get() + 1),
+        );
         waits.get()
     }
 

@@ -118,7 +118,11 @@ impl AgeRows {
 )]
 pub(crate) async fn append(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
@@ -214,7 +218,10 @@ pub(crate) async fn list(
     let bytes = rows.list.len() * rows.row_bytes();
     let reservation = store
         .buffers
-        .reserve_read(caller.principal_name(), bytes.min(CHUNK_BYTES) + rows.list.len())
+        .reserve_read(
+            caller.principal_name(),
+            bytes.min(CHUNK_BYTES) + rows.list.len(),
+        )
         .await?;
     if bytes <= CHUNK_BYTES {
         return Ok((
@@ -248,7 +255,11 @@ pub(crate) async fn list(
 )]
 pub(crate) async fn delete(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
 ) -> Result<Response, Problem> {
     let name = path::name(&uri)?;
     reject_query(&uri)?;

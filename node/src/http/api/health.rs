@@ -185,10 +185,17 @@ pub(crate) async fn leader(State(app): State<Arc<App>>, uri: Uri) -> Result<Resp
     Ok((status, format!("{name}\n")).into_response())
 }
 
-/// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader changes only with an election, which needs a quorum, so only a request can detect that the quorum is lost.
+/// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader
+/// changes only with an election, which needs a quorum, so only a request can detect that the
+/// quorum is lost.
 async fn leader_contact_error(app: &App) -> Option<String> {
     let store: &Store = app.store.get()?;
-    match tokio::time::timeout(LEADER_TIMEOUT, store.bounded_staleness_view(LEADER_CONTACT_AGE_MAX)).await {
+    match tokio::time::timeout(
+        LEADER_TIMEOUT,
+        store.bounded_staleness_view(LEADER_CONTACT_AGE_MAX),
+    )
+    .await
+    {
         // The `state` check reports quarantine.
         Ok(Ok(_) | Err(ReadError::Quarantined(_))) => None,
         Ok(Err(error)) => Some(error.to_string()),

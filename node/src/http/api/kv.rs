@@ -62,7 +62,8 @@ pub(crate) struct PutQuery {
     /// the key does not expire, and any previous TTL is cleared.
     #[param(inline, value_type = Option<TimeToLive>)]
     ttl: Option<String>,
-    /// The session to attach the key to. The key is deleted when the session closes or expires. Cannot be combined with `ttl`.
+    /// The session to attach the key to. The key is deleted when the session closes or expires.
+    /// Cannot be combined with `ttl`.
     #[param(minimum = 1)]
     session: Option<u64>,
 }
@@ -211,7 +212,11 @@ pub(crate) async fn get(
 )]
 pub(crate) async fn put(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
@@ -302,7 +307,11 @@ pub(crate) async fn put(
 )]
 pub(crate) async fn delete(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
     reject_query(&uri)?;

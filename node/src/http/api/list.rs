@@ -115,7 +115,8 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     };
     let min_revision = params.number("at", 0, u64::MAX)?.unwrap_or(0);
     let store = caller.store().await?;
-    let (mut view, mut headers) = read_view(&caller, Consistency::from_parameters(&params)?).await?;
+    let (mut view, mut headers) =
+        read_view(&caller, Consistency::from_parameters(&params)?).await?;
     if view.revision() < min_revision {
         drop(view);
         view = caller.view_at_least(min_revision).await?;
@@ -204,7 +205,8 @@ fn to_key_item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool
 
 /// Delete keys by prefix
 ///
-/// Atomically deletes all keys with the prefix. If the prefix matches more keys than one request may delete, nothing is deleted.
+/// Atomically deletes all keys with the prefix. If the prefix matches more keys than one request
+/// may delete, nothing is deleted.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys", operation_id = "kv_delete_prefix",
     params(DeleteQuery, WriteHeaders),
@@ -215,7 +217,11 @@ fn to_key_item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool
 )]
 pub(crate) async fn delete(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
 ) -> Result<Response, Problem> {
     let params = Parameters::parse(&uri, &["prefix"])?;
     let prefix = match params.get("prefix") {

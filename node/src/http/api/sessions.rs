@@ -1,4 +1,5 @@
-//! `/v1/sessions`: client sessions. Keys and locks attached to a session are removed when it closes or expires.
+//! `/v1/sessions`: client sessions. Keys and locks attached to a session are removed when it closes
+//! or expires.
 
 use std::time::Duration;
 
@@ -143,7 +144,9 @@ fn find_session<'a>(
 
 /// Open a session
 ///
-/// A session stays alive as long as it is renewed within its TTL. When it closes or expires, keys written with `?session=` are deleted, and its locks and queue entries are released. A leader change or a stalled leader disk never shortens the TTL.
+/// A session stays alive as long as it is renewed within its TTL. When it closes or expires, keys
+/// written with `?session=` are deleted, and its locks and queue entries are released. A leader
+/// change or a stalled leader disk never shortens the TTL.
 #[utoipa::path(
     post, path = "/v1/sessions", tag = "sessions", operation_id = "session_open",
     params(OpenQuery, WriteHeaders),
@@ -155,14 +158,19 @@ fn find_session<'a>(
 )]
 pub(crate) async fn open(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
 ) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["ttl", "name"])?;
     let ttl = query.duration("ttl")?.unwrap_or(TTL_DEFAULT);
     let ttl_ms = u64::try_from(ttl.as_millis())
         .ok()
         .filter(|ms| SESSION_TTL_MS.contains(ms));
-    let ttl_ms = ttl_ms.ok_or_else(|| invalid_parameter("ttl: must be between 1s and 1d".to_owned()))?;
+    let ttl_ms =
+        ttl_ms.ok_or_else(|| invalid_parameter("ttl: must be between 1s and 1d".to_owned()))?;
     let name = query.get("name").unwrap_or_default().to_owned();
     if name.len() > NAME_BYTES_MAX {
         return Err(invalid_parameter(format!(
@@ -302,7 +310,11 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
 )]
 pub(crate) async fn end(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let id = path_session_id(&uri)?;

@@ -155,7 +155,11 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
 )]
 pub(crate) async fn revoke(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
 ) -> Result<StatusCode, Problem> {
     reject_query(&uri)?;
     let raw = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();

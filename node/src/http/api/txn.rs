@@ -143,8 +143,12 @@ impl TryFrom<OperationFields> for TxnOperation {
                 ttl: fields.ttl.take(),
                 session: fields.session.take(),
             },
-            "delete" => Self::Delete { key: fields.take_key()? },
-            "get" => Self::Get { key: fields.take_key()? },
+            "delete" => Self::Delete {
+                key: fields.take_key()?,
+            },
+            "get" => Self::Get {
+                key: fields.take_key()?,
+            },
             "add" => Self::Add {
                 key: fields.take_key()?,
                 by: fields.take_increment(),
@@ -177,7 +181,11 @@ pub(crate) fn read_memory_bytes(value_bytes: u64) -> usize {
 )]
 pub(crate) async fn apply(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
@@ -301,7 +309,8 @@ pub(crate) async fn apply(
     }
 }
 
-/// Estimates the total size of the values of `keys` from the local state, capped at the maximum that one request may read.
+/// Estimates the total size of the values of `keys` from the local state, capped at the maximum
+/// that one request may read.
 pub(crate) fn expected_read_bytes(store: &Store, keys: &[&str]) -> usize {
     if keys.is_empty() {
         // Taking a view makes the next writes copy parts of the state.
@@ -484,8 +493,9 @@ impl TxnOperation {
                 value: decode_value(location, binary, text)?.ok_or_else(|| {
                     invalid_body(format!("{location}: either value or text is required"))
                 })?,
-                content_type: validate_content_type(&content_type.unwrap_or_default())
-                    .map_err(|reason| invalid_body(format!("{location}: content_type: {reason}")))?,
+                content_type: validate_content_type(&content_type.unwrap_or_default()).map_err(
+                    |reason| invalid_body(format!("{location}: content_type: {reason}")),
+                )?,
                 ttl_ms: ttl.map(|text| parse_ttl_ms(location, &text)).transpose()?,
                 session: session.map(|JsonInteger(id)| id),
             },

@@ -309,7 +309,11 @@ impl AccessControl {
         let Some(list) = self.configured_tokens.as_ref().map(|list| list.load_full()) else {
             return Vec::new();
         };
-        let remaining = |expires_at: SystemTime| expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+        let remaining = |expires_at: SystemTime| {
+            expires_at
+                .duration_since(SystemTime::now())
+                .unwrap_or_default()
+        };
         let tokens = list.tokens.iter().map(|(id, listed)| {
             (
                 id.clone(),
@@ -478,7 +482,10 @@ impl FailureLimiter {
     /// Returns how long `client` must wait, if it is rate limited.
     fn retry_after(&self, client: IpAddr, now: Instant) -> Option<Duration> {
         self.with_windows(|windows| {
-            let FailureWindow { started: since, count } = windows.get(&rate_limit_key(client))?;
+            let FailureWindow {
+                started: since,
+                count,
+            } = windows.get(&rate_limit_key(client))?;
             let remaining = FAILURES_PERIOD
                 .checked_sub(now - *since)
                 .filter(|remaining| !remaining.is_zero())?;
@@ -575,7 +582,10 @@ mod tests {
         );
         assert_eq!(failures.retry_after(address("2001:db8:0:2::1"), now), None);
         // Dual-stack sockets report IPv4 addresses in this mapped form.
-        assert_eq!(rate_limit_key(address("::ffff:10.0.0.1")), address("10.0.0.1"));
+        assert_eq!(
+            rate_limit_key(address("::ffff:10.0.0.1")),
+            address("10.0.0.1")
+        );
     }
 
     #[test]

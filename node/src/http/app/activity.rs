@@ -55,7 +55,8 @@ mod tests {
     #[test]
     fn stays_active_for_window_after_last_write() {
         let activity = WriteActivity::new();
-        let is_writing_at = |revision, ms| activity.is_writing_at(revision, Duration::from_millis(ms));
+        let is_writing_at =
+            |revision, ms| activity.is_writing_at(revision, Duration::from_millis(ms));
         // (revision, at ms, writing)
         let cases = [
             (0, 30, false),
@@ -69,7 +70,11 @@ mod tests {
             (9, 5040, false),
         ];
         for (revision, ms, writing) in cases {
-            assert_eq!(is_writing_at(revision, ms), writing, "revision {revision} at {ms} ms");
+            assert_eq!(
+                is_writing_at(revision, ms),
+                writing,
+                "revision {revision} at {ms} ms"
+            );
         }
     }
 }

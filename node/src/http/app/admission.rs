@@ -70,9 +70,9 @@ impl AdmissionGate {
             limits,
             writes: Budget::new(limits.writes_max),
             reads: Budget::new(limits.reads_max),
-            queue: Budget::new(limits.waiting_max),
+            queue: Budget::new(limits.queue_max),
             batch_operations: Budget::new(BATCH_OPERATIONS_MAX),
-            buffers: Buffers::new(limits.buffer_bytes_max, limits.waiting_timeout),
+            buffers: Buffers::new(limits.buffer_bytes_max, limits.queue_timeout),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
         }
     }
@@ -97,13 +97,13 @@ impl AdmissionGate {
         principal: Option<&str>,
         operations: usize,
     ) -> Result<Permit, Problem> {
-        let timeout = self.limits.waiting_timeout;
+        let timeout = self.limits.queue_timeout;
         let acquire = self.batch_operations.acquire(principal, operations);
         tokio::time::timeout(timeout, acquire).await.map_err(|_| {
             let limit = self.batch_operations.limit(principal);
             let detail = format!(
                 "no capacity for {operations} batch operations (limit {limit}) within {timeout:?} \
-                 (http.waiting_timeout). Retry later"
+                 (http.queue_timeout). Retry later"
             );
             Problem::new(Code::Overloaded, detail).with_limit(Limit::Writes)
         })
@@ -162,12 +162,12 @@ impl AdmissionGate {
             .queue
             .try_acquire(principal, 1)
             .ok_or_else(|| self.queue_full_error(principal, budget, limit))?;
-        let timeout = self.limits.waiting_timeout;
+        let timeout = self.limits.queue_timeout;
         Box::pin(tokio::time::timeout(timeout, budget.acquire(principal, 1))).await.map_err(|_| {
             let (in_flight, key) = (budget.limit(principal), limit.key());
             let detail = format!(
                 "{in_flight} requests are in flight ({key}) and none finished within {timeout:?} \
-                 (http.waiting_timeout). Retry later"
+                 (http.queue_timeout). Retry later"
             );
             Problem::new(Code::Overloaded, detail).with_limit(limit)
         })
@@ -181,7 +181,7 @@ impl AdmissionGate {
         );
         let detail = format!(
             "{in_flight} requests are in flight ({key}) and {waiting} are waiting \
-             (http.waiting_max). Retry later"
+             (http.queue_max). Retry later"
         );
         Problem::new(Code::Overloaded, detail).with_limit(limit)
     }

@@ -66,7 +66,9 @@ impl Buffers {
     ) -> Result<Reservation, Problem> {
         Ok(Reservation {
             bytes,
-            total: self.acquire_from(&self.total, principal, units(bytes)).await?,
+            total: self
+                .acquire_from(&self.total, principal, units(bytes))
+                .await?,
             read_permits: Vec::new(),
             large_write_permit: None,
         })
@@ -81,7 +83,10 @@ impl Buffers {
     ) -> Result<(), Problem> {
         reservation.bytes = reservation.bytes.saturating_add(bytes);
         let needed = units(reservation.bytes).min(self.large_writes.limit(principal));
-        let held = reservation.large_write_permit.as_ref().map_or(0, Permit::units);
+        let held = reservation
+            .large_write_permit
+            .as_ref()
+            .map_or(0, Permit::units);
         if reservation.bytes > SMALL_BYTES_MAX && needed > held {
             let more = self
                 .acquire_from(&self.large_writes, principal, needed - held)
@@ -111,7 +116,9 @@ impl Buffers {
             .await?;
         Ok(Reservation {
             bytes,
-            total: self.acquire_from(&self.total, principal, read.units()).await?,
+            total: self
+                .acquire_from(&self.total, principal, read.units())
+                .await?,
             read_permits: vec![read],
             large_write_permit: None,
         })
@@ -123,7 +130,9 @@ impl Buffers {
         principal: Option<&str>,
         bytes: usize,
     ) -> Option<Reservation> {
-        let read = self.read_budget(bytes).try_acquire(principal, units(bytes))?;
+        let read = self
+            .read_budget(bytes)
+            .try_acquire(principal, units(bytes))?;
         Some(Reservation {
             bytes,
             total: self.total.try_acquire(principal, read.units())?,
@@ -209,8 +218,9 @@ impl Reservation {
     ) -> Result<Response, Problem> {
         // Size the buffer from the read reservation only. The rest of a write's reservation was for
         // its request body.
-        let mut data =
-            Vec::with_capacity(self.read_permits.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES);
+        let mut data = Vec::with_capacity(
+            self.read_permits.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES,
+        );
         let media_type = match format {
             Format::Json => {
                 serde_json::to_writer(&mut data, value)

@@ -82,7 +82,7 @@ impl HttpMetrics {
         )?;
         let waiting = IntGauge::new(
             "hearth_http_waiting",
-            "Number of requests queued for admission. Limited by http.waiting_max.",
+            "Number of requests queued for admission. Limited by http.queue_max.",
         )?;
         let buffer_bytes = IntGauge::new(
             "hearth_http_buffer_bytes",

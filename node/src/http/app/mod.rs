@@ -129,7 +129,9 @@ impl App {
     /// them.
     pub(crate) fn cpu_priority(&self) -> CpuPriority {
         match self.store.get() {
-            Some(store) if self.write_activity.is_writing(store.revision()) => CpuPriority::Background,
+            Some(store) if self.write_activity.is_writing(store.revision()) => {
+                CpuPriority::Background
+            }
             _ => CpuPriority::Immediate,
         }
     }

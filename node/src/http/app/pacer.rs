@@ -16,7 +16,8 @@ use crate::http::app::budget::Budget;
 
 /// Maximum total cost of the bulk requests in flight: four of the largest batches or transactions.
 const IN_FLIGHT_COST_MAX: usize = 4096;
-/// Maximum duration of a turn, during which one bulk request runs exclusively. A request that takes longer is mostly waiting.
+/// Maximum duration of a turn, during which one bulk request runs exclusively. A request that takes
+/// longer is mostly waiting.
 const TURN_MAX: Duration = Duration::from_millis(250);
 /// Maximum duration of the pause after a turn.
 const PAUSE_MAX: Duration = Duration::from_secs(1);

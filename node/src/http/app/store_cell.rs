@@ -53,7 +53,8 @@ impl StoreCell {
             .map_err(|_| {
                 Problem::new(
                     Code::NoLeader,
-                    "this node is starting: it is waiting for the cluster to form or loading its state. Retry later",
+                    "this node is starting: it is waiting for the cluster to form or loading its \
+                     state. Retry later",
                 )
             })
     }

@@ -77,7 +77,11 @@ pub(crate) async fn receive(
         };
         store
             .buffers
-            .grow(caller.principal_name(), &mut reservation, data.len() * BODY_COPIES)
+            .grow(
+                caller.principal_name(),
+                &mut reservation,
+                data.len() * BODY_COPIES,
+            )
             .await?;
         chunks.push(data);
     }

@@ -46,9 +46,7 @@ impl FromRequestParts<Arc<App>> for Caller {
 
 impl Caller {
     pub(crate) fn principal(&self) -> Option<&Principal> {
-        self.identity
-            .as_ref()
-            .map(|identity| &*identity.principal)
+        self.identity.as_ref().map(|identity| &*identity.principal)
     }
 
     /// Returns the name of the principal.
@@ -78,7 +76,10 @@ impl Caller {
             .principal()
             .is_some_and(|principal| principal.token_id.is_some())
         {
-            self.store().await?.linearizable_view(self.principal_name()).await?;
+            self.store()
+                .await?
+                .linearizable_view(self.principal_name())
+                .await?;
         }
         self.revalidate()
     }
@@ -107,7 +108,11 @@ impl Caller {
 
     /// Returns a linearizable view in which the credentials are valid.
     pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
-        let view = self.store().await?.linearizable_view(self.principal_name()).await?;
+        let view = self
+            .store()
+            .await?
+            .linearizable_view(self.principal_name())
+            .await?;
         self.revalidate().map(|()| view)
     }
 
@@ -124,7 +129,11 @@ impl Caller {
     /// is dropped.
     pub(crate) async fn pace(&self, cost: Cost) -> Result<(), Problem> {
         if cost > Cost::ORDINARY_MAX && !self.is_bulk() {
-            let permit = self.store().await?.admit_bulk(self.principal_name(), cost).await?;
+            let permit = self
+                .store()
+                .await?
+                .admit_bulk(self.principal_name(), cost)
+                .await?;
             self.bulk_permit.get_or_init(|| permit);
         }
         Ok(())

@@ -44,7 +44,9 @@ impl Parameters {
                 return Err(invalid_parameter(format!("{name}: unknown parameter")));
             };
             if !repeated.contains(name) && parsed.iter().any(|(other, _)| other == name) {
-                return Err(invalid_parameter(format!("{name}: specified more than once")));
+                return Err(invalid_parameter(format!(
+                    "{name}: specified more than once"
+                )));
             }
             parsed.push((name, decode_value(name, raw_value)?));
         }
@@ -101,9 +103,9 @@ impl Parameters {
         let Some(text) = self.get(name) else {
             return Ok(None);
         };
-        parse_duration(text)
-            .map(Some)
-            .map_err(|error| invalid_parameter(format!("{name}: {error}. Use a duration such as 500ms")))
+        parse_duration(text).map(Some).map_err(|error| {
+            invalid_parameter(format!("{name}: {error}. Use a duration such as 500ms"))
+        })
     }
 }
 

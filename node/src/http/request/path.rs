@@ -16,7 +16,8 @@ pub(crate) fn key(uri: &Uri) -> Result<String, Problem> {
     )
 }
 
-/// Validates a key or key prefix. It must be at most [`KEY_BYTES_MAX`] bytes long and must not overlap the internal keys.
+/// Validates a key or key prefix. It must be at most [`KEY_BYTES_MAX`] bytes long and must not
+/// overlap the internal keys.
 pub(crate) fn validate_key(field: &str, key: String) -> Result<String, Problem> {
     if key.len() > KEY_BYTES_MAX {
         let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());

@@ -42,9 +42,9 @@ pub(crate) fn rejection_problem(id: u64, rejection: SessionError) -> Problem {
             );
             Problem::new(Code::OtherPermits, detail)
         }
-        SessionError::TooManyWaiters { waiting_max } => Problem::new(
+        SessionError::TooManyWaiters { queue_max } => Problem::new(
             Code::Overloaded,
-            format!("lock: the limit of {waiting_max} waiters has been reached"),
+            format!("lock: the limit of {queue_max} waiters has been reached"),
         ),
         SessionError::NotHeld => lock_not_held(),
     }

@@ -74,7 +74,8 @@ impl WriteOptions {
         })
     }
 
-    /// Fails with 400 if the request has `Idempotency-Key-Age`. Called for requests without an idempotency key, whose client would wrongly expect deduplication.
+    /// Fails with 400 if the request has `Idempotency-Key-Age`. Called for requests without an
+    /// idempotency key, whose client would wrongly expect deduplication.
     pub(crate) fn reject_key_age(&self) -> Result<(), Problem> {
         if self.idempotency_key_age.is_zero() {
             return Ok(());
@@ -97,7 +98,9 @@ impl WriteOptions {
         let store = caller.store().await?;
         let _permit = store.admit_write(caller.principal_name()).await?;
         self.context.bulk = caller.is_bulk();
-        let written = self.submit(caller, op, self.idempotency_key.as_ref()).await?;
+        let written = self
+            .submit(caller, op, self.idempotency_key.as_ref())
+            .await?;
         let mut headers = data_headers(store, written.revision);
         if written.replayed {
             headers.insert(HEARTH_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
@@ -108,7 +111,9 @@ impl WriteOptions {
                     key for each request";
                 Err(Problem::new(Code::IdempotencyKeyReused, detail).with_headers(headers))
             }
-            Reply::SessionFailed(SessionError::NotHeld) => Err(lock_not_held().with_headers(headers)),
+            Reply::SessionFailed(SessionError::NotHeld) => {
+                Err(lock_not_held().with_headers(headers))
+            }
             _ => Ok((written, headers)),
         }
     }
@@ -131,7 +136,12 @@ impl WriteOptions {
         Ok(match key {
             Some(key) => {
                 store
-                    .write_idempotent(&self.context, op, key, self.idempotency_key_age + self.sent_at.elapsed())
+                    .write_idempotent(
+                        &self.context,
+                        op,
+                        key,
+                        self.idempotency_key_age + self.sent_at.elapsed(),
+                    )
                     .await?
             }
             None => store.write_with_context(&self.context, op).await?,
@@ -196,7 +206,10 @@ mod tests {
         };
         assert_eq!(parse_idempotency_key(&headers_with(&[])).unwrap(), None);
         assert_eq!(
-            parse_idempotency_key(&headers_with(&["order-1"])).unwrap().unwrap().as_str(),
+            parse_idempotency_key(&headers_with(&["order-1"]))
+                .unwrap()
+                .unwrap()
+                .as_str(),
             "order-1"
         );
         for (values, expected) in [
@@ -204,7 +217,10 @@ mod tests {
             (&[""], "Idempotency-Key: 0 bytes; must be 1 to 128"),
             (&["a b"], "Idempotency-Key: only visible ASCII"),
         ] {
-            let problem = format!("{:?}", parse_idempotency_key(&headers_with(values)).unwrap_err());
+            let problem = format!(
+                "{:?}",
+                parse_idempotency_key(&headers_with(values)).unwrap_err()
+            );
             assert!(problem.contains(expected), "{values:?}: {problem}");
         }
     }
@@ -222,7 +238,10 @@ mod tests {
             headers
         };
         assert_eq!(parse_key_age(&headers_with(&[])).unwrap(), Duration::ZERO);
-        assert_eq!(parse_key_age(&headers_with(&["61"])).unwrap(), Duration::from_secs(61));
+        assert_eq!(
+            parse_key_age(&headers_with(&["61"])).unwrap(),
+            Duration::from_secs(61)
+        );
         for values in [&["1", "1"][..], &[""], &["-1"], &["1.5"], &["4294967296"]] {
             assert!(parse_key_age(&headers_with(values)).is_err(), "{values:?}");
         }

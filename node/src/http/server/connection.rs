@@ -101,9 +101,12 @@ impl Connection {
         if retry_at > Instant::now() {
             tokio::time::sleep_until(retry_at).await;
         }
-        let next_retry_at_us = (self.started.elapsed() + retry_after.min(THROTTLE_DELAY_MAX)).as_micros();
-        self.retry_at_us
-            .store(u64::try_from(next_retry_at_us).unwrap_or(u64::MAX), Ordering::Relaxed);
+        let next_retry_at_us =
+            (self.started.elapsed() + retry_after.min(THROTTLE_DELAY_MAX)).as_micros();
+        self.retry_at_us.store(
+            u64::try_from(next_retry_at_us).unwrap_or(u64::MAX),
+            Ordering::Relaxed,
+        );
     }
 
     pub(super) fn begin_request(&self) {

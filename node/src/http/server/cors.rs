@@ -46,7 +46,10 @@ impl Cors {
             .iter()
             .map(|origin| HeaderValue::from_str(origin))
             .collect::<Result<_, _>>()?;
-        Ok(Self { allows_any, origins })
+        Ok(Self {
+            allows_any,
+            origins,
+        })
     }
 
     /// Returns the origin to allow for a request with these headers: its own origin, or `*`.
@@ -129,6 +132,9 @@ mod tests {
         let any = cors(&["*"]);
         assert_eq!(any.allowed_origin(&from("http://b.example")).unwrap(), "*");
         assert!(!any.varies_by_origin());
-        assert_eq!(Cors::default().allowed_origin(&from("https://a.example")), None);
+        assert_eq!(
+            Cors::default().allowed_origin(&from("https://a.example")),
+            None
+        );
     }
 }

@@ -28,7 +28,8 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 pub(super) enum AllowedHosts {
     /// Any name. The node is reachable from other machines, under names that it does not know.
     Any,
-    /// Names that are safe from DNS rebinding, plus these names, which contain a dot and belong to the node.
+    /// Names that are safe from DNS rebinding, plus these names, which contain a dot and belong to
+    /// the node.
     Listed(Vec<String>),
 }
 

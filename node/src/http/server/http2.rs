@@ -67,7 +67,10 @@ where
     loop {
         let now = Instant::now();
         let wake_at = match activity.pending_event(connection.server.limits.write_timeout) {
-            PendingEvent::WriteProgress { deadline, is_stream } if deadline <= now => {
+            PendingEvent::WriteProgress {
+                deadline,
+                is_stream,
+            } if deadline <= now => {
                 if is_stream {
                     connection.server.app.streams.record_write_timeout();
                 }

@@ -77,7 +77,11 @@ pub(crate) async fn serve(
                 (
                     stream,
                     client.ip(),
-                    ReadDelay::new(Arc::clone(&pause_detector), now, now - queue.earliest_arrival),
+                    ReadDelay::new(
+                        Arc::clone(&pause_detector),
+                        now,
+                        now - queue.earliest_arrival,
+                    ),
                 )
             }
             Err(error) => {
@@ -222,7 +226,8 @@ impl AcceptQueue {
         if let Some(paused) = paused_when_empty {
             // The task wakes as soon as a connection arrives, unless the process was paused.
             let now = Instant::now();
-            self.earliest_arrival = now - self.pause_detector.total_paused(now).saturating_sub(paused);
+            self.earliest_arrival =
+                now - self.pause_detector.total_paused(now).saturating_sub(paused);
         }
         accepted
     }

@@ -90,7 +90,8 @@ impl HttpServer {
         });
     }
 
-    /// Validates and authorizes a request, fills in `audit` and runs `handler`. `client_cert` is the result of verifying the connection's client certificate.
+    /// Validates and authorizes a request, fills in `audit` and runs `handler`. `client_cert` is
+    /// the result of verifying the connection's client certificate.
     async fn authorize_and_handle(
         &self,
         client_cert: &ClientCertIdentity,

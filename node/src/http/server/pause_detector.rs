@@ -134,7 +134,10 @@ mod tests {
         let second = Duration::from_secs(1);
         detector.record_tick(started + TICK_INTERVAL);
         read_delay.on_read_pending(|| true);
-        assert_eq!(read_delay.upper_bound(started + 2 * TICK_INTERVAL), Duration::ZERO);
+        assert_eq!(
+            read_delay.upper_bound(started + 2 * TICK_INTERVAL),
+            Duration::ZERO
+        );
         // The delay is the same before and after the first tick that follows the pause.
         let waited = read_delay.upper_bound(at(10));
         assert!(waited > 9 * second && waited < 10 * second, "{waited:?}");
@@ -146,7 +149,10 @@ mod tests {
         read_delay.on_read_pending(|| false);
         assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK_INTERVAL), waited);
         read_delay.on_read_pending(|| true);
-        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK_INTERVAL), Duration::ZERO);
+        assert_eq!(
+            read_delay.upper_bound(at(10) + 2 * TICK_INTERVAL),
+            Duration::ZERO
+        );
         detector.record_tick(at(20));
         assert!(read_delay.upper_bound(at(20)) > 8 * second);
     }

@@ -36,19 +36,17 @@ impl RevocableBody {
     }
 }
 
-/// Wraps the body of `request` so that it is aborted when the credentials of `identity` become invalid. A write whose last byte arrives after that is not applied.
-pub(super) fn wrap_request(
-    request: Request,
-    app: &Arc<App>,
-    identity: &ClientIdentity,
-) -> Request {
+/// Wraps the body of `request` so that it is aborted when the credentials of `identity` become
+/// invalid. A write whose last byte arrives after that is not applied.
+pub(super) fn wrap_request(request: Request, app: &Arc<App>, identity: &ClientIdentity) -> Request {
     if request.body().is_end_stream() {
         return request;
     }
     request.map(|body| RevocableBody::wrap(body, app, identity))
 }
 
-/// Wraps the body of `response` so that it is aborted when the credentials of `identity` become invalid. A fully buffered body is left unchanged.
+/// Wraps the body of `response` so that it is aborted when the credentials of `identity` become
+/// invalid. A fully buffered body is left unchanged.
 pub(super) fn wrap_response(
     response: Response,
     app: &Arc<App>,

@@ -90,8 +90,11 @@ fn build(
         };
         from_fn_with_state(Arc::new(route), handle_request)
     };
-    let mut router =
-        Router::new().fallback_service(any(handle_unknown_path).layer(layer(&unknown_route_metrics, None, None)));
+    let mut router = Router::new().fallback_service(any(handle_unknown_path).layer(layer(
+        &unknown_route_metrics,
+        None,
+        None,
+    )));
     endpoints.sort_by(|a, b| a.path.cmp(&b.path));
     for endpoints in endpoints.chunk_by(|a, b| a.path == b.path) {
         let template = route_template(&endpoints[0].path);

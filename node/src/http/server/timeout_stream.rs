@@ -210,7 +210,11 @@ impl<S: ClientStream> TimeoutStream<S> {
         if ready!(self.poll_read_timeout(cx)) == StatusCode::REQUEST_TIMEOUT {
             // hyper sends no response if the stream ends within the headers. A single write attempt
             // is enough, because no other output is pending.
-            self.rejection = Some(self.connection.server.parse_error_response(StatusCode::REQUEST_TIMEOUT));
+            self.rejection = Some(
+                self.connection
+                    .server
+                    .parse_error_response(StatusCode::REQUEST_TIMEOUT),
+            );
             let _ = self.poll_write_rejection(cx)?;
         }
         // Report EOF, as if the client had closed the connection.
@@ -263,7 +267,8 @@ impl<S: AsyncWrite + Unpin> TimeoutStream<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns whether `first_slice`, which hyper is about to write, is hyper's own rejection. If so, queues the replacement.
+    /// Returns whether `first_slice`, which hyper is about to write, is hyper's own rejection. If
+    /// so, queues the replacement.
     fn intercept_rejection(&mut self, first_slice: &[u8]) -> bool {
         if self.rejection.is_some() {
             return true;

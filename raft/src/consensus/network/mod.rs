@@ -42,7 +42,8 @@ use crate::types::raft::{TypeConfig, Vote};
 /// Maximum number of in-flight append requests per replication session.
 const PIPELINE_DEPTH: usize = 32;
 
-/// Time after which a replication session is restarted if a request has no response. Long enough for a slow fsync on the follower, and short enough to detect a connection whose host has died.
+/// Time after which a replication session is restarted if a request has no response. Long enough
+/// for a slow fsync on the follower, and short enough to detect a connection whose host has died.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum duration of a replication session without entries. While openraft sends a snapshot, it
@@ -369,9 +370,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             return stream_append_sequential(self, input, option);
         }
         let peer: &'s Self = self;
-        let responses = stream::unfold(Some(ReplicationState::new(input)), move |state| async move {
-            state?.next_step(peer).await
-        });
+        let responses = stream::unfold(
+            Some(ReplicationState::new(input)),
+            move |state| async move { state?.next_step(peer).await },
+        );
         let responses: BoxStream<'s, _> = Box::pin(responses);
         Box::pin(std::future::ready(Ok(responses)))
     }

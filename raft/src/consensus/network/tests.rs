@@ -27,7 +27,8 @@ struct MockFollower {
     reported_index: Option<u64>,
     /// Delay before each response.
     delay: Duration,
-    /// Whether to announce shutdown before closing a forwarding connection. Such a connection is closed after its first request.
+    /// Whether to announce shutdown before closing a forwarding connection. Such a connection is
+    /// closed after its first request.
     announces_shutdown: bool,
 }
 
@@ -173,7 +174,10 @@ async fn does_not_send_unsupported_request_to_older_peer() {
         let result = link
             .call_frame(PROTOCOL_VERSIONS.end() + 1, encode, TIMEOUT)
             .await;
-        assert!(matches!(result, Err(CallError::UnsupportedByPeer(_))), "{result:?}");
+        assert!(
+            matches!(result, Err(CallError::UnsupportedByPeer(_))),
+            "{result:?}"
+        );
         link.call(&RequestV1::Status, TIMEOUT).await.unwrap();
     }
     assert_eq!(
@@ -183,7 +187,8 @@ async fn does_not_send_unsupported_request_to_older_peer() {
     );
 }
 
-/// Requests that a node did not accept before it shut down can safely be retried on the next leader.
+/// Requests that a node did not accept before it shut down can safely be retried on the next
+/// leader.
 #[tokio::test]
 async fn requests_not_accepted_before_shutdown_count_as_not_sent() {
     for announces_shutdown in [true, false] {
@@ -266,11 +271,13 @@ async fn replication_session_connects_on_first_entry() {
             "all entries must share one connection"
         );
     }
-    let empty_session = NetStreamAppend::stream_append(&mut network, stream::empty(), option()).await;
+    let empty_session =
+        NetStreamAppend::stream_append(&mut network, stream::empty(), option()).await;
     assert!(empty_session.unwrap().next().await.is_none());
 }
 
-/// While openraft sends a snapshot, each commit starts a replication session that consists of one empty append request.
+/// While openraft sends a snapshot, each commit starts a replication session that consists of one
+/// empty append request.
 #[tokio::test]
 async fn empty_sessions_are_rate_limited_and_open_no_connections() {
     const SESSIONS: u32 = 5;
@@ -318,7 +325,8 @@ async fn rejects_impossible_conflict() {
     }
 }
 
-/// The check also applies to the control channel, where `chaos peer-fuzz` once caused a leader to panic.
+/// The check also applies to the control channel, where `chaos peer-fuzz` once caused a leader to
+/// panic.
 #[tokio::test]
 async fn rejects_acknowledgement_of_unsent_entries() {
     let member = MockFollower {
@@ -365,7 +373,8 @@ async fn first_response_within(
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Result<StreamAppendResult<TypeConfig>, RpcError> {
     let requests = stream::iter([request]);
-    let responses = NetStreamAppend::stream_append(network, requests, RPCOption::new(timeout)).await;
+    let responses =
+        NetStreamAppend::stream_append(network, requests, RPCOption::new(timeout)).await;
     responses.unwrap().next().await.unwrap()
 }
 

@@ -133,7 +133,8 @@ impl ReadIndex {
             .unwrap_or(Err(ReadRejectionV1::NotLeader(None)))
     }
 
-    /// Like [`ReadIndex::request_index`], but without coalescing, for a caller that already batches reads.
+    /// Like [`ReadIndex::request_index`], but without coalescing, for a caller that already batches
+    /// reads.
     pub(crate) async fn request_index_uncoalesced(&self) -> Result<u64, ReadRejectionV1> {
         self.checker.confirm_read_index().await
     }

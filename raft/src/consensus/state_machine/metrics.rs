@@ -65,7 +65,8 @@ impl StateMetrics {
             bytes: gauge(
                 registry,
                 "hearth_store_bytes",
-                "Total size of keys, values and age lists, in bytes. Limited by storage.data_bytes_max.",
+                "Total size of keys, values and age lists, in bytes. Limited by \
+                 storage.data_bytes_max.",
             )?,
             cached_responses: gauge(
                 registry,
@@ -134,6 +135,7 @@ impl HistoryGauges {
         } = stats;
         self.events.set(i64::try_from(events).unwrap_or(i64::MAX));
         self.bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        self.oldest_revision.set(i64::try_from(oldest).unwrap_or(i64::MAX));
+        self.oldest_revision
+            .set(i64::try_from(oldest).unwrap_or(i64::MAX));
     }
 }

@@ -1,6 +1,10 @@
 //! The openraft state machine, implemented on top of [`State`].
 //!
-//! **View publication.** While a view shares tree nodes with the live maps, each update must copy the tree nodes on its path instead of modifying them in place, which costs several times as much as the update itself. A batch therefore publishes a view only if a reader has taken one since the last batch or is waiting for one. Otherwise it drops the previous view, which would keep overwritten values in memory.
+//! **View publication.** While a view shares tree nodes with the live maps, each update must copy
+//! the tree nodes on its path instead of modifying them in place, which costs several times as much
+//! as the update itself. A batch therefore publishes a view only if a reader has taken one since
+//! the last batch or is waiting for one. Otherwise it drops the previous view, which would keep
+//! overwritten values in memory.
 //!
 //! Under a steady read load, every batch publishes a view and no read takes the lock. Only the
 //! first read after an idle period creates its own view, under the lock that is held while a batch
@@ -455,7 +459,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Ok(Some(checkpoint_snapshot(&last)));
         }
         Ok(Some(
-            match self.handle.0.raft_started.load(Ordering::Relaxed) || view.snapshot_meta() == last.meta() {
+            match self.handle.0.raft_started.load(Ordering::Relaxed)
+                || view.snapshot_meta() == last.meta()
+            {
                 true => Snapshot {
                     meta: view.snapshot_meta(),
                     snapshot: SnapshotData::View(view),

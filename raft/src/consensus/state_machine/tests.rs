@@ -103,7 +103,9 @@ async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclu
         .unwrap();
 }
 
-/// openraft purges the log up to the snapshot that it is given, so during startup the snapshot must exclude entries that were replayed but not checkpointed. After startup, the snapshot is the latest state.
+/// openraft purges the log up to the snapshot that it is given, so during startup the snapshot must
+/// exclude entries that were replayed but not checkpointed. After startup, the snapshot is the
+/// latest state.
 #[tokio::test]
 async fn snapshot_during_startup_is_last_checkpoint() {
     let dir = tempfile::TempDir::new().unwrap();

@@ -1,7 +1,10 @@
 //! Membership changes that the leader makes automatically.
 //!
-//! - A voter that is being replaced is removed once its replacement has caught up. The replacement becomes a voter.
-//! - Learners with the voter role are promoted once they have caught up, provided that this results in an odd number of voters. An even number does not improve fault tolerance. The rest remain standby learners.
+//! - A voter that is being replaced is removed once its replacement has caught up. The replacement
+//!   becomes a voter.
+//! - Learners with the voter role are promoted once they have caught up, provided that this results
+//!   in an odd number of voters. An even number does not improve fault tolerance. The rest remain
+//!   standby learners.
 //! - If enabled, a voter that has been dead for a long time is removed, and a standby learner
 //!   replaces it.
 //! - A member's addresses are updated when it advertises new ones, unless another member already
@@ -59,8 +62,8 @@ impl Autopilot<'_> {
         let members = &self.view.members;
         let (id, old) = members.all.iter().find_map(|(id, member)| {
             let old = member.replaces.filter(|_| !member.reserved)?;
-            let is_ready =
-                !members.all.contains_key(&old) || self.view.has_caught_up(*id, self.lag_entries_max);
+            let is_ready = !members.all.contains_key(&old)
+                || self.view.has_caught_up(*id, self.lag_entries_max);
             is_ready.then_some((*id, old))
         })?;
         let mut next = members.clone();
@@ -70,7 +73,8 @@ impl Autopilot<'_> {
         member.replaces = None;
         let name = member.name.clone();
         if had_vote {
-            // Promote the replacement even if it was added as a learner, because the operator did not ask to reduce the number of voters.
+            // Promote the replacement even if it was added as a learner, because the operator did
+            // not ask to reduce the number of voters.
             member.role = Role::Voter;
             next.voters.insert(id);
         }

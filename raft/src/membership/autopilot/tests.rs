@@ -81,7 +81,8 @@ fn replacement_takes_over_after_catching_up() {
     assert_eq!(next_change(&view, &[]), None);
 }
 
-/// A node started with `cluster.role = "learner"` and later promoted manually remains a voter when it rejoins after losing its disk.
+/// A node started with `cluster.role = "learner"` and later promoted manually remains a voter when
+/// it rejoins after losing its disk.
 #[test]
 fn replacement_of_voter_becomes_voter_regardless_of_role() {
     for voters in [1, 3] {
@@ -119,7 +120,8 @@ fn removes_dead_voter_only_if_three_voters_remain() {
     }
 }
 
-/// Simulates three members advertising the peer addresses in `advertised`. Returns the addresses to be stored and the address conflicts.
+/// Simulates three members advertising the peer addresses in `advertised`. Returns the addresses to
+/// be stored and the address conflicts.
 fn advertise_addresses(advertised: &[&str]) -> (Vec<String>, Vec<String>) {
     let mut view = make_view(3, 3, &[]);
     let addresses = |peer: &&str| NodeAddresses {
@@ -130,8 +132,13 @@ fn advertise_addresses(advertised: &[&str]) -> (Vec<String>, Vec<String>) {
     let next = next_change(&view, &[]).map_or_else(|| view.members.clone(), |(_, next)| next);
     assert_eq!(next.voters, view.members.voters);
     let conflicts = view.address_conflicts().into_iter();
-    let conflicts = conflicts
-        .map(|AddressConflict { name, peer, other_name: other }| format!("{name} at {peer} of {other}"));
+    let conflicts = conflicts.map(
+        |AddressConflict {
+             name,
+             peer,
+             other_name: other,
+         }| format!("{name} at {peer} of {other}"),
+    );
     (
         next.all.into_values().map(|member| member.peer).collect(),
         conflicts.collect(),

@@ -40,7 +40,8 @@ impl BootstrapAdmission {
         }
     }
 
-    /// Handles a bootstrap request from node `name`, which has no identity and uses protocol `version`. Blocks on disk I/O when it admits the node.
+    /// Handles a bootstrap request from node `name`, which has no identity and uses protocol
+    /// `version`. Blocks on disk I/O when it admits the node.
     ///
     /// # Errors
     /// Fails if the node's version is too old for the cluster, or if the admission cannot be
@@ -106,8 +107,12 @@ impl BootstrapAdmission {
             return Ok(BootstrapResponseV1::Invited { cluster_id });
         }
         let mut updated_identity = identity.clone();
-        updated_identity.pending_members.retain(|id| *id != caller_id);
-        self.dir.write_identity(&updated_identity).map_err(io::Error::other)?;
+        updated_identity
+            .pending_members
+            .retain(|id| *id != caller_id);
+        self.dir
+            .write_identity(&updated_identity)
+            .map_err(io::Error::other)?;
         self.pending_members
             .send_replace(updated_identity.pending_members.clone());
         *identity = updated_identity;
@@ -161,7 +166,8 @@ impl BootstrapAdmission {
         let mut is_warning_due = false;
         loop {
             let applied_membership = state_handle.with_state(|state| Arc::clone(&state.membership));
-            let absent = absent_members(members, &self.pending_members.borrow(), &applied_membership);
+            let absent =
+                absent_members(members, &self.pending_members.borrow(), &applied_membership);
             if absent.len() <= absent_max {
                 return;
             }

@@ -15,7 +15,14 @@
 //!    as admitted. The node persists its identity and starts Raft.
 //! 4. The bootstrap node starts the first term once a majority has joined.
 //!
-//! **A node never participates a second time with an empty disk.** It would have lost its persisted vote and its log, and a majority of such nodes would lose acknowledged writes. A node participates only after the bootstrap node has durably recorded that it joined. From then on, the bootstrap node admits it only if it presents its invitation. The node stores the invitation on disk and overwrites it with its identity before it starts Raft, so a node that still holds an invitation has never voted or acknowledged anything. A node that has joined but has no invitation has lost its disk, and is rejected. A crash on either side at any point only repeats a step.
+//! **A node never participates a second time with an empty disk.** It would have lost its persisted
+//! vote and its log, and a majority of such nodes would lose acknowledged writes. A node
+//! participates only after the bootstrap node has durably recorded that it joined. From then on,
+//! the bootstrap node admits it only if it presents its invitation. The node stores the invitation
+//! on disk and overwrites it with its identity before it starts Raft, so a node that still holds an
+//! invitation has never voted or acknowledged anything. A node that has joined but has no
+//! invitation has lost its disk, and is rejected. A crash on either side at any point only repeats
+//! a step.
 //!
 //! **No second cluster forms if the bootstrap node loses its disk.** Acknowledged writes are stored
 //! on a majority, so at least ⌊n/2⌋ of the other nodes participate in the cluster. The bootstrap
@@ -26,7 +33,10 @@
 //! 3-node cluster, and 4 nodes of a 5-node cluster. With fewer, the bootstrap node could not
 //! distinguish a first start from a lost disk.
 //!
-//! **Clusters whose membership has changed.** The argument above covers only the initial members. The bootstrap node therefore also aborts if a member of any cluster connects to it. If those members are unreachable, only a manual [`BootstrapPolicy`] prevents a second cluster; see also [`crate::store::background::wait_until_superseded`].
+//! **Clusters whose membership has changed.** The argument above covers only the initial members.
+//! The bootstrap node therefore also aborts if a member of any cluster connects to it. If those
+//! members are unreachable, only a manual [`BootstrapPolicy`] prevents a second cluster; see also
+//! [`crate::store::background::wait_until_superseded`].
 //!
 //! **The cluster ID is random.** If it were derived from the member list, as in other systems, a
 //! node that lost its disk would return as an empty member of the same cluster.
@@ -54,7 +64,7 @@ use crate::codec;
 use crate::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use crate::membership::bootstrap::policy::{
     BootstrapError, BootstrapPolicy, WAIT_LOG_INTERVAL, feature_level_for_version, format_members,
-    majority, required_denials, members_to_wire,
+    majority, members_to_wire, required_denials,
 };
 use crate::storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity};
 use crate::transport::frame;
@@ -62,7 +72,9 @@ use crate::transport::handshake::message::{
     Channel, HANDSHAKE_TIMEOUT, HandshakeV1, LocalIdentity,
 };
 use crate::transport::handshake::registry::PeerRegistry;
-use crate::transport::handshake::server::{BoundedConnections, InboundConnection, accept_handshake};
+use crate::transport::handshake::server::{
+    BoundedConnections, InboundConnection, accept_handshake,
+};
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{
     BootstrapRequestV1, BootstrapResponseV1, RequestV1, ResponseV1,
@@ -216,7 +228,8 @@ impl EmptyNode {
             required_denials(self.members.len()),
         );
         let (started, mut last_warning) = (Instant::now(), Instant::now());
-        let is_permitted = || !self.policy.is_manual || self.dir.path().join(BOOTSTRAP_FILE).exists();
+        let is_permitted =
+            || !self.policy.is_manual || self.dir.path().join(BOOTSTRAP_FILE).exists();
         if !is_permitted() {
             tracing::info!("{}", self.manual_bootstrap_hint());
         }
@@ -338,21 +351,16 @@ impl EmptyNode {
             };
             if last_warning.elapsed() >= WAIT_LOG_INTERVAL {
                 last_warning = Instant::now();
-                tracing::warn!(
-                    "{}",
-                    self.describe_join_wait(bootstrap_node, blocker).await
-                );
+                tracing::warn!("{}", self.describe_join_wait(bootstrap_node, blocker).await);
             }
             tokio::time::sleep(poll_delay).await;
         }
     }
 
-    /// Describes why this node, which is not the bootstrap node, cannot join yet. `blocker` is the problem found when polling the bootstrap node, or `None` if that node is itself still waiting.
-    async fn describe_join_wait(
-        &self,
-        bootstrap_node: &Member,
-        blocker: Option<String>,
-    ) -> String {
+    /// Describes why this node, which is not the bootstrap node, cannot join yet. `blocker` is the
+    /// problem found when polling the bootstrap node, or `None` if that node is itself still
+    /// waiting.
+    async fn describe_join_wait(&self, bootstrap_node: &Member, blocker: Option<String>) -> String {
         let (mut missing, mut formed) = (Vec::from_iter(blocker), Vec::new());
         for (member, response) in self.query_peers().await {
             match response {
@@ -493,7 +501,9 @@ impl EmptyNode {
         };
         let response = match self.fence().try_deny() {
             Err(cluster_id) => BootstrapResponseV1::Member { cluster_id },
-            Ok(()) if request.members == members_to_wire(&self.members) => BootstrapResponseV1::Empty,
+            Ok(()) if request.members == members_to_wire(&self.members) => {
+                BootstrapResponseV1::Empty
+            }
             Ok(()) => BootstrapResponseV1::ListMismatch(format_members(&self.members)),
         };
         writer

@@ -434,7 +434,8 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster() {
     let ((), joined) = tokio::join!(n1.serve(2), n2.bootstrap(&list));
     joined.unwrap();
     n1.wipe();
-    // n1 and n3, which never joined, form a majority. But n2 does not respond, so n1 cannot rule out an existing cluster.
+    // n1 and n3, which never joined, form a majority. But n2 does not respond, so n1 cannot rule
+    // out an existing cluster.
     let no_cluster_forms = async {
         tokio::select! {
             formed = n1.bootstrap(&list) => panic!("{formed:?}"),

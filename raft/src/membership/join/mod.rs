@@ -7,7 +7,10 @@
 //! 2. *Claim.* The node repeats the request with its reserved ID. The leader replicates the claim
 //!    and only then confirms it. The node persists its identity and starts Raft.
 //!
-//! **A node never participates a second time with an empty disk.** It would have lost its persisted vote and its log. A claim is confirmed only to the node that has the reservation on disk, and the node persists the reservation before participating. A crash at any point only repeats a step.
+//! **A node never participates a second time with an empty disk.** It would have lost its persisted
+//! vote and its log. A claim is confirmed only to the node that has the reservation on disk, and
+//! the node persists the reservation before participating. A crash at any point only repeats a
+//! step.
 //!
 //! Any node that is accepted on the peer port can join. See [`crate::transport::socket::tls`].
 
@@ -72,10 +75,12 @@ impl MembershipManager {
                     JoinResponse::Reserved(reservation)
                 }
             }
-            Err(ChangeError::NotLeader(leader)) => match leader.and_then(|id| self.peer_address(id)) {
-                Some(address) => JoinResponse::Redirect(address),
-                None => JoinResponse::RetryLater("there is no leader".to_owned()),
-            },
+            Err(ChangeError::NotLeader(leader)) => {
+                match leader.and_then(|id| self.peer_address(id)) {
+                    Some(address) => JoinResponse::Redirect(address),
+                    None => JoinResponse::RetryLater("there is no leader".to_owned()),
+                }
+            }
             Err(rejection @ (ChangeError::InProgress(_) | ChangeError::OutcomeUnknown(_))) => {
                 JoinResponse::RetryLater(rejection.to_string())
             }
@@ -135,7 +140,8 @@ impl MembershipManager {
             return result.map(|_| (id, false));
         };
         if let Some(next) = plan_claim(&view, request, id)? {
-            self.replicate_membership(change_guard, &view, next, deadline).await?;
+            self.replicate_membership(change_guard, &view, next, deadline)
+                .await?;
             tracing::info!(id, "membership changed: {description}");
         }
         Ok((id, true))
@@ -163,7 +169,8 @@ impl MembershipManager {
                  member first"
             )));
         }
-        // The member has either just stopped or is responding slowly. The joining node retries until the leader can tell which.
+        // The member has either just stopped or is responding slowly. The joining node retries
+        // until the leader can tell which.
         if self.view()?.reachable.contains(&id) {
             return Err(ChangeError::InProgress(format!(
                 "checking that member {} has stopped",
@@ -302,7 +309,8 @@ pub(crate) struct JoinClient {
 }
 
 impl JoinClient {
-    /// Retries until this node is a member, then persists its identity. Until then, responds to peer handshakes as an empty node.
+    /// Retries until this node is a member, then persists its identity. Until then, responds to
+    /// peer handshakes as an empty node.
     ///
     /// # Errors
     /// Returns [`BootstrapError::JoinRejected`] if the cluster permanently rejects the node, or a

@@ -94,7 +94,8 @@ pub(super) enum ChangePlan {
     Reconfigure(Members),
     /// Transfer leadership to this voter, or to the most up-to-date one if `None`.
     TransferLeadership(Option<u64>),
-    /// Like `Reconfigure`, but the leader would no longer be a voter, so leadership must be transferred first.
+    /// Like `Reconfigure`, but the leader would no longer be a voter, so leadership must be
+    /// transferred first.
     ReconfigureAfterTransfer(Members),
 }
 
@@ -155,7 +156,8 @@ impl MembershipView {
     /// Plans `request`. If it adds a member, that member gets the ID `new_id`.
     ///
     /// # Errors
-    /// Returns a [`ChangeError`] if the change is invalid, has no effect, or carries a risk that was not accepted.
+    /// Returns a [`ChangeError`] if the change is invalid, has no effect, or carries a risk that
+    /// was not accepted.
     pub(super) fn plan(
         &self,
         request: &ChangeRequest,
@@ -390,23 +392,23 @@ impl MembershipView {
                 .get(id)
                 .is_some_and(|addresses| addresses.peer == peer)
         };
-        let conflicts = self
-            .advertised_addresses
-            .iter()
-            .filter_map(|(id, NodeAddresses { peer, .. })| {
-                let member = next
-                    .all
-                    .get(id)
-                    .filter(|member| !member.reserved && member.peer != *peer)?;
-                let mut others = next.all.iter().filter(|(other, _)| *other != id);
-                let (_, other) =
-                    others.find(|(id, other)| other.peer == *peer || advertises(id, peer))?;
-                Some(AddressConflict {
-                    name: member.name.clone(),
-                    peer: peer.clone(),
-                    other_name: other.name.clone(),
-                })
-            });
+        let conflicts =
+            self.advertised_addresses
+                .iter()
+                .filter_map(|(id, NodeAddresses { peer, .. })| {
+                    let member = next
+                        .all
+                        .get(id)
+                        .filter(|member| !member.reserved && member.peer != *peer)?;
+                    let mut others = next.all.iter().filter(|(other, _)| *other != id);
+                    let (_, other) =
+                        others.find(|(id, other)| other.peer == *peer || advertises(id, peer))?;
+                    Some(AddressConflict {
+                        name: member.name.clone(),
+                        peer: peer.clone(),
+                        other_name: other.name.clone(),
+                    })
+                });
         conflicts.collect()
     }
 
@@ -503,7 +505,8 @@ impl MembershipView {
         }
         // Ignore what an unreachable member reported earlier. It may have been stopped for a
         // downgrade.
-        let blocks_upgrade = |id: &u64| self.outdated_members.contains(id) || !self.reachable.contains(id);
+        let blocks_upgrade =
+            |id: &u64| self.outdated_members.contains(id) || !self.reachable.contains(id);
         let blocking = self
             .members
             .all

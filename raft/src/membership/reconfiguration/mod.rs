@@ -133,7 +133,10 @@ impl MembershipManager {
         }
         match plan {
             ChangePlan::Reconfigure(next) => {
-                outcome.revision = Some(self.replicate_membership(change_guard, &view, next, deadline).await?);
+                outcome.revision = Some(
+                    self.replicate_membership(change_guard, &view, next, deadline)
+                        .await?,
+                );
             }
             ChangePlan::TransferLeadership(to) => {
                 let leader = self
@@ -175,7 +178,8 @@ impl MembershipManager {
         Ok(change_guard)
     }
 
-    /// Returns the leader stickiness period: the time after the last contact with the leader during which a voter rejects other candidates.
+    /// Returns the leader stickiness period: the time after the last contact with the leader during
+    /// which a voter rejects other candidates.
     pub(crate) fn leader_stickiness(&self) -> Duration {
         self.reachability_timeout / 2
     }
@@ -245,9 +249,12 @@ impl MembershipManager {
         })
     }
 
-    /// Returns a view based only on responses received after this call, once all members have responded or timed out.
+    /// Returns a view based only on responses received after this call, once all members have
+    /// responded or timed out.
     ///
-    /// [`MembershipManager::view`] would still count a member that just failed as reachable, and a change that depends on its vote would make the cluster unavailable. A newly elected leader also has not heard from any member yet.
+    /// [`MembershipManager::view`] would still count a member that just failed as reachable, and a
+    /// change that depends on its vote would make the cluster unavailable. A newly elected leader
+    /// also has not heard from any member yet.
     pub(super) async fn fresh_view(
         &self,
         deadline: Instant,
@@ -265,7 +272,9 @@ impl MembershipManager {
                 .all
                 .iter()
                 .filter(|(_, member)| !member.reserved);
-            if expected.all(|(id, _)| view.reachable.contains(id)) || Instant::now() >= wait_deadline {
+            if expected.all(|(id, _)| view.reachable.contains(id))
+                || Instant::now() >= wait_deadline
+            {
                 return Ok(view);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -466,9 +475,11 @@ impl MembershipManager {
         }
     }
 
-    /// Connects to the member with the next ID after `last_probed_id` and returns that member's ID. The peer rejects the handshake if this node has been removed.
+    /// Connects to the member with the next ID after `last_probed_id` and returns that member's ID.
+    /// The peer rejects the handshake if this node has been removed.
     ///
-    /// No peer contacts a removed node, and a learner has no other reason to contact a peer. Without this probe, a removed learner would wait for a leader forever.
+    /// No peer contacts a removed node, and a learner has no other reason to contact a peer.
+    /// Without this probe, a removed learner would wait for a leader forever.
     async fn probe_membership(&self, last_probed_id: u64) -> u64 {
         let (membership, own_id) = (self.membership(), *self.raft.node_id());
         let others = || membership.nodes().filter(|(id, _)| **id != own_id);
@@ -553,13 +564,20 @@ impl MembershipManager {
                 Err(error) => return Err(error),
             }
         }
-        let index = self.replicate_membership(change_guard, view, next, deadline).await?;
+        let index = self
+            .replicate_membership(change_guard, view, next, deadline)
+            .await?;
         tracing::info!(index, "membership changed: {description}");
         Ok(())
     }
 
     fn warn_about_address_conflicts(&self, view: &MembershipView) {
-        for AddressConflict { name, peer, other_name: other } in view.address_conflicts() {
+        for AddressConflict {
+            name,
+            peer,
+            other_name: other,
+        } in view.address_conflicts()
+        {
             if self
                 .peers
                 .registry
@@ -661,14 +679,17 @@ impl MembershipManager {
 /// itself.
 fn reachable_members(metrics: &RaftMetrics<TypeConfig>, silence_max: Duration) -> BTreeSet<u64> {
     let heartbeats = metrics.heartbeat.iter().flatten();
-    let heartbeats =
-        heartbeats.filter(|(_, last_ack)| last_ack.is_some_and(|last_ack| last_ack.into_inner().elapsed() <= silence_max));
+    let heartbeats = heartbeats.filter(|(_, last_ack)| {
+        last_ack.is_some_and(|last_ack| last_ack.into_inner().elapsed() <= silence_max)
+    });
     heartbeats.map(|(id, _)| *id).chain([metrics.id]).collect()
 }
 
-/// Returns the openraft changes that lead from `old` to `next`, and whether former voters are retained as learners.
+/// Returns the openraft changes that lead from `old` to `next`, and whether former voters are
+/// retained as learners.
 ///
-/// The records of departing voters are included in the joint configuration, so that a new leader that has to complete the change can tell which members stay.
+/// The records of departing voters are included in the joint configuration, so that a new leader
+/// that has to complete the change can tell which members stay.
 fn to_raft_changes(old: &Members, next: Members) -> (ChangeMembers<u64, Member>, bool) {
     let leaving = old.voters.iter().filter(|id| !next.all.contains_key(id));
     let leaving: Vec<(u64, Member)> = leaving

@@ -23,7 +23,9 @@ use crate::types::raft::{LogId, Membership, StoredMembership};
 const EXPIRED_RESPONSES_MAX: usize = 1024;
 /// Approximate size in bytes of the internal key of a session or lock queue entry.
 const INTERNAL_ROW_BYTES: usize = 64;
-/// Maximum number of bytes by which a command can grow the data beyond its own size. Covers the digits and content types of a transaction's counters, or the key and row header of an internal record.
+/// Maximum number of bytes by which a command can grow the data beyond its own size. Covers the
+/// digits and content types of a transaction's counters, or the key and row header of an internal
+/// record.
 const GROWTH_SLACK_BYTES: u64 = 8 * 1024;
 /// Grace period before an expired cached response triggers an `Expire` operation. Normally, later
 /// idempotent writes remove expired responses first.
@@ -348,7 +350,8 @@ impl State {
         new: impl FnOnce(Option<&Record>) -> Metadata,
     ) -> bool {
         let new = |old: Option<&Record>| Record::new(&key, new(old), value);
-        // Traverse the tree only once if the key exists, because the tree nodes are unlikely to be in the CPU cache.
+        // Traverse the tree only once if the key exists, because the tree nodes are unlikely to be
+        // in the CPU cache.
         let (record, old) = match self.keys.get_mut(key.as_str()) {
             Some(slot) => {
                 let record = new(Some(slot));
@@ -449,7 +452,8 @@ impl State {
         Reply::Written { created: true }
     }
 
-    /// Removes up to `keys_max` expired keys, half from each end of the expiry order, so that a backlog of old expired keys does not delay a key that has just expired.
+    /// Removes up to `keys_max` expired keys, half from each end of the expiry order, so that a
+    /// backlog of old expired keys does not delay a key that has just expired.
     fn expire(&mut self, changes: &mut Changes, keys_max: u32) -> Reply {
         let oldest = self
             .expired_keys(self.clock_ms)
@@ -529,7 +533,9 @@ impl State {
                 metadata: value, ..
             }
             | Op::AcquireLock { value, .. }
-            | Op::CreateToken { data: value, .. } => saturating_i64(INTERNAL_ROW_BYTES + value.len()),
+            | Op::CreateToken { data: value, .. } => {
+                saturating_i64(INTERNAL_ROW_BYTES + value.len())
+            }
             Op::AgeAppend { name, .. } if self.ages.contains_key(name.as_str()) => 1,
             Op::AgeAppend { name, .. } => saturating_i64(name.len() + 1),
             Op::Txn(txn) => self.growth_of_txn(txn),
@@ -621,7 +627,11 @@ impl State {
     }
 
     /// Returns whether a precondition holds for a key or age list whose revision is `current`.
-    pub(super) fn precondition_holds(&self, precondition: &Precondition, current: Option<u64>) -> bool {
+    pub(super) fn precondition_holds(
+        &self,
+        precondition: &Precondition,
+        current: Option<u64>,
+    ) -> bool {
         precondition.holds(current, |lock, token| {
             self.holds_lock(lock, token) == Some(true)
         })

@@ -367,12 +367,23 @@ fn limits_transaction_read_size() {
 fn keys_expire_by_command_timestamp() {
     let mut state = State::default();
     let expire = |state: &mut State, index, clock_ms, keys_max| {
-        apply_at(state, index, clock_ms, plain_command(&Op::Expire { keys_max })).reply
+        apply_at(
+            state,
+            index,
+            clock_ms,
+            plain_command(&Op::Expire { keys_max }),
+        )
+        .reply
     };
     for (index, (key, ttl_ms)) in
         (1..).zip([("b", 100), ("a", 100), ("c", 300), ("d", 100), ("e", 100)])
     {
-        apply_at(&mut state, index, 1000, plain_command(&put_with_ttl(key, ttl_ms)));
+        apply_at(
+            &mut state,
+            index,
+            1000,
+            plain_command(&put_with_ttl(key, ttl_ms)),
+        );
     }
     // A put without a TTL clears the TTL, an add preserves it, and a put with a TTL replaces it.
     apply_at(&mut state, 6, 1000, plain_command(&put("d", b"for good")));
@@ -392,7 +403,12 @@ fn keys_expire_by_command_timestamp() {
     assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["d"]);
     assert!(state.expiries.is_empty());
 
-    apply_at(&mut state, 13, 10_000, plain_command(&put_with_ttl("n", 100)));
+    apply_at(
+        &mut state,
+        13,
+        10_000,
+        plain_command(&put_with_ttl("n", 100)),
+    );
     apply_at(
         &mut state,
         14,
@@ -444,12 +460,24 @@ fn idempotent_write_is_applied_once() {
     let put_if_exists = put_if(vec![Precondition::Exists]);
     let rejected = Reply::PreconditionFailed { current: None };
     assert_eq!(
-        apply_at(&mut state, 4, 1500, idempotent_command(&put_if_exists, "refused")).reply,
+        apply_at(
+            &mut state,
+            4,
+            1500,
+            idempotent_command(&put_if_exists, "refused")
+        )
+        .reply,
         rejected
     );
     apply(&mut state, 5, put("k", b""));
     assert_eq!(
-        apply_at(&mut state, 6, 1500, idempotent_command(&put_if_exists, "refused")).reply,
+        apply_at(
+            &mut state,
+            6,
+            1500,
+            idempotent_command(&put_if_exists, "refused")
+        )
+        .reply,
         rejected
     );
     // The idempotency window has elapsed.
@@ -488,8 +516,18 @@ fn responses_stay_cached_for_full_window() {
     );
     let bytes = state.cached_responses.memory_bytes();
     assert!((2000 * 100..2000 * 120).contains(&bytes), "{bytes}");
-    apply_at(&mut state, 4001, 20_000, plain_command(&Op::Expire { keys_max: 1 }));
-    apply_at(&mut state, 4002, 20_000, plain_command(&Op::Expire { keys_max: 1 }));
+    apply_at(
+        &mut state,
+        4001,
+        20_000,
+        plain_command(&Op::Expire { keys_max: 1 }),
+    );
+    apply_at(
+        &mut state,
+        4002,
+        20_000,
+        plain_command(&Op::Expire { keys_max: 1 }),
+    );
     assert_eq!(
         (
             state.cached_responses.len(),
@@ -521,7 +559,12 @@ fn cached_responses_expire_in_insertion_order() {
     assert_eq!(cached_keys(&state), ["a", "b", "d", "e"]);
     apply_at(&mut state, 6, 2003, idempotent_command(&age("n", 1), "f"));
     assert_eq!(cached_keys(&state), ["b", "e", "f"]);
-    apply_at(&mut state, 7, 5000, plain_command(&Op::Expire { keys_max: 1 }));
+    apply_at(
+        &mut state,
+        7,
+        5000,
+        plain_command(&Op::Expire { keys_max: 1 }),
+    );
     assert_eq!(cached_keys(&state), [""; 0]);
     for (index, delete) in (8..).zip([Op::AgeDelete { name: "n".into() }]) {
         apply(&mut state, index, delete);
@@ -540,7 +583,12 @@ fn oversized_idempotency_table_shrinks_gradually() {
             idempotent_command(&age("n", 1), &format!("key-{index}")),
         );
     }
-    apply_at(&mut state, 201, 2000, idempotent_command(&age("n", 1), "small"));
+    apply_at(
+        &mut state,
+        201,
+        2000,
+        idempotent_command(&age("n", 1), "small"),
+    );
     assert_eq!(state.cached_responses.len(), 201 - 64);
     for index in 202..205 {
         apply_at(
@@ -622,7 +670,10 @@ fn records_each_key_change_once() {
     );
     // The last operation is rejected, so the entire transaction is rolled back.
     assert_eq!(
-        changes_of(1, txn_command(vec![txn_put("a", "t"), delete("c"), add("k", 1)])),
+        changes_of(
+            1,
+            txn_command(vec![txn_put("a", "t"), delete("c"), add("k", 1)])
+        ),
         none
     );
     // A retried write gets the cached response and is not applied again.
@@ -630,9 +681,18 @@ fn records_each_key_change_once() {
         changes_of(1, idempotent_command(&put("o", b"1"), "key")),
         ["o: 1 new"]
     );
-    assert_eq!(changes_of(1, idempotent_command(&put("o", b"1"), "key")), none);
-    assert_eq!(changes_of(1, plain_command(&put_with_ttl("e2", 20))), ["e2: v new"]);
-    assert_eq!(changes_of(1, plain_command(&put_with_ttl("e1", 10))), ["e1: v new"]);
+    assert_eq!(
+        changes_of(1, idempotent_command(&put("o", b"1"), "key")),
+        none
+    );
+    assert_eq!(
+        changes_of(1, plain_command(&put_with_ttl("e2", 20))),
+        ["e2: v new"]
+    );
+    assert_eq!(
+        changes_of(1, plain_command(&put_with_ttl("e1", 10))),
+        ["e1: v new"]
+    );
     // Keys are removed in order of expiry time.
     assert_eq!(
         changes_of(100, plain_command(&Op::Expire { keys_max: 9 })),
@@ -641,7 +701,10 @@ fn records_each_key_change_once() {
     let prefix = |prefix: &str| Op::DeletePrefix {
         prefix: prefix.into(),
     };
-    assert_eq!(changes_of(100, plain_command(&put("c/1", b"1"))), ["c/1: 1 new"]);
+    assert_eq!(
+        changes_of(100, plain_command(&put("c/1", b"1"))),
+        ["c/1: 1 new"]
+    );
     assert_eq!(
         changes_of(100, plain_command(&prefix("c"))),
         ["c: Deleted", "c/1: Deleted"]
@@ -657,11 +720,26 @@ fn records_each_key_change_once() {
 fn tracks_next_expiry_time() {
     let mut state = State::default();
     assert_eq!(state.next_expiry_ms(), u64::MAX);
-    apply_at(&mut state, 1, 1000, plain_command(&put_with_ttl("later", 500)));
-    apply_at(&mut state, 2, 1000, plain_command(&put_with_ttl("sooner", 200)));
+    apply_at(
+        &mut state,
+        1,
+        1000,
+        plain_command(&put_with_ttl("later", 500)),
+    );
+    apply_at(
+        &mut state,
+        2,
+        1000,
+        plain_command(&put_with_ttl("sooner", 200)),
+    );
     // Includes the extra millisecond that prevents early expiry.
     assert_eq!(state.next_expiry_ms(), 1201);
-    apply_at(&mut state, 3, 1201, plain_command(&Op::Expire { keys_max: 10 }));
+    apply_at(
+        &mut state,
+        3,
+        1201,
+        plain_command(&Op::Expire { keys_max: 10 }),
+    );
     assert_eq!(state.next_expiry_ms(), 1501);
     apply_at(
         &mut state,
@@ -673,7 +751,12 @@ fn tracks_next_expiry_time() {
     );
     assert_eq!(state.next_expiry_ms(), u64::MAX);
     // The response is cached for one second.
-    apply_at(&mut state, 5, 2000, idempotent_command(&put_if(vec![]), "key"));
+    apply_at(
+        &mut state,
+        5,
+        2000,
+        idempotent_command(&put_if(vec![]), "key"),
+    );
     assert_eq!(state.next_expiry_ms(), 3000 + RESPONSE_EXPIRY_GRACE_MS);
     apply_at(
         &mut state,
@@ -691,7 +774,12 @@ fn expiry_backlog_does_not_delay_later_key() {
             .map(|number| put_with_ttl(&number.to_string(), 1))
             .chain([put_with_ttl("later", 500)]),
     );
-    apply_at(&mut state, 102, 2000, plain_command(&Op::Expire { keys_max: 10 }));
+    apply_at(
+        &mut state,
+        102,
+        2000,
+        plain_command(&Op::Expire { keys_max: 10 }),
+    );
     assert!(
         state.keys.len() == 91
             && !state.keys.contains_key("later")
@@ -754,7 +842,13 @@ fn commands_cannot_exceed_quota() {
         // The second quota was lowered below the size of the data.
         for quota in [state.data_bytes, 1] {
             let mut after = state.clone();
-            let reply = apply_at(&mut after, 4, 0, idempotent_command(&op, "key").with_quota(quota)).reply;
+            let reply = apply_at(
+                &mut after,
+                4,
+                0,
+                idempotent_command(&op, "key").with_quota(quota),
+            )
+            .reply;
             assert_eq!(
                 reply != Reply::Rejected(Rejection::QuotaExceeded(quota)),
                 fits,

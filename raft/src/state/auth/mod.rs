@@ -1,6 +1,8 @@
 //! API tokens, and the authorization of commands.
 //!
-//! The node that receives a request verifies the secret, the role and the key prefixes, all of which are immutable. Revocation, expiry and session ownership depend on the log position, so they are checked here, when the command is applied.
+//! The node that receives a request verifies the secret, the role and the key prefixes, all of
+//! which are immutable. Revocation, expiry and session ownership depend on the log position, so
+//! they are checked here, when the command is applied.
 
 use std::num::NonZeroU64;
 
@@ -87,7 +89,10 @@ impl State {
         if let Some(id) = &principal.token_id {
             self.check_token(id, self.clock_ms)?;
         }
-        let mut sessions = op.session_ids().into_iter().filter_map(|id| self.session(id));
+        let mut sessions = op
+            .session_ids()
+            .into_iter()
+            .filter_map(|id| self.session(id));
         match sessions.find(|session| !principal.may_use_session_of(session.owner)) {
             Some(session) => Err(Rejection::ForeignSession(session.id)),
             None => Ok(()),

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 use crate::command::Command;
 use crate::command::op::{Txn, TxnOp};
-use crate::state::tests::{apply, apply_at, principal_context, create_token, put, state_after};
+use crate::state::tests::{apply, apply_at, create_token, principal_context, put, state_after};
 
 const OPEN_SESSION: Op = Op::OpenSession {
     ttl_ms: 1000,
@@ -63,7 +63,8 @@ fn invalid_token_cannot_write_or_replay() {
     let write = |state: &mut State, name| {
         let (key, window) = ("shared".parse().unwrap(), Duration::from_secs(60));
         let command =
-            Command::encode_idempotent(&principal_context(name), &put(name, b""), &key, window).unwrap();
+            Command::encode_idempotent(&principal_context(name), &put(name, b""), &key, window)
+                .unwrap();
         apply_at(state, state.revision() + 1, 0, command).reply
     };
     for name in ["a", "b", "short"] {

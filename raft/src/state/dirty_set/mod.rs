@@ -20,7 +20,9 @@ use crate::state::idempotency_table::IdempotencyEntry;
 use crate::state::record::Record;
 use crate::types::raft::LogId;
 
-/// Maximum number of dirty records, at 32 bytes each. For a state with more items than this, the limit is the number of items instead, which `storage.data_bytes_max` bounds. Above the limit, writing the full state is no more expensive than writing the changes.
+/// Maximum number of dirty records, at 32 bytes each. For a state with more items than this, the
+/// limit is the number of items instead, which `storage.data_bytes_max` bounds. Above the limit,
+/// writing the full state is no more expensive than writing the changes.
 const DIRTY_RECORDS_MAX: usize = 1 << 20;
 
 /// The items that have changed but are not yet checkpointed.
@@ -63,7 +65,8 @@ impl DirtySet {
         }
     }
 
-    /// Returns whether an item last written at `revision` is already dirty, or tracking was abandoned.
+    /// Returns whether an item last written at `revision` is already dirty, or tracking was
+    /// abandoned.
     fn can_skip_marking(&self, revision: u64) -> bool {
         self.abandoned || revision > self.since.map_or(0, |id| id.index)
     }

@@ -11,7 +11,8 @@
 //! - A key can be attached only to an existing session, and is removed by the same entry that
 //!   removes the session.
 //!
-//! This module does not decide when sessions expire. The leader tracks keepalives and expires sessions independently of the cluster clock ([`crate::store::sessions`]).
+//! This module does not decide when sessions expire. The leader tracks keepalives and expires
+//! sessions independently of the cluster clock ([`crate::store::sessions`]).
 
 use std::num::NonZeroU64;
 use std::ops::Bound;
@@ -191,7 +192,13 @@ impl State {
         }
         .encode();
         Reply::Written {
-            created: self.put_with_expiry(changes, session_key(changes.revision()), &value, "", None),
+            created: self.put_with_expiry(
+                changes,
+                session_key(changes.revision()),
+                &value,
+                "",
+                None,
+            ),
         }
     }
 

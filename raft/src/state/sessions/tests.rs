@@ -169,7 +169,9 @@ fn limits_keys_per_session() {
 #[test]
 fn grants_lock_in_fifo_order() {
     let mut state = State::default();
-    let sessions: Vec<u64> = (1..=4).map(|index| open_session(&mut state, index)).collect();
+    let sessions: Vec<u64> = (1..=4)
+        .map(|index| open_session(&mut state, index))
+        .collect();
     let queued = |token, ahead| Reply::Lock {
         token,
         granted: ahead == 0,

@@ -62,7 +62,8 @@ pub(crate) fn principal_context(name: &str) -> WriteContext {
     }
 }
 
-/// Returns an operation that creates the token used by [`principal_context`]. If `ttl_ms` is 0, the token never expires.
+/// Returns an operation that creates the token used by [`principal_context`]. If `ttl_ms` is 0, the
+/// token never expires.
 pub(crate) fn create_token(name: &str, ttl_ms: u64) -> Op {
     Op::CreateToken {
         id: name.into(),
@@ -506,7 +507,11 @@ fn golden_bytes_on_disk() {
     golden::check(golden::ON_DISK, "", &written);
     let golden_snapshot = golden::expected_bytes(golden::ON_DISK, "snapshot").unwrap();
     assert_eq!(
-        dump_state(&transfer::read(&golden_snapshot[..], |_| NullSink).unwrap().0),
+        dump_state(
+            &transfer::read(&golden_snapshot[..], |_| NullSink)
+                .unwrap()
+                .0
+        ),
         dump_state(&small)
     );
 }

@@ -72,16 +72,20 @@ struct Model {
 }
 
 impl Model {
-    fn apply(&mut self, revision: u64, clock: u64, idempotency_key: Option<&str>, op: &Op) -> ApplyResult {
+    fn apply(
+        &mut self,
+        revision: u64,
+        clock: u64,
+        idempotency_key: Option<&str>,
+        op: &Op,
+    ) -> ApplyResult {
         self.clock_ms = self.clock_ms.max(clock);
         let Some(idempotency_key) = idempotency_key else {
             return self.apply_op(revision, op, 4 << 20).into();
         };
-        if let Some(cached) = self
-            .cached_replies
-            .iter()
-            .find(|cached| cached.idempotency_key == idempotency_key && cached.expires_at_ms > self.clock_ms)
-        {
+        if let Some(cached) = self.cached_replies.iter().find(|cached| {
+            cached.idempotency_key == idempotency_key && cached.expires_at_ms > self.clock_ms
+        }) {
             return match cached.op == *op {
                 true => ApplyResult {
                     reply: cached.reply.clone(),
@@ -91,7 +95,8 @@ impl Model {
             };
         }
         let reply = self.apply_op(revision, op, 16 << 10);
-        self.cached_replies.retain(|entry| entry.idempotency_key != idempotency_key);
+        self.cached_replies
+            .retain(|entry| entry.idempotency_key != idempotency_key);
         let expires = self.clock_ms + WINDOW_MS;
         self.cached_replies.push(CachedReply {
             idempotency_key: idempotency_key.into(),
@@ -380,15 +385,20 @@ impl Model {
     }
 
     fn apply_txn(&mut self, revision: u64, txn: &Txn, bytes_max: u64) -> Reply {
-        let succeeded = txn.conditions.iter().all(|Condition { key, predicate: test }| {
-            let value = self.keys.get(key);
-            match test {
-                Predicate::Precondition(precondition) => {
-                    self.precondition_holds(precondition, value.map(|v| v.revision))
+        let succeeded = txn.conditions.iter().all(
+            |Condition {
+                 key,
+                 predicate: test,
+             }| {
+                let value = self.keys.get(key);
+                match test {
+                    Predicate::Precondition(precondition) => {
+                        self.precondition_holds(precondition, value.map(|v| v.revision))
+                    }
+                    Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
                 }
-                Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
-            }
-        });
+            },
+        );
         let before = self.clone();
         let mut read_bytes = 0;
         let mut results = Vec::new();
@@ -418,12 +428,16 @@ impl Model {
                 TxnOp::Delete { key } => TxnResult::Deleted {
                     existed: self.keys.remove(key).is_some(),
                 },
-                TxnOp::Get { key } => TxnResult::Get(self.keys.get(key).map(|v| TxnValue {
-                    value: v.bytes.clone().into(),
-                    content_type: v.content_type.clone(),
-                    revision: v.revision,
-                    created_revision: v.created_revision,
-                    expires_in_ms: v.expires_at_ms.map(|expires_at| expires_at.saturating_sub(self.clock_ms)),
+                TxnOp::Get { key } => TxnResult::Get(self.keys.get(key).map(|v| {
+                    TxnValue {
+                        value: v.bytes.clone().into(),
+                        content_type: v.content_type.clone(),
+                        revision: v.revision,
+                        created_revision: v.created_revision,
+                        expires_in_ms: v
+                            .expires_at_ms
+                            .map(|expires_at| expires_at.saturating_sub(self.clock_ms)),
+                    }
                 })),
                 TxnOp::Add { key, by } => {
                     let old = self.keys.get(key).cloned();
@@ -691,7 +705,10 @@ fn condition() -> impl Strategy<Value = Condition> {
         precondition().prop_map(Predicate::Precondition),
         value().prop_map(Predicate::Value)
     ];
-    (key(), test).prop_map(|(key, test)| Condition { key, predicate: test })
+    (key(), test).prop_map(|(key, test)| Condition {
+        key,
+        predicate: test,
+    })
 }
 
 fn op() -> impl Strategy<Value = Op> {

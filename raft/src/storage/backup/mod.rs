@@ -1,6 +1,8 @@
 //! Backups: a copy of the entire store in one file.
 //!
-//! **Design.** A backup takes a view of the state, which copies nothing, and writes it item by item on a low-priority thread that is throttled to a 50 % duty cycle. It needs extra memory only for data that is overwritten in the meantime, and it blocks no request.
+//! **Design.** A backup takes a view of the state, which copies nothing, and writes it item by item
+//! on a low-priority thread that is throttled to a 50 % duty cycle. It needs extra memory only for
+//! data that is overwritten in the meantime, and it blocks no request.
 //!
 //! **Layout.** Two lines of text, so that `head -2` identifies the file, followed by the items of
 //! the state (see `contents`) and a checksum line.
@@ -266,7 +268,8 @@ impl<R: Read> BackupReader<R> {
         self.read_with(|input| contents::check(input))
     }
 
-    /// Reads the state, which has an empty membership. Fails in the same cases as [`BackupReader::verify`].
+    /// Reads the state, which has an empty membership. Fails in the same cases as
+    /// [`BackupReader::verify`].
     pub(crate) fn read_state(self) -> Result<State, BackupError> {
         self.read_with(|input| contents::read(input))
     }

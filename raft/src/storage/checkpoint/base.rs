@@ -221,7 +221,9 @@ pub(super) fn open(path: &Path, files: &[FileV1]) -> io::Result<ItemReader<RowRe
     for file in files {
         let path = path.join(&file.name);
         let (bytes, hash) = match hash_file(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing_file_error(&path)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(missing_file_error(&path));
+            }
             other => other?,
         };
         if (bytes, hash) != (file.bytes, file.hash) {
@@ -315,7 +317,9 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
     // that opens the first one.
     let opened = background::with_low_priority(|| retry_while_locked(open));
     opened.map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => corrupt_file_error(path, error),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
+            corrupt_file_error(path, error)
+        }
         kind => io::Error::new(kind, format!("{}: {error}", path.display())),
     })
 }

@@ -93,7 +93,8 @@ fn load_base(dir: &Path, base: &BaseV1, until: Option<&BaseV1>) -> io::Result<Re
     let mut reader = base::open(&base::path(dir, base.number), &base.files)?;
     while let Some(item) = reader.next_item()? {
         let in_range = item.position().is_some_and(|position| {
-            position >= base.range_start() && until.is_none_or(|until| position < until.range_start())
+            position >= base.range_start()
+                && until.is_none_or(|until| position < until.range_start())
         });
         if in_range {
             range.add(item)?;
@@ -141,7 +142,9 @@ fn list_journals(dir: &Path, manifest: &ManifestV2) -> io::Result<Vec<Journal>> 
                     number,
                     bytes: file.len(),
                 }),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing_file_error(&path)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    Err(missing_file_error(&path))
+                }
                 Err(error) => Err(error),
             }
         })

@@ -75,7 +75,9 @@ impl ManifestV2 {
     pub(super) fn read(dir: &Path) -> io::Result<Self> {
         let path = path(dir);
         let bytes = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing_file_error(&path)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(missing_file_error(&path));
+            }
             other => other?,
         };
         Self::parse(&bytes)
@@ -112,7 +114,9 @@ impl ManifestV2 {
 
     /// Returns the base whose range contains `position`.
     pub(super) fn base_containing(&self, position: Position<'_>) -> Option<&BaseV1> {
-        let next = self.bases.partition_point(|base| base.range_start() <= position);
+        let next = self
+            .bases
+            .partition_point(|base| base.range_start() <= position);
         self.bases.get(next.checked_sub(1)?)
     }
 

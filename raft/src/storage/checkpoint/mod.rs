@@ -459,7 +459,8 @@ impl Checkpoints {
         staged.persist();
         // Any write still in progress is obsolete, so let it finish quickly.
         self.throttle_control.suspend();
-        self.last_position.store(Arc::new(CheckpointPosition::from(view)));
+        self.last_position
+            .store(Arc::new(CheckpointPosition::from(view)));
         self.record_written();
         let mut threads = lock(&self.cleanup_threads);
         threads.retain(|thread| !thread.is_finished());

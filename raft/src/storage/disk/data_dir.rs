@@ -63,7 +63,8 @@ pub struct Identity {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct IdentityFile {
-    /// Initial feature level of the cluster. A release that does not support this level refuses to start.
+    /// Initial feature level of the cluster. A release that does not support this level refuses to
+    /// start.
     format: u16,
     cluster_id: String,
     node_id: u64,
@@ -409,7 +410,8 @@ pub(crate) const CLOCK_FILE: &str = "clock";
 pub(crate) const QUARANTINE_FILE: &str = "quarantine";
 /// File that records a log regression, with the ID of the member that detected it.
 pub(crate) const LOG_REGRESSION_FILE: &str = "shortened";
-/// Marks a cluster that was bootstrapped by mistake; see [`crate::store::background::wait_until_superseded`].
+/// Marks a cluster that was bootstrapped by mistake; see
+/// [`crate::store::background::wait_until_superseded`].
 pub(crate) const SUPERSEDED_FILE: &str = "superseded";
 /// An empty file that permits one bootstrap; see [`request_bootstrap`].
 pub(crate) const BOOTSTRAP_FILE: &str = "bootstrap";
@@ -462,7 +464,8 @@ impl Identity {
         self.node_id >= ADDED_MEMBER_ID_MIN
     }
 
-    /// Returns whether this node created its cluster by a restore or recovery. Unlike a node that joined, such a node is the only initial member.
+    /// Returns whether this node created its cluster by a restore or recovery. Unlike a node that
+    /// joined, such a node is the only initial member.
     pub(crate) fn is_restored(&self) -> bool {
         self.joined_after_bootstrap() && self.initial_members.len() == 1
     }
@@ -548,7 +551,8 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError
     };
     match fs::read_to_string(&path) {
         Ok(json) => match Identity::from_json(&json).map_err(damaged)? {
-            // Reported separately from corruption, because `--rejoin` would move corrupt data aside.
+            // Reported separately from corruption, because `--rejoin` would move corrupt data
+            // aside.
             Identity {
                 feature_level: found @ ..LEVEL_OLDEST,
                 ..

@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use crate::storage::disk::data_dir::{
-    CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR, LOG_REGRESSION_FILE, QUARANTINE_FILE, STATE_DIR, SUPERSEDED_FILE,
-    read_identity,
+    CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR, LOG_REGRESSION_FILE,
+    QUARANTINE_FILE, STATE_DIR, SUPERSEDED_FILE, read_identity,
 };
 
 /// The files that hold a node's data. The identity file is moved out first and moved in last.
@@ -114,7 +114,8 @@ pub(crate) fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirE
     if pending.is_none() && !staging_path.exists() {
         return Ok(());
     }
-    // A directory in an outdated format must not be modified. Other errors are ignored, because they may be the corruption that the replacement repairs.
+    // A directory in an outdated format must not be modified. Other errors are ignored, because
+    // they may be the corruption that the replacement repairs.
     for path in std::iter::once(dir).chain(pending.as_deref()) {
         if let Err(outdated @ DataDirError::FormatTooOld { .. }) = read_identity(path) {
             return Err(outdated);
@@ -236,7 +237,10 @@ mod tests {
         let staging = StagingDir::create(lock).unwrap();
         write_node_files(staging.path(), "new");
         let aside = staging.commit().unwrap().unwrap();
-        assert_eq!((read_node_files(dir.path()), read_node_files(&aside)), expected_after_replacement());
+        assert_eq!(
+            (read_node_files(dir.path()), read_node_files(&aside)),
+            expected_after_replacement()
+        );
         let mut remaining: Vec<_> = fs::read_dir(dir.path())
             .unwrap()
             .map(|e| e.unwrap().file_name())
@@ -253,7 +257,8 @@ mod tests {
         );
     }
 
-    /// A replacement that crashes after any rename is completed on restart. A crash before the commit point leaves the old data.
+    /// A replacement that crashes after any rename is completed on restart. A crash before the
+    /// commit point leaves the old data.
     #[test]
     fn crash_at_any_point_leaves_old_or_new_data() {
         for renames_done in 0..=2 * NODE_FILES.len() {
@@ -279,14 +284,19 @@ mod tests {
                 fs::rename(new.join(file), dir.join(file)).unwrap();
             }
             recover_interrupted_replacement(dir).unwrap();
-            assert_eq!((read_node_files(dir), read_node_files(&aside)), expected_after_replacement());
+            assert_eq!(
+                (read_node_files(dir), read_node_files(&aside)),
+                expected_after_replacement()
+            );
             assert!(!new.exists() && find_pending(dir).unwrap().is_none());
         }
 
         let dir = TempDir::new().unwrap();
         let staging_path = dir.path().join(STAGING_DIR);
         fs::create_dir(&staging_path).unwrap();
-        let error = recover_interrupted_replacement(dir.path()).unwrap_err().to_string();
+        let error = recover_interrupted_replacement(dir.path())
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("was not completed"), "{error}");
         write_node_files(dir.path(), "old");
         recover_interrupted_replacement(dir.path()).unwrap();

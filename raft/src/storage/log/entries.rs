@@ -50,7 +50,9 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of entries for which a lookup preallocates memory.
 const PREALLOCATED_ENTRIES_MAX: usize = 512;
 
-/// The unpurged log entries, with contiguous indexes. The most recent entries are cached in memory: all that have not been written to a file yet, and as many earlier ones as fit in `cache_bytes_max`.
+/// The unpurged log entries, with contiguous indexes. The most recent entries are cached in memory:
+/// all that have not been written to a file yet, and as many earlier ones as fit in
+/// `cache_bytes_max`.
 #[derive(Debug)]
 pub(super) struct EntryIndex {
     /// Index of the first slot.
@@ -137,7 +139,8 @@ impl EntryIndex {
 
     /// Removes the entry at `index` and all later entries.
     pub(super) fn truncate(&mut self, index: u64) {
-        let retained_count = usize::try_from(index.saturating_sub(self.first_index)).unwrap_or(usize::MAX);
+        let retained_count =
+            usize::try_from(index.saturating_sub(self.first_index)).unwrap_or(usize::MAX);
         self.slots.truncate(retained_count);
         while self
             .cache
@@ -153,7 +156,8 @@ impl EntryIndex {
 
     /// Removes the entries up to and including `index`.
     pub(super) fn purge(&mut self, index: u64) {
-        let purged = usize::try_from((index + 1).saturating_sub(self.first_index)).unwrap_or(usize::MAX);
+        let purged =
+            usize::try_from((index + 1).saturating_sub(self.first_index)).unwrap_or(usize::MAX);
         self.slots.drain(..purged.min(self.slots.len()));
         while self
             .cache
@@ -183,7 +187,9 @@ impl EntryIndex {
         while self.cache_bytes > self.cache_bytes_max {
             let oldest = self.slots.len() - self.cache.len();
             match self.slots.get(oldest) {
-                Some(slot) if slot.position() < self.written_end => self.evict_one(VecDeque::pop_front),
+                Some(slot) if slot.position() < self.written_end => {
+                    self.evict_one(VecDeque::pop_front)
+                }
                 _ => return,
             }
         }
@@ -200,7 +206,10 @@ impl EntryIndex {
         debug_assert!(self.cache.len() <= self.slots.len());
         debug_assert!(!self.cache.is_empty() || self.cache_bytes == 0);
         if let (Some(oldest), Some(newest)) = (self.cache.front(), self.cache.back()) {
-            debug_assert_eq!(oldest.log_id.index, self.next_index() - self.cache.len() as u64);
+            debug_assert_eq!(
+                oldest.log_id.index,
+                self.next_index() - self.cache.len() as u64
+            );
             debug_assert_eq!(newest.log_id.index, self.next_index() - 1);
         }
     }
@@ -321,7 +330,8 @@ impl ReadBatch {
         };
         let start = u64::from(first.offset);
         let mut bytes = vec![0; usize::try_from(last.end() - start).map_err(io::Error::other)?];
-        segment.file
+        segment
+            .file
             .read_exact_at(&mut bytes, start)
             .map_err(|error| segment.annotate_error(start, &error))?;
         let mut record = Vec::new();
@@ -337,7 +347,11 @@ impl ReadBatch {
             .map_err(|at| segment.corruption_error(at, "invalid sector tag"))?;
             match records::read(&record).map_err(|error| segment.annotate_error(offset, &error))? {
                 (Record::Entry(entry), _) if entry.log_id.index == index => entries.push(entry),
-                _ => return Err(segment.corruption_error(offset, &format!("expected entry {index}"))),
+                _ => {
+                    return Err(
+                        segment.corruption_error(offset, &format!("expected entry {index}"))
+                    );
+                }
             }
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! The on-disk layout of log records. Records are grouped into frames, and each sector of a frame is tagged to show that it was written.
+//! The on-disk layout of log records. Records are grouped into frames, and each sector of a frame
+//! is tagged to show that it was written.
 //!
 //! A *frame* is the unit of one write and one fdatasync. At most one frame is in flight to the
 //! disk, so a crash can leave only the last frame incomplete. A disk writes 512-byte sectors
@@ -263,7 +264,11 @@ mod tests {
                     frame.append(chunk);
                 }
                 let end = frame.end();
-                assert_eq!(end, end_offset(offset, len as u64), "{len} bytes at {offset}");
+                assert_eq!(
+                    end,
+                    end_offset(offset, len as u64),
+                    "{len} bytes at {offset}"
+                );
                 let mut out = Vec::new();
                 strip_tags(offset, &frame.bytes[HEADER_BYTES..], &mut out).unwrap();
                 assert_eq!(out, data[..len]);

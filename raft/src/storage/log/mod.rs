@@ -29,14 +29,16 @@
 //!   clean.
 //! - A full disk is not a failure. Segments are preallocated with zeros. If the disk is full,
 //!   appends block until space is available.
-//! - Startup discards only a last frame that was torn by a crash. Any other corruption is an error that reports the file and offset (invariant 7). Unless the marker covers the last frame, a disk that loses that entire frame is indistinguishable from one that never received it.
+//! - Startup discards only a last frame that was torn by a crash. Any other corruption is an error
+//!   that reports the file and offset (invariant 7). Unless the marker covers the last frame, a
+//!   disk that loses that entire frame is indistinguishable from one that never received it.
 //! - A missing segment is detected. Frames are numbered consecutively across segments. A log
 //!   without its newest segment would merely look shorter, so the `log-newest` marker next to the
 //!   directory records a segment and its durable length. The marker is written before anything in
 //!   the next segment is reported durable.
 //! - The log is purged only as far as openraft requests, and openraft only purges entries covered
-//!   by a durable checkpoint (invariant 4, see [`crate::storage::measure_checkpoint`]). A segment is
-//!   deleted only after the purge record is durable.
+//!   by a durable checkpoint (invariant 4, see [`crate::storage::measure_checkpoint`]). A segment
+//!   is deleted only after the purge record is durable.
 //!
 //! **Deliberate omissions.** `save_committed` does not trigger a write. Its record is included in
 //! the next group, and losing it only delays applying entries after a restart. Segments are not

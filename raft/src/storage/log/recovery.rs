@@ -44,7 +44,10 @@ pub(super) fn recover(
     cache_bytes_max: u64,
 ) -> io::Result<RecoveredLog> {
     let Some(newest) = SegmentMarker::read(marker_path)? else {
-        return Err(invalid_data(format!("{} is missing", marker_path.display())));
+        return Err(invalid_data(format!(
+            "{} is missing",
+            marker_path.display()
+        )));
     };
     let files = match segment::list_files(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -143,7 +146,9 @@ pub(super) fn recover(
         )));
     }
     let (Some(number), Some(newest)) = (replay.last_frame_number, segments.back().cloned()) else {
-        return Err(invalid_data("the log segments contain no frames".to_owned()));
+        return Err(invalid_data(
+            "the log segments contain no frames".to_owned(),
+        ));
     };
 
     if let Some((segment, from, to)) = torn {
@@ -197,7 +202,10 @@ fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
     let mut offset = from;
     while offset < to {
         let len = (to - offset).min(ZEROS.len() as u64);
-        file.write_all_at(&ZEROS[..usize::try_from(len).unwrap_or(ZEROS.len())], offset)?;
+        file.write_all_at(
+            &ZEROS[..usize::try_from(len).unwrap_or(ZEROS.len())],
+            offset,
+        )?;
         offset += len;
     }
     Ok(())
@@ -226,14 +234,19 @@ struct SegmentScan {
 
 impl Replay {
     /// Replays `segment`. Only the newest segment may end in a torn frame.
-    fn replay_segment(&mut self, segment: &mut Segment, is_newest: bool) -> io::Result<SegmentScan> {
+    fn replay_segment(
+        &mut self,
+        segment: &mut Segment,
+        is_newest: bool,
+    ) -> io::Result<SegmentScan> {
         let file = Arc::clone(&segment.file);
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, &*file);
         let mut preamble = [0; PREAMBLE_BYTES];
         read_or_zero_fill(&mut reader, &mut preamble)?;
         let Some(Preamble { number, salt }) = Preamble::decode(&preamble) else {
             // The first write to this segment was torn.
-            if is_newest && (preamble == [0; PREAMBLE_BYTES] || segment.file_len < PREAMBLE_BYTES as u64)
+            if is_newest
+                && (preamble == [0; PREAMBLE_BYTES] || segment.file_len < PREAMBLE_BYTES as u64)
             {
                 return Ok(SegmentScan {
                     salt: 0,
@@ -274,14 +287,17 @@ impl Replay {
                 salt,
             };
             let Some(frame_header) = Header::decode(&header, salt) else {
-                let torn =
-                    if header == [0; HEADER_BYTES] || segment.file_len < frame_offset + HEADER_BYTES as u64 {
-                        check_headerless_tail(segment, frame_offset, expected)?
-                    } else {
-                        // A header never spans sectors, so a crash cannot leave it partially
-                        // written.
-                        return Err(segment.corruption_error(frame_offset, "frame header checksum mismatch"));
-                    };
+                let torn = if header == [0; HEADER_BYTES]
+                    || segment.file_len < frame_offset + HEADER_BYTES as u64
+                {
+                    check_headerless_tail(segment, frame_offset, expected)?
+                } else {
+                    // A header never spans sectors, so a crash cannot leave it partially
+                    // written.
+                    return Err(
+                        segment.corruption_error(frame_offset, "frame header checksum mismatch")
+                    );
+                };
                 if !is_newest && torn.is_some() {
                     return Err(segment.corruption_error(frame_offset, "missing frame header"));
                 }
@@ -310,7 +326,12 @@ impl Replay {
             match decode_frame(segment, position, &bytes) {
                 Ok(records) => self.apply(segment, is_empty, records)?,
                 Err(corruption) if is_newest => {
-                    break Some(check_torn_frame(segment, frame_offset, frame_end, corruption)?);
+                    break Some(check_torn_frame(
+                        segment,
+                        frame_offset,
+                        frame_end,
+                        corruption,
+                    )?);
                 }
                 Err(corruption) => return Err(corruption),
             }
@@ -460,7 +481,8 @@ fn read_tail(segment: &Segment, offset: u64) -> io::Result<Vec<u8>> {
     Ok(rest)
 }
 
-/// Returns the length of `bytes` without trailing zeros. Compares whole sectors first, because a segment can end in megabytes of preallocated zeros.
+/// Returns the length of `bytes` without trailing zeros. Compares whole sectors first, because a
+/// segment can end in megabytes of preallocated zeros.
 pub(super) fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
     while let Some(shorter) = bytes.strip_suffix(&[0; SECTOR_LEN]) {
         bytes = shorter;
@@ -471,7 +493,9 @@ pub(super) fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
         .map_or(0, |last| last + 1)
 }
 
-/// Checks the data after the last frame when there is no header at `offset`. The data must be either all zeros or a torn frame whose first sector is missing. Returns the end offset of the torn frame, if any.
+/// Checks the data after the last frame when there is no header at `offset`. The data must be
+/// either all zeros or a torn frame whose first sector is missing. Returns the end offset of the
+/// torn frame, if any.
 fn check_headerless_tail(
     segment: &Segment,
     offset: u64,
@@ -493,7 +517,9 @@ fn check_headerless_tail(
                 .chunks(SECTOR_LEN)
                 .all(|sector| sector[0] == TAG || sector.iter().all(|byte| *byte == 0));
         if !torn {
-            return Err(segment.corruption_error(offset, "unexpected data after the end of the log"));
+            return Err(
+                segment.corruption_error(offset, "unexpected data after the end of the log")
+            );
         }
     }
     // A crash can only tear the last frame. If another frame follows, a durable frame was lost.
@@ -510,7 +536,8 @@ fn check_headerless_tail(
     Ok(Some(written_end))
 }
 
-/// Checks an undecodable frame that has a valid header and spans `frame_start..end`. Returns the end offset of its written part if it is torn, and the error `corruption` otherwise.
+/// Checks an undecodable frame that has a valid header and spans `frame_start..end`. Returns the
+/// end offset of its written part if it is torn, and the error `corruption` otherwise.
 fn check_torn_frame(
     segment: &Segment,
     frame_start: u64,

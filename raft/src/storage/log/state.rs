@@ -250,7 +250,8 @@ impl Wal {
             buffer,
         )?;
         assert!(
-            (next.segment, next.frame.offset) >= (self.open_group.segment, self.open_group.frame.end()),
+            (next.segment, next.frame.offset)
+                >= (self.open_group.segment, self.open_group.frame.end()),
             "log frames must not overlap"
         );
         self.closed_groups

@@ -5,7 +5,8 @@
 //! which holds the item count and a checksum of all items, so that a truncated stream or a missing
 //! or duplicated frame is detected.
 //!
-//! The items of a full snapshot are sorted by [`Position`]. In a journal, they are sorted only within each kind.
+//! The items of a full snapshot are sorted by [`Position`]. In a journal, they are sorted only
+//! within each kind.
 
 use std::cmp::Ordering;
 use std::io::{self, Read, Write};
@@ -386,7 +387,11 @@ impl<R: Read> ItemReader<R> {
     /// Returns `InvalidData`, with the offset, if the stream is corrupt or truncated. Propagates
     /// errors from the underlying reader.
     pub(crate) fn next_item(&mut self) -> io::Result<Option<ItemV1<'_>>> {
-        let (offset, items, checksum) = (self.offset, self.item_count, self.checksum.clone().finalize());
+        let (offset, items, checksum) = (
+            self.offset,
+            self.item_count,
+            self.checksum.clone().finalize(),
+        );
         match self.read()? {
             ItemV1::End {
                 items: expected_items,

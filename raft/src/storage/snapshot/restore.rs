@@ -1,4 +1,5 @@
-//! Rebuilds a state from items: first the sorted items of a full snapshot, then incremental changes.
+//! Rebuilds a state from items: first the sorted items of a full snapshot, then incremental
+//! changes.
 
 use std::io;
 use std::num::NonZeroU64;
@@ -24,7 +25,8 @@ pub(crate) struct StateBuilder {
     last_content_type: Arc<str>,
 }
 
-/// One range of a full snapshot, to be appended to the other ranges. Its keys are kept in a vector so that they are inserted into a map only once.
+/// One range of a full snapshot, to be appended to the other ranges. Its keys are kept in a vector
+/// so that they are inserted into a map only once.
 #[derive(Default)]
 pub(crate) struct RestoredRange {
     keys: Vec<(SmolStr, Record)>,
@@ -209,7 +211,8 @@ impl StateBuilder {
         content_type_name: &str,
         value: &[u8],
     ) -> Record {
-        self.last_content_type = reuse_content_type(content_type_name, Some(&self.last_content_type));
+        self.last_content_type =
+            reuse_content_type(content_type_name, Some(&self.last_content_type));
         let metadata = Metadata {
             content_type: Arc::clone(&self.last_content_type),
             revision,

@@ -18,9 +18,10 @@ impl Store {
     where
         F: Future<Output = Result<Bytes, String>> + Send + 'static,
     {
-        self.admin_dispatcher.register_node_handler(Box::new(move |topic, payload| {
-            Box::pin(handler(topic, payload))
-        }));
+        self.admin_dispatcher
+            .register_node_handler(Box::new(move |topic, payload| {
+                Box::pin(handler(topic, payload))
+            }));
     }
 
     /// Returns the IDs and names of all members from this node's local membership, without

@@ -15,7 +15,8 @@ impl Store {
     /// [`StoreOptions::idempotency_window`](crate::StoreOptions::idempotency_window)).
     /// `elapsed` is the time since the caller first sent the write.
     ///
-    /// An attempt with an unknown outcome is retried until the timeout, which is safe because the write is idempotent.
+    /// An attempt with an unknown outcome is retried until the timeout, which is safe because the
+    /// write is idempotent.
     ///
     /// # Errors
     /// See [`Store::write`]. Also returns [`WriteError::OutcomeUnknown`] if the first response may

@@ -6,7 +6,8 @@ use crate::store::Store;
 use crate::store::errors::ReadError;
 
 impl Store {
-    /// Renews a session, so that it stays alive for its full TTL after this call, even across leader changes. Returns `false` if the session no longer exists.
+    /// Renews a session, so that it stays alive for its full TTL after this call, even across
+    /// leader changes. Returns `false` if the session no longer exists.
     ///
     /// # Errors
     /// Returns [`ReadError::NoLeader`] after the request timeout, or [`ReadError::Removed`]. In

@@ -6,15 +6,21 @@ use crate::store::errors::{ReadError, WatchError};
 use crate::watch::Watcher;
 
 impl Store {
-    /// Watches the keys that begin with `prefix`. Every change that follows the event ID `after` is delivered exactly once, in log order. The ID may come from any node. If it is `None`, the watch starts after the last entry that this node has applied.
+    /// Watches the keys that begin with `prefix`. Every change that follows the event ID `after` is
+    /// delivered exactly once, in log order. The ID may come from any node. If it is `None`, the
+    /// watch starts after the last entry that this node has applied.
     ///
     /// # Errors
-    /// Returns [`WatchError::Compacted`] if this node no longer retains the events that follow `after`. Returns [`WatchError::Read`] if the node cannot confirm that it is up to date, or does not apply `after` within the request timeout.
+    /// Returns [`WatchError::Compacted`] if this node no longer retains the events that follow
+    /// `after`. Returns [`WatchError::Read`] if the node cannot confirm that it is up to date, or
+    /// does not apply `after` within the request timeout.
     pub async fn watch(&self, prefix: &str, after: Option<EventId>) -> Result<Watcher, WatchError> {
         if let Some(reason) = self.membership.removal_reason() {
             return Err(ReadError::Removed(reason).into());
         }
-        let view = self.bounded_staleness_view(self.options.election_timeout_max).await?;
+        let view = self
+            .bounded_staleness_view(self.options.election_timeout_max)
+            .await?;
         self.view_at_least(view, after.map_or(0, EventId::revision))
             .await?;
         // A batch becomes visible before its events are recorded. Both happen under the state lock.
@@ -31,7 +37,8 @@ impl Store {
         self.watches.stop();
     }
 
-    /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since the Unix epoch. It is never earlier than the timestamp of the last applied command.
+    /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since
+    /// the Unix epoch. It is never earlier than the timestamp of the last applied command.
     pub fn now_ms(&self) -> u64 {
         self.clock_ms_at_least(self.state.clock_ms())
     }

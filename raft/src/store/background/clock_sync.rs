@@ -51,7 +51,9 @@ pub(crate) async fn run(
         if let (false, Some((id, leader))) = (current.is_leader, &current.leader) {
             match query_clock(&router, *id, leader).await {
                 // Ignore the sample if this node has become the leader in the meantime.
-                Some(sample) if !router.leadership.borrow().is_leader => clock.sync_with_leader(sample),
+                Some(sample) if !router.leadership.borrow().is_leader => {
+                    clock.sync_with_leader(sample)
+                }
                 Some(_) => {}
                 None => next_sync = CLOCK_REQUEST_TIMEOUT,
             }

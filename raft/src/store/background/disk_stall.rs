@@ -1,8 +1,15 @@
 //! Handling of disk stalls.
 //!
-//! A failed fdatasync stops the node, but a hung fdatasync does not. A leader keeps running, because its followers form a majority without it, and buffers unwritten entries in memory. Therefore, a leader whose log sync takes longer than `storage.stall_timeout` stops accepting writes and transfers leadership to the most up-to-date voter. It can do so despite the stall, because appends are only queued and openraft's core waits for the disk only when it saves a vote.
+//! A failed fdatasync stops the node, but a hung fdatasync does not. A leader keeps running,
+//! because its followers form a majority without it, and buffers unwritten entries in memory.
+//! Therefore, a leader whose log sync takes longer than `storage.stall_timeout` stops accepting
+//! writes and transfers leadership to the most up-to-date voter. It can do so despite the stall,
+//! because appends are only queued and openraft's core waits for the disk only when it saves a
+//! vote.
 //!
-//! To follow the new leader, the node must then save a vote, which blocks the core until the disk recovers. In the meantime, this node neither votes nor campaigns, and the other nodes serve all clients. If the core blocks earlier, the other nodes miss its heartbeats and elect a new leader.
+//! To follow the new leader, the node must then save a vote, which blocks the core until the disk
+//! recovers. In the meantime, this node neither votes nor campaigns, and the other nodes serve all
+//! clients. If the core blocks earlier, the other nodes miss its heartbeats and elect a new leader.
 //!
 //! No acknowledged write depends on the stalled disk, because this node's log counts towards a
 //! majority only up to the last completed fdatasync.

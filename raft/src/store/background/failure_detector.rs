@@ -148,7 +148,8 @@ impl FailureDetector {
     /// Waits until the leader's process has exited, and returns that process's identity if known.
     async fn wait_until_dead(&self, id: u64, member: &Member) -> Option<ProcessV1> {
         // The leader's process may already be known from its connections to this node.
-        let (mut next_connection, mut known_process) = (None, self.router.peers.registry.process(id));
+        let (mut next_connection, mut known_process) =
+            (None, self.router.peers.registry.process(id));
         loop {
             let connection = match next_connection.take() {
                 Some(connection) => connection,
@@ -220,8 +221,9 @@ impl FailureDetector {
         for _ in 0..PROBE_ATTEMPTS {
             match timeout(PROBE_TIMEOUT, self.connect(id, member)).await {
                 Ok(Ok(connection)) => {
-                    return Some(connection)
-                        .filter(|candidate| !is_different_process(known_process, process_of(candidate)));
+                    return Some(connection).filter(|candidate| {
+                        !is_different_process(known_process, process_of(candidate))
+                    });
                 }
                 Ok(Err(ConnectError::Io { source, .. })) if is_refused(&source) => return None,
                 // The leader may be busy or unreachable, or a middlebox may have interfered, so one
@@ -269,8 +271,13 @@ impl FailureDetector {
             .filter(|(id, _)| voters.contains(id) && **id != metrics.id && **id != leader.id);
         let mut pending: FuturesUnordered<_> = others
             .map(|(id, other)| {
-                self.router
-                    .query(*id, other, LEADER_FAILURE_TOPIC, &request, AGREEMENT_TIMEOUT)
+                self.router.query(
+                    *id,
+                    other,
+                    LEADER_FAILURE_TOPIC,
+                    &request,
+                    AGREEMENT_TIMEOUT,
+                )
             })
             .collect();
         let (mut ranks, mut deadline) = (vec![own_rank], Instant::now() + AGREEMENT_TIMEOUT);
@@ -324,7 +331,9 @@ impl FailureDetector {
         })
     }
 
-    /// Campaigns as if the leader had transferred leadership, so that the other voters may vote for this node immediately. Does nothing if any node, including this one, has campaigned since `leader` was elected.
+    /// Campaigns as if the leader had transferred leadership, so that the other voters may vote for
+    /// this node immediately. Does nothing if any node, including this one, has campaigned since
+    /// `leader` was elected.
     async fn campaign(&self, leader: Leader, member: &Member) {
         let Ok(vote) = self.raft.with_raft_state(|state| *state.vote_ref()).await else {
             return;

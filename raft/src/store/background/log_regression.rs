@@ -1,7 +1,10 @@
 //! Log regression: a node's log is missing entries that it acknowledged to a leader. Either an
 //! older copy of its data directory was restored, or its disk lost writes.
 //!
-//! The remaining data is intact, so the node cannot detect this itself. The leader detects it and rejects the node (see [`crate::transport::handshake::registry`]). The node then writes a marker to its data directory, exits, and refuses to start until it is replaced. It may also have lost its persisted vote, and entries stored only on it and on a failed leader.
+//! The remaining data is intact, so the node cannot detect this itself. The leader detects it and
+//! rejects the node (see [`crate::transport::handshake::registry`]). The node then writes a marker
+//! to its data directory, exits, and refuses to start until it is replaced. It may also have lost
+//! its persisted vote, and entries stored only on it and on a failed leader.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +25,9 @@ const MAGIC: &[u8; 8] = b"HEARTHL\x01";
 /// # Errors
 /// Returns [`OpenError::Corrupt`] if the marker exists, or an error if it cannot be read.
 pub(crate) fn check_marker(data_dir: &Path) -> Result<(), OpenError> {
-    match marker::read::<1>(&data_dir.join(LOG_REGRESSION_FILE), MAGIC).map_err(marker_read_error)? {
+    match marker::read::<1>(&data_dir.join(LOG_REGRESSION_FILE), MAGIC)
+        .map_err(marker_read_error)?
+    {
         Some([member_id]) => Err(regression_error(data_dir, member_id)),
         None => Ok(()),
     }

@@ -84,7 +84,11 @@ pub(super) async fn monitor_raft_failure(
 /// the log is always ahead of the commit index, so that may never happen. Anything that this node
 /// applied before the restart is in the log that it started with, so only that part must be
 /// committed.
-pub(super) async fn wait_for_catch_up(raft: &Raft, state: &StateHandle, caught_up: &watch::Sender<bool>) {
+pub(super) async fn wait_for_catch_up(
+    raft: &Raft,
+    state: &StateHandle,
+    caught_up: &watch::Sender<bool>,
+) {
     // When the first message from a leader arrives, the log contains at least everything it had at
     // startup.
     let Some(initial) = wait_for_metrics(raft, |metrics| metrics.cluster_committed.is_some()).await
@@ -139,7 +143,10 @@ async fn wait_for_metrics(
 
 /// Purges checkpointed log entries that no lagging follower needs.
 ///
-/// By default, openraft retains a fixed number of entries behind the latest checkpoint. Under load, more entries than that are written while a follower receives and installs a snapshot, so the follower would need another snapshot immediately and never catch up. openraft still refuses to purge entries that no checkpoint covers.
+/// By default, openraft retains a fixed number of entries behind the latest checkpoint. Under load,
+/// more entries than that are written while a follower receives and installs a snapshot, so the
+/// follower would need another snapshot immediately and never catch up. openraft still refuses to
+/// purge entries that no checkpoint covers.
 ///
 /// No more than `log_catch_up_bytes` is retained, and nothing while disk space is low. A full disk
 /// would block the log, and also the checkpoint that allows purging it.
@@ -249,7 +256,10 @@ pub(super) async fn trigger_checkpoints(
         if checkpoints.is_receiving() {
             continue;
         }
-        let (applied, durable) = (state.applied_index(), checkpoints.last_position().revision());
+        let (applied, durable) = (
+            state.applied_index(),
+            checkpoints.last_position().revision(),
+        );
         let (bytes, now) = (state.applied_bytes(), Instant::now());
         if schedule.is_next_due(applied, durable, bytes, now, options) {
             checkpoints.unthrottle();

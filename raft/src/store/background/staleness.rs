@@ -1,6 +1,9 @@
 //! Closes the watchers of a node that may be missing writes.
 //!
-//! An idle cluster and a partitioned node look the same to a watcher. While watchers are open, the node therefore checks periodically that it is up to date: it obtains a read index and applies the log up to it. Heartbeats would not show this, because they continue when only log replication is broken.
+//! An idle cluster and a partitioned node look the same to a watcher. While watchers are open, the
+//! node therefore checks periodically that it is up to date: it obtains a read index and applies
+//! the log up to it. Heartbeats would not show this, because they continue when only log
+//! replication is broken.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +13,8 @@ use crate::store::leader_router::LeaderRouter;
 use crate::store::read_barrier::ReadBarrier;
 use crate::watch::Watches;
 
-/// Maximum duration of a staleness check, in election timeouts. Replacing an unresponsive leader takes two, and a split vote two more, so watchers survive an ordinary failover.
+/// Maximum duration of a staleness check, in election timeouts. Replacing an unresponsive leader
+/// takes two, and a split vote two more, so watchers survive an ordinary failover.
 const CHECK_ELECTION_TIMEOUTS_MAX: u32 = 5;
 
 /// Interrupts the open watchers whenever a staleness check fails. Runs until it is aborted.

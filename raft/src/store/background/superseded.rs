@@ -1,6 +1,9 @@
-//! Stops a single-node cluster that was bootstrapped by accident when a member of an existing cluster lost its disk.
+//! Stops a single-node cluster that was bootstrapped by accident when a member of an existing
+//! cluster lost its disk.
 //!
-//! If the other members are unreachable when the empty node starts, it cannot distinguish a lost disk from a first start. It detects the mistake when one of those members connects. It then stops, and refuses to start until an operator decides which cluster to keep.
+//! If the other members are unreachable when the empty node starts, it cannot distinguish a lost
+//! disk from a first start. It detects the mistake when one of those members connects. It then
+//! stops, and refuses to start until an operator decides which cluster to keep.
 
 use std::io;
 use std::path::{Path, PathBuf};

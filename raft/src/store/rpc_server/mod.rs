@@ -50,7 +50,8 @@ use crate::transport::handshake::message::{
 use crate::transport::handshake::registry;
 use crate::transport::handshake::registry::{ConnectionPermit, PeerRegistry};
 use crate::transport::handshake::server::{
-    ACCEPT_RETRY_DELAY, InboundConnection, UNIDENTIFIED_CONNECTIONS_MAX, accept_handshake, log_rejection,
+    ACCEPT_RETRY_DELAY, InboundConnection, UNIDENTIFIED_CONNECTIONS_MAX, accept_handshake,
+    log_rejection,
 };
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::rpc::admin::AdminDispatcher;
@@ -182,7 +183,9 @@ impl RpcServer {
                         &rejection,
                     );
                 }
-                return caller.send_admission(&AdmissionV1::Rejected(rejection)).await;
+                return caller
+                    .send_admission(&AdmissionV1::Rejected(rejection))
+                    .await;
             }
         };
         is_member.store(true, Ordering::Relaxed);
@@ -394,7 +397,11 @@ impl RpcServer {
                         trace_id,
                         span_id,
                     } => (command, Some(TraceContext { trace_id, span_id })),
-                    _ => return Err(invalid_data("unexpected request type on the forward channel")),
+                    _ => {
+                        return Err(invalid_data(
+                            "unexpected request type on the forward channel",
+                        ));
+                    }
                 };
                 let permit = budget.acquire(&frame).await?;
                 let (responses, id) = (responses.clone(), frame.id);
@@ -540,7 +547,9 @@ impl RpcServer {
                         .map_err(io::Error::other)?;
                     ResponseV1::TransferLeader
                 }
-                RequestV1::ReadIndex { .. } => ResponseV1::ReadIndex(self.read_index.request_index().await),
+                RequestV1::ReadIndex { .. } => {
+                    ResponseV1::ReadIndex(self.read_index.request_index().await)
+                }
                 RequestV1::CurrentVote => ResponseV1::CurrentVote(self.read_index.current_vote()),
                 RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
                 RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
@@ -609,7 +618,11 @@ impl RpcServer {
                     .write_all(&frame::encode("response", frame.id, &reply)?)
                     .await;
             }
-            _ => return Err(invalid_data("unexpected request type on the bootstrap channel")),
+            _ => {
+                return Err(invalid_data(
+                    "unexpected request type on the bootstrap channel",
+                ));
+            }
         };
         // This may write to disk, so it must run to completion even if the connection closes.
         let reply = blocking(move || {
@@ -649,7 +662,9 @@ impl RpcServer {
             let budget = InFlightBudget::new();
             while let Some(frame) = reader.next_frame().await? {
                 let RequestV1::Append(append) = codec::decode("request", &frame.body)? else {
-                    return Err(invalid_data("unexpected request type on the append channel"));
+                    return Err(invalid_data(
+                        "unexpected request type on the append channel",
+                    ));
                 };
                 self.check_leader(from, append.vote()).await?;
                 if permit_sender.send(budget.acquire(&frame).await?).is_err() {

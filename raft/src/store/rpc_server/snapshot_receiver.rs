@@ -28,7 +28,10 @@ use crate::types::raft::{TypeConfig, Vote};
 const QUEUED_CHUNKS_MAX: usize = 4;
 
 impl RpcServer {
-    pub(crate) async fn receive_snapshot(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
+    pub(crate) async fn receive_snapshot(
+        self: Arc<Self>,
+        caller: InboundConnection,
+    ) -> io::Result<()> {
         let InboundConnection {
             handshake,
             mut reader,
@@ -74,7 +77,9 @@ impl RpcServer {
             membership,
         } = codec::decode("request", &begin.body)?
         else {
-            return Err(invalid_data("a snapshot transfer must start with SnapshotBegin"));
+            return Err(invalid_data(
+                "a snapshot transfer must start with SnapshotBegin",
+            ));
         };
         self.check_leader(from, vote).await?;
         let current_vote = self.read_index.current_vote();
@@ -156,7 +161,11 @@ async fn read_chunks(
                 }
             }
             RequestV1::SnapshotEnd => return Ok(()),
-            _ => return Err(invalid_data("unexpected request during a snapshot transfer")),
+            _ => {
+                return Err(invalid_data(
+                    "unexpected request during a snapshot transfer",
+                ));
+            }
         }
     }
 }

@@ -29,7 +29,8 @@ const EXPIRY_BATCH_SESSIONS_MAX: usize = 512;
 const EXPIRY_BATCH_KEYS_MAX: usize = 2 * SESSION_KEYS_MAX;
 /// Session timers are paused if the leader has not heard from a majority for this long.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of sessions looked up per acquisition of the state lock, which blocks applying entries.
+/// Maximum number of sessions looked up per acquisition of the state lock, which blocks applying
+/// entries.
 const SCAN_SESSIONS_MAX: usize = 1024;
 
 /// Renews and expires sessions while this node is the leader.
@@ -63,7 +64,9 @@ impl SessionManager {
         }
     }
 
-    /// Renews sessions if this node is the leader, and returns the IDs of those that no longer exist. `forwarder` is the ID of the node that forwarded the renewals, and its vote as read after it received them.
+    /// Renews sessions if this node is the leader, and returns the IDs of those that no longer
+    /// exist. `forwarder` is the ID of the node that forwarded the renewals, and its vote as read
+    /// after it received them.
     pub(crate) async fn renew(
         &self,
         ids: &[u64],
@@ -78,8 +81,11 @@ impl SessionManager {
         // Confirm leadership, because a leader deposed before the renewals started must not
         // acknowledge them. Being deposed later is harmless: the next leader restarts every
         // session's full TTL.
-        let is_confirmed = forwarder
-            .is_some_and(|(node, vote)| self.read_index.index_for_follower_vote(node, vote).is_some());
+        let is_confirmed = forwarder.is_some_and(|(node, vote)| {
+            self.read_index
+                .index_for_follower_vote(node, vote)
+                .is_some()
+        });
         if !is_confirmed {
             self.read_index.request_index().await.ok()?;
         }

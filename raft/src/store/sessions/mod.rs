@@ -9,7 +9,8 @@
 //! the client sent the request, whatever happens to the leader:
 //! - A renewal succeeds only if a majority confirms the node's leadership after the renewal was
 //!   recorded, as for a read index. Any later leader was therefore elected after that moment.
-//! - A new leader resets every session to its full TTL, starting once it has applied all earlier entries.
+//! - A new leader resets every session to its full TTL, starting once it has applied all earlier
+//!   entries.
 //! - The session clock stops while the leader's process is paused, its disk is stalled, or it
 //!   cannot reach a majority. After the latter two, all sessions are reset to their full TTL.
 //! - A session cannot be renewed once its expiry has been proposed.

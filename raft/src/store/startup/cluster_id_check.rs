@@ -33,8 +33,8 @@ impl ProbeResults {
     /// them is running yet.
     fn may_start(&self) -> bool {
         let remaining = self.member_count.saturating_sub(self.foreign_member_count);
-        let can_be_majority =
-            self.foreign_peers.len() == self.foreign_member_count && remaining >= majority(self.member_count);
+        let can_be_majority = self.foreign_peers.len() == self.foreign_member_count
+            && remaining >= majority(self.member_count);
         self.foreign_peers.is_empty() || self.found_own_cluster || can_be_majority
     }
 }

@@ -87,7 +87,8 @@ impl Store {
     /// Waits until this node could bootstrap a cluster, so that the caller can restore a backup
     /// instead.
     ///
-    /// Returns `false` if the node already belongs to a cluster, is configured to join one, or is not the bootstrap node. A manual bootstrap policy is ignored.
+    /// Returns `false` if the node already belongs to a cluster, is configured to join one, or is
+    /// not the bootstrap node. A manual bootstrap policy is ignored.
     ///
     /// # Errors
     /// See [`Store::open`]. In particular, fails if this node was a member of an existing cluster.
@@ -125,7 +126,8 @@ impl Store {
             is_manual: false,
             ..options.bootstrap
         };
-        match bootstrap::wait_until_bootstrap_allowed(EmptyNode { policy, ..node }, listener).await {
+        match bootstrap::wait_until_bootstrap_allowed(EmptyNode { policy, ..node }, listener).await
+        {
             Ok(()) => Ok(true),
             Err(BootstrapError::PeerRestored(_)) => Ok(false),
             Err(error) => Err(error.into()),
@@ -142,7 +144,9 @@ impl Store {
         let (data_dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
         let data_dir = Arc::new(data_dir);
         let (identity, pending_identity) = match identity {
-            Some(pending_identity) if !pending_identity.has_joined() => (None, Some(pending_identity)),
+            Some(pending_identity) if !pending_identity.has_joined() => {
+                (None, Some(pending_identity))
+            }
             identity => (identity, None),
         };
         let advertised = NodeAddresses {
@@ -179,7 +183,8 @@ impl Store {
                 }
                 storage::create(Arc::clone(&data_dir)).await?;
                 let dir = Arc::clone(&data_dir);
-                join_or_bootstrap(&options, dir, pending_identity, &peer_registry, &listener).await?
+                join_or_bootstrap(&options, dir, pending_identity, &peer_registry, &listener)
+                    .await?
             }
         };
         match std::fs::remove_file(data_dir.path().join(BOOTSTRAP_FILE)) {
@@ -485,8 +490,13 @@ async fn join_or_bootstrap(
     listener: &TcpListener,
 ) -> Result<Identity, OpenError> {
     let (reservation, invited_to) = match pending_identity {
-        Some(pending_identity) if pending_identity.joined_after_bootstrap() => (Some(pending_identity), None),
-        pending_identity => (None, pending_identity.map(|pending_identity| pending_identity.cluster_id)),
+        Some(pending_identity) if pending_identity.joined_after_bootstrap() => {
+            (Some(pending_identity), None)
+        }
+        pending_identity => (
+            None,
+            pending_identity.map(|pending_identity| pending_identity.cluster_id),
+        ),
     };
     let mut addresses = options.join.clone();
     if addresses.is_empty() && reservation.is_none() {

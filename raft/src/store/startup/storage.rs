@@ -28,7 +28,10 @@ pub(crate) struct OpenedStorage {
 /// # Errors
 /// Fails if either already contains data, which means that the node's identity was lost.
 pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
-    let (log_dir, state_dir) = (data_dir.subdirectory(LOG_DIR)?, data_dir.subdirectory(STATE_DIR)?);
+    let (log_dir, state_dir) = (
+        data_dir.subdirectory(LOG_DIR)?,
+        data_dir.subdirectory(STATE_DIR)?,
+    );
     let is_empty = run_blocking(move || {
         LogStore::create(&log_dir).map_err(|error| classify_error(LOG_DIR, &log_dir, error))?;
         let log = open_log(&log_dir, &Registry::new())?;
@@ -62,7 +65,10 @@ pub(crate) async fn open(
 ) -> Result<OpenedStorage, OpenError> {
     let (registry, metrics) = (registry.clone(), metrics.clone());
     run_blocking(move || {
-        let (log_dir, state_dir) = (data_dir.path().join(LOG_DIR), data_dir.path().join(STATE_DIR));
+        let (log_dir, state_dir) = (
+            data_dir.path().join(LOG_DIR),
+            data_dir.path().join(STATE_DIR),
+        );
         let log = open_log(&log_dir, &registry)?;
         let (checkpoints, view) = open_state(&state_dir, &metrics)?;
         // Entries are purged only once a durable checkpoint covers them.

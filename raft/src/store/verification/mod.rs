@@ -10,7 +10,11 @@
 //!    They check their own hash again and take themselves out of service
 //!    ([`crate::storage::quarantine`]).
 //!
-//! **Deciding which state is correct.** A state is considered correct if a majority of the voters, and at least two members, agree on it. Without such a majority, no member is quarantined: the correct state is unknown, and the cluster would lose its quorum. A member that does not respond, is lagging, or has installed a snapshot in the meantime is reported with that reason and never counts as different.
+//! **Deciding which state is correct.** A state is considered correct if a majority of the voters,
+//! and at least two members, agree on it. Without such a majority, no member is quarantined: the
+//! correct state is unknown, and the cluster would lose its quorum. A member that does not respond,
+//! is lagging, or has installed a snapshot in the meantime is reported with that reason and never
+//! counts as different.
 //!
 //! **Concurrent verifications.** Members hash only at the latest hash-check entry, so a new
 //! verification cancels the previous one. The cancelled one waits for the newer one to finish and

@@ -1,7 +1,11 @@
 //! The behaviour of a node that learns that its state is wrong. See
 //! [`crate::storage::quarantine`].
 //!
-//! The node does not campaign as long as another node can become leader. If no election succeeds, this node may hold the only remaining copy of the latest committed entries, and it does not vote for a candidate that is missing them. After a period without a leader, it therefore campaigns, replicates its log, and transfers leadership. It serves no reads and accepts no writes in the meantime.
+//! The node does not campaign as long as another node can become leader. If no election succeeds,
+//! this node may hold the only remaining copy of the latest committed entries, and it does not vote
+//! for a candidate that is missing them. After a period without a leader, it therefore campaigns,
+//! replicates its log, and transfers leadership. It serves no reads and accepts no writes in the
+//! meantime.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -87,7 +91,8 @@ pub(in crate::store) async fn enforce_quarantine(context: QuarantineContext) {
     }
 }
 
-/// Returns whether this follower has neither heard from a leader nor voted for longer than `leaderless_timeout`.
+/// Returns whether this follower has neither heard from a leader nor voted for longer than
+/// `leaderless_timeout`.
 async fn is_leaderless(raft: &Raft, leaderless_timeout: Duration) -> bool {
     // Every message from the leader refreshes the vote's timestamp.
     let has_recent_contact = raft.with_raft_state(move |state| {

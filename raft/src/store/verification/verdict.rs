@@ -116,7 +116,9 @@ fn majority_digest(
             .filter(|(_, held)| *held == digest)
             .map(|(id, _)| *id);
         let holders: BTreeSet<u64> = holders.collect();
-        digest.is_consistent() && holders.len() >= AGREEING_MEMBERS_MIN && is_quorum(membership, &holders)
+        digest.is_consistent()
+            && holders.len() >= AGREEING_MEMBERS_MIN
+            && is_quorum(membership, &holders)
     })
 }
 

@@ -240,7 +240,9 @@ async fn increment(
         then: vec![add],
         or_else: Vec::new(),
     });
-    let key = format!("{name}#{}", progress.increment_count + 1).parse().unwrap();
+    let key = format!("{name}#{}", progress.increment_count + 1)
+        .parse()
+        .unwrap();
     let written = classify(
         store
             .write_idempotent(&Default::default(), &op, &key, started - since)

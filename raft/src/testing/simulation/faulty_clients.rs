@@ -1,4 +1,5 @@
-//! Clients that cancel lock waits too late, keep using revoked tokens, and assume that an open watch is up to date.
+//! Clients that cancel lock waits too late, keep using revoked tokens, and assume that an open
+//! watch is up to date.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::command::op::Op;
 use crate::command::reply::Reply;
-use crate::state::tests::{principal_context, create_token, put};
+use crate::state::tests::{create_token, principal_context, put};
 use crate::store::Store;
 use crate::testing::simulation::clients::now;
 use crate::testing::simulation::history::{ClientOp, HistoryEntry};

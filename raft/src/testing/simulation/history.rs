@@ -34,7 +34,8 @@ pub(super) enum ClientOp {
         revision: u64,
         found: Option<(u64, String)>,
     },
-    /// The result of a counter increment, retried as needed. `increment_count` is the number of increments so far, and `sum` is the returned value.
+    /// The result of a counter increment, retried as needed. `increment_count` is the number of
+    /// increments so far, and `sum` is the returned value.
     Incremented {
         counter: String,
         increment_count: i64,
@@ -44,7 +45,8 @@ pub(super) enum ClientOp {
     /// Recorded before sending a transaction, without retries, that increments each of
     /// [`LINKED_COUNTERS`].
     LinkedAddSent,
-    /// A session renewal, which reports whether the session is alive. `earliest_expiry` is the earliest time at which it may expire.
+    /// A session renewal, which reports whether the session is alive. `earliest_expiry` is the
+    /// earliest time at which it may expire.
     Renewed {
         session: u64,
         earliest_expiry: Duration,
@@ -54,7 +56,8 @@ pub(super) enum ClientOp {
     LinkedAdd {
         result: Result<([i64; 3], u64), WriteFailure>,
     },
-    /// A cancelled lock wait. `granted` is the state of its queue entry afterwards, while the session was still open.
+    /// A cancelled lock wait. `granted` is the state of its queue entry afterwards, while the
+    /// session was still open.
     AbandonedWait {
         token: u64,
         was_granted: bool,

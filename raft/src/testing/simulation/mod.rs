@@ -177,7 +177,8 @@ fn abandons_connection_that_loses_responses() {
     );
 }
 
-/// Covers a case that random faults rarely produce: a running node that is isolated for longer than a watch may be stale.
+/// Covers a case that random faults rarely produce: a running node that is isolated for longer than
+/// a watch may be stale.
 #[test]
 fn isolated_node_breaks_no_invariant() {
     let (mut sim, world, _disks) = new_simulation(seed(), World::new());

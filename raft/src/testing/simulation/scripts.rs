@@ -240,7 +240,8 @@ impl Runner for Script {
                     self.node(arguments.next_pos())?,
                     arguments.next_pos().ok_or("missing key argument")?,
                 );
-                output.push(self.inspect(node, |store| format_value(&store.unchecked_view(), key))?);
+                output
+                    .push(self.inspect(node, |store| format_value(&store.unchecked_view(), key))?);
             }
             "log_status" => {
                 let node = self.node(arguments.next_pos())?;

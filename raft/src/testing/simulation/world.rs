@@ -72,7 +72,10 @@ impl World {
         self.violation.borrow_mut().get_or_insert(violation);
     }
 
-    pub(super) fn check_invariants(&self, mut check: impl FnMut(&mut dyn Invariant) -> Result<(), String>) {
+    pub(super) fn check_invariants(
+        &self,
+        mut check: impl FnMut(&mut dyn Invariant) -> Result<(), String>,
+    ) {
         for invariant in self.invariants.borrow_mut().iter_mut() {
             if let Err(violation) = check(&mut **invariant) {
                 self.report_violation(violation);
@@ -101,7 +104,11 @@ impl World {
 }
 
 /// Runs the tasks that a script submits to this node.
-pub(super) async fn run_script_tasks(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
+pub(super) async fn run_script_tasks(
+    name: &'static str,
+    store: &Arc<Store>,
+    world: &World,
+) -> Infallible {
     loop {
         let task = world
             .script_tasks

@@ -25,7 +25,8 @@ pub(crate) struct Connection {
     pub(crate) peer_identity: PeerIdentity,
     /// The negotiated protocol version.
     pub(crate) version: u16,
-    /// The introduction of the remote process, which expects keepalive frames from this process. `None` on the bootstrap channel.
+    /// The introduction of the remote process, which expects keepalive frames from this process.
+    /// `None` on the bootstrap channel.
     pub(crate) introduction: Option<IntroductionV1>,
 }
 
@@ -71,7 +72,8 @@ impl ConnectError {
     }
 }
 
-/// Returns whether the peer belongs to the cluster named in the handshake, or `None` if `result` is inconclusive.
+/// Returns whether the peer belongs to the cluster named in the handshake, or `None` if `result` is
+/// inconclusive.
 pub(crate) fn is_same_cluster(result: &Result<Connection, ConnectError>) -> Option<bool> {
     match result {
         Err(ConnectError::Rejected {

@@ -293,7 +293,9 @@ mod tests {
             drop(drop_signal);
             0
         };
-        connections.push(futures_util::future::Either::Left(idle_connection(Some(first))));
+        connections.push(futures_util::future::Either::Left(idle_connection(Some(
+            first,
+        ))));
         connections.push(futures_util::future::Either::Left(idle_connection(None)));
         assert!(ended.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Empty));
         connections.push(futures_util::future::Either::Right(std::future::ready(3)));

@@ -88,7 +88,8 @@ impl Peers {
         }
     }
 
-    /// Returns `true` unless the member is quarantined. A quarantined voter refuses to become leader.
+    /// Returns `true` unless the member is quarantined. A quarantined voter refuses to become
+    /// leader.
     ///
     /// # Errors
     /// Fails if the member does not respond within `timeout`.

@@ -94,7 +94,8 @@ struct PendingState {
     /// Whether the connection has stopped responding. Pending requests may still complete, but new
     /// ones use another connection.
     is_unresponsive: bool,
-    /// Whether the peer announced that it is shutting down. If so, any request without a response was not accepted.
+    /// Whether the peer announced that it is shutting down. If so, any request without a response
+    /// was not accepted.
     is_peer_shutting_down: bool,
 }
 
@@ -290,7 +291,8 @@ impl Link {
         }
     }
 
-    /// Returns the open connection without waiting, or `None` if there is none or the connection state is locked.
+    /// Returns the open connection without waiting, or `None` if there is none or the connection
+    /// state is locked.
     fn try_connection(&self) -> Option<Arc<LiveConnection>> {
         clone_if_open(&self.state.try_lock().ok()?.live)
     }
@@ -345,7 +347,10 @@ impl Link {
 
 /// Returns `connection` unless it has failed.
 fn clone_if_open(connection: &Option<Arc<LiveConnection>>) -> Option<Arc<LiveConnection>> {
-    connection.as_ref().filter(|live| live.is_open()).map(Arc::clone)
+    connection
+        .as_ref()
+        .filter(|live| live.is_open())
+        .map(Arc::clone)
 }
 
 impl LiveConnection {

@@ -98,7 +98,8 @@ fn event_bytes(key: &str, change: &Change) -> u64 {
 
 /// The most recent key changes.
 ///
-/// Events get consecutive sequence numbers from startup, and `first_sequence` is that of the oldest retained event. Sequence numbers are local to this node, whereas event IDs are cluster-wide.
+/// Events get consecutive sequence numbers from startup, and `first_sequence` is that of the oldest
+/// retained event. Sequence numbers are local to this node, whereas event IDs are cluster-wide.
 #[derive(Debug)]
 pub(crate) struct History {
     limits: HistoryLimits,
@@ -250,7 +251,8 @@ impl History {
         }
     }
 
-    /// Retains the events from sequence number `sequence` onwards for a watcher, until the matching [`History::unpin`].
+    /// Retains the events from sequence number `sequence` onwards for a watcher, until the matching
+    /// [`History::unpin`].
     pub(crate) fn pin(&mut self, sequence: u64) {
         *self.pins.entry(sequence).or_default() += 1;
     }
@@ -373,9 +375,11 @@ impl History {
         ReadOutcome::CaughtUp
     }
 
-    /// Ends a read that returned `events`, and returns the sequence number of the oldest event that the watcher still needs.
+    /// Ends a read that returned `events`, and returns the sequence number of the oldest event that
+    /// the watcher still needs.
     pub(crate) fn finish_read(&self, cursor: &mut Cursor, events: &VecDeque<Event>) -> u64 {
-        // The watcher may now stall, so its cursor must not retain a large value. Rewind the cursor so that the next read fetches that event again.
+        // The watcher may now stall, so its cursor must not retain a large value. Rewind the cursor
+        // so that the next read fetches that event again.
         if let Some(pending) = cursor
             .pending
             .take_if(|pending| !events.is_empty() && pending.change.is_large())
@@ -387,7 +391,9 @@ impl History {
             None => cursor
                 .pending
                 .as_ref()
-                .map_or(cursor.next_sequence, |pending| self.sequence_of(pending.id())),
+                .map_or(cursor.next_sequence, |pending| {
+                    self.sequence_of(pending.id())
+                }),
         }
     }
 

@@ -86,7 +86,13 @@ fn stats_reflect_retained_events() {
         ..LARGE_LIMITS
     };
     let mut history = history(limits, &[(3, &["a"]), (5, &["a", "b"])]);
-    assert_eq!((history.stats().events, history.stats().oldest_resumable_revision), (3, 0));
+    assert_eq!(
+        (
+            history.stats().events,
+            history.stats().oldest_resumable_revision
+        ),
+        (3, 0)
+    );
     history.record(8, [deletion(8, "c")]);
     let bytes = ["a", "b", "c"]
         .iter()

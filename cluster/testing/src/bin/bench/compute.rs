@@ -179,8 +179,8 @@ impl Arguments {
         let (noop, burst) = (median(noop), median(burst));
         let share = from_pool as f64 / (BURST_REQUESTS * u64::from(self.rounds * 3)) as f64 * 100.0;
         println!(
-            "burst    {BURST_REQUESTS} requests: {NOOP_ROUTE} {noop:.0}/s, /cpu {burst:.0}/s: {:.1} % \
-             (target: 95), {share:.1} % from the pool",
+            "burst    {BURST_REQUESTS} requests: {NOOP_ROUTE} {noop:.0}/s, /cpu {burst:.0}/s: \
+             {:.1} % (target: 95), {share:.1} % from the pool",
             percent(burst, noop)
         );
         Ok(())
@@ -210,12 +210,15 @@ impl Arguments {
             os_system.push(
                 os_system_rate(&program, lock.path(), Duration::from_secs(self.seconds)).await?,
             );
-            hearth.push(self.measure_rate(cluster.node(0).http, "/local_program").await?);
+            hearth.push(
+                self.measure_rate(cluster.node(0).http, "/local_program")
+                    .await?,
+            );
         }
         let (os_system, hearth) = (median(os_system), median(hearth));
         println!(
-            "program  os.system {os_system:.0}/s, /local_program live {hearth:.0}/s: {:.2} times (target: \
-             3), {:.2} times 480/s",
+            "program  os.system {os_system:.0}/s, /local_program live {hearth:.0}/s: {:.2} times \
+             (target: 3), {:.2} times 480/s",
             hearth / os_system,
             hearth / 480.0
         );
@@ -310,8 +313,8 @@ impl Arguments {
             line(&loaded)
         );
         println!(
-            "yield    p99 ratio {:.2} (target: 3), terms {terms:?} before and {terms_after:?} after \
-             (target: unchanged)",
+            "yield    p99 ratio {:.2} (target: 3), terms {terms:?} before and {terms_after:?} \
+             after (target: unchanged)",
             loaded.quantile_ms(0.99) / baseline.quantile_ms(0.99)
         );
         Ok(())

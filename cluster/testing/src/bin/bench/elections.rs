@@ -22,8 +22,8 @@ use rand::rngs::StdRng;
 
 use crate::output;
 
-/// Maximum number of elections tolerated per `ELECTIONS_PERIOD_SECONDS` of resets. A leader that happens
-/// to stall during a reset accepts no new connection and is considered dead.
+/// Maximum number of elections tolerated per `ELECTIONS_PERIOD_SECONDS` of resets. A leader that
+/// happens to stall during a reset accepts no new connection and is considered dead.
 const ELECTIONS_MAX: u64 = 1;
 const ELECTIONS_PERIOD_SECONDS: u64 = 600;
 

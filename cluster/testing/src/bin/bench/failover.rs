@@ -60,11 +60,19 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         tokio::time::sleep(Duration::from_millis(pause)).await;
 
         let leader = cluster.leader().await?;
-        let survivors: Vec<usize> = all_nodes.iter().copied().filter(|node| *node != leader).collect();
+        let survivors: Vec<usize> = all_nodes
+            .iter()
+            .copied()
+            .filter(|node| *node != leader)
+            .collect();
         let killed_at = Instant::now();
         cluster.kill(leader)?;
         let probes = [0, 1].map(|n| {
-            time_until_writable(&clients[survivors[n]], format!("probe-{round}-{n}"), killed_at)
+            time_until_writable(
+                &clients[survivors[n]],
+                format!("probe-{round}-{n}"),
+                killed_at,
+            )
         });
         let [probe_a, probe_b] = probes;
         let (probe_a, probe_b) = tokio::join!(probe_a, probe_b);

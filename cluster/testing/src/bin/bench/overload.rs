@@ -96,7 +96,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let peak_connections = best.1;
     let (mut peaks, mut overloads, mut capped_windows) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
-        let stats = measure_window(&cluster, &LoadShape::closed_loop(peak_connections), window).await?;
+        let stats =
+            measure_window(&cluster, &LoadShape::closed_loop(peak_connections), window).await?;
         stats.print("peak", peak_connections);
         let offered_rate = stats.window.rate() * arguments.factor;
         peaks.push(stats);
@@ -159,8 +160,12 @@ impl Summary {
         let median = |metric: fn(&WindowStats) -> f64| median(windows.iter().map(metric).collect());
         Self {
             goodput: median(|stats| stats.window.rate()),
-            generator_cpu_per_success_us: median(|stats| stats.window.cpu_per_success_us(stats.load_cpu_time)),
-            nodes_cpu_per_success_us: median(|stats| stats.window.cpu_per_success_us(stats.nodes_cpu_time)),
+            generator_cpu_per_success_us: median(|stats| {
+                stats.window.cpu_per_success_us(stats.load_cpu_time)
+            }),
+            nodes_cpu_per_success_us: median(|stats| {
+                stats.window.cpu_per_success_us(stats.nodes_cpu_time)
+            }),
             nodes_cpu_per_request_us: median(|stats| {
                 stats.nodes_cpu_time.as_secs_f64() * 1e6 / stats.sent() as f64
             }),

@@ -95,7 +95,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 .client
                 .metric("hearth_raft_term")
                 .await?;
-            ensure!(current_term == term, "{} elections during the flood", current_term - term);
+            ensure!(
+                current_term == term,
+                "{} elections during the flood",
+                current_term - term
+            );
             let (follower, started) = ((leader + 1) % nodes.len(), Instant::now());
             cluster.kill(follower)?;
             cluster

@@ -214,7 +214,11 @@ fn encode_batch(value: &[u8]) -> io::Result<Vec<u8>> {
         .map(|key| batch::Operation::put(key, value.to_vec()))
         .collect();
     let body = batch::to_cbor(&puts).map_err(io::Error::other)?;
-    Ok(encode_with_body("POST /v1/batch", "application/cbor", &body))
+    Ok(encode_with_body(
+        "POST /v1/batch",
+        "application/cbor",
+        &body,
+    ))
 }
 
 /// Encodes a request from its method and path (`line`) and its `body`, using `media_type` for both

@@ -28,7 +28,8 @@ use crate::setup::{self, ServerArguments};
 const FILL_CONNECTIONS: usize = 192;
 /// Number of reader connections per kind of read.
 const READ_CONNECTIONS: usize = 8;
-/// Interval between checkpoints. Waiting for the previous checkpoint takes half of it, and the other half is left for the overwrites and the baseline reads.
+/// Interval between checkpoints. Waiting for the previous checkpoint takes half of it, and the
+/// other half is left for the overwrites and the baseline reads.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(40);
 /// Maximum time for a checkpoint to start and complete.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(90);

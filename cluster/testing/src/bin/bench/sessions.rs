@@ -62,7 +62,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let leader = cluster.leader().await?;
     let nodes = setup::client_addresses(&cluster);
 
-    let (mut without_sessions, mut with_sessions, mut cpu_overhead) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut without_sessions, mut with_sessions, mut cpu_overhead) =
+        (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
         without_sessions.push(requests::measure_puts(&nodes, 256, window).await?.rate());
         let idle = setup::cpu_percent(cluster.node(leader).process()?, window).await?;
@@ -102,16 +103,19 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             "the leader changed. Run the benchmark again"
         );
     }
-    let (without_sessions, with_sessions, cpu_overhead) =
-        (median(without_sessions), median(with_sessions), median(cpu_overhead));
+    let (without_sessions, with_sessions, cpu_overhead) = (
+        median(without_sessions),
+        median(with_sessions),
+        median(cpu_overhead),
+    );
     println!(
         "{} sessions with a TTL of {} s use {cpu_overhead:.1} % of a core on the leader; target: \
          at most {CORE_PERCENT_MAX}",
         arguments.sessions, arguments.ttl
     );
     println!(
-        "writes: {without_sessions:.0}/s without sessions, {with_sessions:.0}/s with sessions: ratio {:.2}; \
-         target: at least {WRITE_RATIO_MIN}",
+        "writes: {without_sessions:.0}/s without sessions, {with_sessions:.0}/s with sessions: \
+         ratio {:.2}; target: at least {WRITE_RATIO_MIN}",
         with_sessions / without_sessions
     );
     Ok(())

@@ -208,7 +208,9 @@ async fn make_node_lag(
                     .await
                     .map_err(error)?;
                 if purged <= last_index {
-                    return Err(format!("purged up to {purged}, expected more than {last_index}"));
+                    return Err(format!(
+                        "purged up to {purged}, expected more than {last_index}"
+                    ));
                 }
             }
             Ok(())

@@ -93,10 +93,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         );
         peak_ratio = peak_ratio.max(ratio);
     }
-    let final_ratio = disk_bytes(&state)? as f64 / node.client.metric("hearth_store_bytes").await? as f64;
+    let final_ratio =
+        disk_bytes(&state)? as f64 / node.client.metric("hearth_store_bytes").await? as f64;
     println!(
-        "peak disk usage including the journal: {peak_ratio:.2} times the live data; final: {final_ratio:.2}; \
-         target: below 3.00"
+        "peak disk usage including the journal: {peak_ratio:.2} times the live data; final: \
+         {final_ratio:.2}; target: below 3.00"
     );
     Ok(())
 }

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hearth_testing::streams::{Watchers, open_idle_watches, open_idle_connections};
+use hearth_testing::streams::{Watchers, open_idle_connections, open_idle_watches};
 
 use crate::output::{self, mib};
 use crate::requests;

@@ -19,7 +19,7 @@ use hyper::Method;
 
 /// Time for which a stopping node still accepts requests. It spans several readiness checks by the
 /// clients.
-const STOP_DELAY: &str = "2s";
+const SHUTDOWN_DELAY: &str = "2s";
 /// Minimum number of requests between two restarts.
 const REQUESTS_BETWEEN_RESTARTS: u64 = 200;
 
@@ -36,7 +36,9 @@ pub struct Arguments {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let previous_release = arguments.before.canonicalize().context("--before")?;
-    let flags = ["--stop-delay", STOP_DELAY].map(ToOwned::to_owned).to_vec();
+    let flags = ["--shutdown-delay", SHUTDOWN_DELAY]
+        .map(ToOwned::to_owned)
+        .to_vec();
     let mut cluster = Cluster::prepare(Options {
         flags,
         ..Options::default()
@@ -108,7 +110,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             expect_refused_start(&mut cluster, &previous_release).await?
         );
     } else {
-        println!("both builds are at feature level {level}, and the upgrade request was rejected as expected");
+        println!(
+            "both builds are at feature level {level}, and the upgrade request was rejected as \
+             expected"
+        );
     }
     println!("{completed} requests, none failed");
     Ok(())

@@ -16,7 +16,9 @@ use hearth_raft::{
 };
 use tokio::sync::OnceCell;
 
-use crate::http::api::batch::results::{failed_result, not_found, precondition_failed, written_result};
+use crate::http::api::batch::results::{
+    failed_result, not_found, precondition_failed, written_result,
+};
 use crate::http::api::txn;
 use crate::http::app::buffers::Reservation;
 use crate::http::problem::{Code, Problem};
@@ -131,7 +133,8 @@ impl<'a> BatchExecutor<'a> {
         for (index, task) in tasks.iter().enumerate() {
             by_key.entry(&task.target).or_default().push(index);
         }
-        // A chain is the sequence of operations on one key. Order the chains by their first operation. A chain that is waiting does not block the others.
+        // A chain is the sequence of operations on one key. Order the chains by their first
+        // operation. A chain that is waiting does not block the others.
         let mut chains: Vec<Vec<usize>> = by_key.into_values().collect();
         chains.sort_unstable();
         let mut combinable = Vec::new();
@@ -222,7 +225,11 @@ impl<'a> BatchExecutor<'a> {
 
     /// Runs the operations on one key sequentially. After a retryable failure or an unknown
     /// outcome, the rest are skipped.
-    async fn run_chain(&self, chain: &[usize], tasks: &[ValidatedOp]) -> Vec<(usize, BatchOpResult)> {
+    async fn run_chain(
+        &self,
+        chain: &[usize],
+        tasks: &[ValidatedOp],
+    ) -> Vec<(usize, BatchOpResult)> {
         let (mut results, mut min_revision, mut is_blocked) =
             (Vec::with_capacity(chain.len()), 0, false);
         for index in chain {
@@ -233,7 +240,10 @@ impl<'a> BatchExecutor<'a> {
                 continue;
             }
             let result = match &task.write {
-                Some((op, idempotency_key)) => self.write(op, idempotency_key.as_ref(), &mut min_revision).await,
+                Some((op, idempotency_key)) => {
+                    self.write(op, idempotency_key.as_ref(), &mut min_revision)
+                        .await
+                }
                 None => self.read(task.target.name(), min_revision).await,
             };
             let result = result.unwrap_or_else(failed_result);
@@ -254,7 +264,10 @@ impl<'a> BatchExecutor<'a> {
             reply,
             revision,
             replayed,
-        } = self.options.submit(self.caller, op, idempotency_key).await?;
+        } = self
+            .options
+            .submit(self.caller, op, idempotency_key)
+            .await?;
         *min_revision = revision.max(*min_revision);
         let success = |status: StatusCode, result| {
             Ok(BatchOpResult::Written {

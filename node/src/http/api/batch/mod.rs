@@ -157,7 +157,9 @@ impl TryFrom<OperationFields> for BatchOperation {
                 age: fields.take_age()?,
                 idempotency_key: fields.idempotency_key.take(),
             },
-            "get" => Self::Get { key: fields.take_key()? },
+            "get" => Self::Get {
+                key: fields.take_key()?,
+            },
             _ => return Err(fields.unknown_op_error("`put`, `delete`, `add`, `age`, `get`")),
         };
         fields.finish().map(|()| operation)
@@ -190,7 +192,11 @@ impl TryFrom<OperationFields> for BatchOperation {
 )]
 pub(crate) async fn apply(
     caller: Caller,
-    RequestHead { uri, headers, sent_at: sent }: RequestHead,
+    RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    }: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&uri)?;
@@ -238,7 +244,10 @@ pub(crate) async fn apply(
         reservation.merge(
             store
                 .buffers
-                .reserve_read(caller.principal_name(), txn::read_memory_bytes(read_bytes as u64))
+                .reserve_read(
+                    caller.principal_name(),
+                    txn::read_memory_bytes(read_bytes as u64),
+                )
                 .await?,
         );
     }
@@ -248,11 +257,14 @@ pub(crate) async fn apply(
         .count();
     caller
         .pace(
-            Cost::of_bytes(read_bytes).max(Cost(tasks.len().max(session_puts * txn::SESSION_PUT_COST))),
+            Cost::of_bytes(read_bytes)
+                .max(Cost(tasks.len().max(session_puts * txn::SESSION_PUT_COST))),
         )
         .await?;
     options.context.bulk = caller.is_bulk();
-    let _permit = store.admit_batch(caller.principal_name(), tasks.len()).await?;
+    let _permit = store
+        .admit_batch(caller.principal_name(), tasks.len())
+        .await?;
     let executor = BatchExecutor::new(&caller, options, reservation, read_bytes);
     let results = BatchResponse {
         results: executor.run(&tasks).await,
@@ -264,7 +276,11 @@ pub(crate) async fn apply(
 }
 
 /// Parses the operations in `body`. Writes without their own idempotency key derive one from `key`.
-fn parse_batch(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Result<Vec<ValidatedOp>, Problem> {
+fn parse_batch(
+    format: Format,
+    body: &[u8],
+    key: Option<&IdempotencyKey>,
+) -> Result<Vec<ValidatedOp>, Problem> {
     let request: Result<BatchRequest, String> = match format {
         Format::Json => read_json(strip_bom(body)?),
         Format::Cbor => read_cbor(body),
@@ -297,7 +313,10 @@ fn parse_batch(format: Format, body: &[u8], key: Option<&IdempotencyKey>) -> Res
             (None, Some(key)) => Some(derive_idempotency_key(key, index)),
             (None, None) => None,
         };
-        if let Some(key) = key.as_ref().filter(|key| !idempotency_keys.insert((*key).clone())) {
+        if let Some(key) = key
+            .as_ref()
+            .filter(|key| !idempotency_keys.insert((*key).clone()))
+        {
             return Err(invalid_body(format!(
                 "{field}: idempotency_key: {key:?} is used by more than one operation"
             )));
@@ -413,7 +432,9 @@ impl BatchOperation {
             } => {
                 let key = txn::validate_key(field, key)?;
                 let target = OpTarget::Key(key.clone());
-                let only_if = parse_precondition(field, exists, revision)?.into_iter().collect();
+                let only_if = parse_precondition(field, exists, revision)?
+                    .into_iter()
+                    .collect();
                 (
                     target,
                     Some((

@@ -177,7 +177,8 @@ pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem
 
 /// Update a member's addresses
 ///
-/// Members advertise their own addresses at startup. Use this endpoint only to correct the addresses of a member that cannot advertise them.
+/// Members advertise their own addresses at startup. Use this endpoint only to correct the
+/// addresses of a member that cannot advertise them.
 #[utoipa::path(
     put, path = "/v1/cluster/members/{member}/address", tag = "cluster",
     operation_id = "cluster_member_address",
@@ -291,7 +292,8 @@ mod tests {
 
     #[test]
     fn body_errors_name_the_problem() {
-        let new = parse_json::<NewMember>(br#"{"name":"n4","role":"learner","replaces":"n2"}"#).unwrap();
+        let new =
+            parse_json::<NewMember>(br#"{"name":"n4","role":"learner","replaces":"n2"}"#).unwrap();
         let expected = NewMember {
             name: "n4".to_owned(),
             peer: None,
@@ -311,7 +313,10 @@ mod tests {
             ("[]", "body: "),
             ("{", "EOF"),
         ] {
-            let problem = format!("{:?}", parse_json::<NewMember>(body.as_bytes()).unwrap_err());
+            let problem = format!(
+                "{:?}",
+                parse_json::<NewMember>(body.as_bytes()).unwrap_err()
+            );
             assert!(problem.contains(reason), "{body}: {problem}");
         }
     }

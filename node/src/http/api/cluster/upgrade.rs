@@ -15,7 +15,8 @@ errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnr
 
 /// Raise the cluster's feature level
 ///
-/// Raises the feature level to the highest that every member supports. Afterwards, members can no longer be downgraded to the previous release.
+/// Raises the feature level to the highest that every member supports. Afterwards, members can no
+/// longer be downgraded to the previous release.
 #[utoipa::path(
     post, path = "/v1/cluster/upgrade", tag = "cluster", operation_id = "cluster_upgrade",
     params(ChangeQuery),

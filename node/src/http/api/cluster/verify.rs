@@ -14,7 +14,9 @@ errors!(VerifyErrors: InvalidParameter, Overloaded, NoLeader);
 
 /// Verify that all members have the same data
 ///
-/// Every member hashes its entire state at the same log index, in the background. This takes about one second per GiB, and at most five minutes. A member whose hash differs from the majority's quarantines itself.
+/// Every member hashes its entire state at the same log index, in the background. This takes about
+/// one second per GiB, and at most five minutes. A member whose hash differs from the majority's
+/// quarantines itself.
 #[utoipa::path(
     post, path = "/v1/cluster/verify", tag = "cluster", operation_id = "cluster_verify",
     responses(

@@ -20,7 +20,8 @@ use crate::http::request::write::WriteOptions;
 /// A cancellation that failed is retried in the background for this long.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
 const CANCEL_RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// A request is considered abandoned if the node first processes it this long after its wait would have expired.
+/// A request is considered abandoned if the node first processes it this long after its wait would
+/// have expired.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 
 /// A validated request for a lock.
@@ -65,14 +66,19 @@ pub(super) async fn acquire(
             )),
         };
     }
-    // The client may already have retried the request on another node, which reported its wait as cancelled.
+    // The client may already have retried the request on another node, which reported its wait as
+    // cancelled.
     if options.sent_at.elapsed() > waiter.request.wait + ABANDONED_AFTER {
         return Err(Problem::new(
             Code::NoLeader,
             "this node was paused for longer than the requested wait. Retry the request",
         ));
     }
-    let permit = waiter.caller.app.streams.acquire(waiter.caller.principal_name())?;
+    let permit = waiter
+        .caller
+        .app
+        .streams
+        .acquire(waiter.caller.principal_name())?;
     let (respond, response) = oneshot::channel();
     // A disconnect drops the handler, even while its write is in flight. The task survives to
     // cancel the wait.
@@ -132,13 +138,18 @@ impl Waiter {
             }) => Err(wait_interrupted(
                 "a later request of the session has taken over the wait",
             )),
-            Ok(_) => Err(unauthorized.unwrap_or_else(|| self.timeout_problem("the wait was cancelled"))),
-            Err(error) => Err(wait_interrupted(&format!("failed to cancel the wait: {error}"))),
+            Ok(_) => {
+                Err(unauthorized.unwrap_or_else(|| self.timeout_problem("the wait was cancelled")))
+            }
+            Err(error) => Err(wait_interrupted(&format!(
+                "failed to cancel the wait: {error}"
+            ))),
         }));
         let deadline = Instant::now() + CANCEL_TIMEOUT;
         while let Err(error) = cancelled {
             if Instant::now() >= deadline {
-                tracing::warn!(%error, "failed to cancel a lock wait; the queue entry is removed when its session closes or expires");
+                tracing::warn!(%error, "failed to cancel a lock wait; the queue entry is removed when its session \
+                    closes or expires");
                 return;
             }
             sleep(CANCEL_RETRY_PAUSE).await;
@@ -249,7 +260,11 @@ impl Waiter {
 
     /// Cancels the wait. It needs neither credentials nor admission, so it works after a revocation
     /// and under load.
-    async fn cancel(&self, store: &Store, ticket: QueueTicket) -> Result<CommittedWrite, WriteError> {
+    async fn cancel(
+        &self,
+        store: &Store,
+        ticket: QueueTicket,
+    ) -> Result<CommittedWrite, WriteError> {
         let (lock, session) = (self.request.lock.clone(), self.request.session);
         store
             .write(&Op::CancelWait {

@@ -56,7 +56,8 @@ errors!(ReleaseErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, I
     reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct AcquireQuery {
-    /// The session that will hold the lock. The lock is released when the session closes or expires.
+    /// The session that will hold the lock. The lock is released when the session closes or
+    /// expires.
     #[param(minimum = 1)]
     session: u64,
     /// Maximum time to wait in the queue, such as `30s`, up to 1 hour. Without it, the request
@@ -189,9 +190,15 @@ async fn request_lock(
 ) -> Result<Response, Problem> {
     let wait = query.duration("wait")?;
     if wait.is_some_and(|wait| wait.is_zero() || wait > WAIT_MAX) {
-        return Err(invalid_parameter("wait: must be between 1ms and 1h".to_owned()));
+        return Err(invalid_parameter(
+            "wait: must be between 1ms and 1h".to_owned(),
+        ));
     }
-    let (name, session, keep) = (path::lock(&head.uri)?, parse_session_parameter(query)?, query.flag("keep")?);
+    let (name, session, keep) = (
+        path::lock(&head.uri)?,
+        parse_session_parameter(query)?,
+        query.flag("keep")?,
+    );
     if keep && wait.is_none() {
         return Err(invalid_parameter(
             "keep: requires wait. Add wait=30s, or remove keep".to_owned(),
@@ -209,7 +216,8 @@ async fn request_lock(
     let (app, start) = (Arc::clone(&caller.app), Instant::now());
     let acquired = acquire(caller, options, request).await;
     let waited = RequestedWait(start.elapsed().min(wait.unwrap_or_default()));
-    let QueueTicket { token, revision } = acquired.map_err(|problem| problem.with_wait_time(waited))?;
+    let QueueTicket { token, revision } =
+        acquired.map_err(|problem| problem.with_wait_time(waited))?;
     let headers = data_headers(app.store().await?, revision);
     Ok((
         headers,
@@ -284,7 +292,11 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     ),
 )]
 pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
-    let RequestHead { uri, headers, sent_at: sent } = head;
+    let RequestHead {
+        uri,
+        headers,
+        sent_at: sent,
+    } = head;
     let query = Parameters::parse(&uri, &["session"])?;
     let (lock, session) = (path::lock(&uri)?, parse_session_parameter(&query)?);
     let op = Op::ReleaseLock { lock, session };
@@ -327,7 +339,8 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let (view, reservation) = caller
         .reserve_response(view, |view| build_page(view, prefix, after, limit).1)
         .await?;
-    let response = reservation.into_response(&build_page(&view, prefix, after, limit).0, Format::Json)?;
+    let response =
+        reservation.into_response(&build_page(&view, prefix, after, limit).0, Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 

@@ -137,7 +137,8 @@ impl LogReader {
         None
     }
 
-    /// Returns the new lines in time order: at most `member_lines_max` per member, and the newest `total_lines_max` overall.
+    /// Returns the new lines in time order: at most `member_lines_max` per member, and the newest
+    /// `total_lines_max` overall.
     async fn poll_members(&mut self, member_lines_max: usize, total_lines_max: usize) -> String {
         self.refresh_members();
         let polled_at = now_timestamp();
@@ -184,7 +185,12 @@ impl LogReader {
 }
 
 impl MemberLog {
-    async fn poll_lines(&mut self, app: &Arc<App>, filter: &Filter, lines_max: usize) -> PollResult {
+    async fn poll_lines(
+        &mut self,
+        app: &Arc<App>,
+        filter: &Filter,
+        lines_max: usize,
+    ) -> PollResult {
         if self
             .failed_at
             .is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF)

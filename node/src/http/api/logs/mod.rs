@@ -64,7 +64,11 @@ pub(crate) struct LogsQuery {
 
 /// Read logs
 ///
-/// Returns the recent lines that the members keep in memory (`log.recent_lines_max`, `log.recent_bytes_max`), merged by time. Each line is a JSON object with `timestamp`, `level`, `target`, `node`, `message` and any other logged fields. A line with an `unreachable` field gives the reason that a node's logs are missing. A line with a `missed` field gives the number of dropped lines.
+/// Returns the recent lines that the members keep in memory (`log.recent_lines_max`,
+/// `log.recent_bytes_max`), merged by time. Each line is a JSON object with `timestamp`, `level`,
+/// `target`, `node`, `message` and any other logged fields. A line with an `unreachable` field
+/// gives the reason that a node's logs are missing. A line with a `missed` field gives the number
+/// of dropped lines.
 ///
 /// With `follow`, the stream continues until the client or the node closes it. An idle stream sends
 /// an empty line every 15 seconds.

@@ -79,7 +79,12 @@ pub(super) fn encode_request(
     after: Option<LogPosition>,
     lines_max: usize,
 ) -> Result<Bytes, String> {
-    let after = after.map(|LogPosition { process_started_us: process, next_line: next }| (process, next));
+    let after = after.map(
+        |LogPosition {
+             process_started_us: process,
+             next_line: next,
+         }| (process, next),
+    );
     let request = LogRequest {
         filter: filter.clone(),
         after,
@@ -105,7 +110,10 @@ pub(crate) fn handle_request(recent_logs: &RecentLogs, request: &[u8]) -> Result
         position,
         missed,
     } = recent_logs.select(&LogQuery {
-        after: after.map(|(process, next)| LogPosition { process_started_us: process, next_line: next }),
+        after: after.map(|(process, next)| LogPosition {
+            process_started_us: process,
+            next_line: next,
+        }),
         level: filter.level.into(),
         since: filter.since.as_deref(),
         request_id: filter.request_id.as_deref(),
@@ -139,7 +147,10 @@ pub(super) fn decode_response(response: &[u8]) -> Result<LogSelection, String> {
     } = serde_json::from_str(header).map_err(|error| invalid(error.to_string()))?;
     Ok(LogSelection {
         lines: lines.to_owned(),
-        position: LogPosition { process_started_us: process, next_line: next },
+        position: LogPosition {
+            process_started_us: process,
+            next_line: next,
+        },
         missed,
     })
 }

@@ -121,7 +121,13 @@ pub(crate) async fn watch(
     let mut headers = data_headers(store, after.last_complete_revision());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
-    let stream = EventStream::new(Arc::clone(&caller.app), watcher, after, include_values, permit);
+    let stream = EventStream::new(
+        Arc::clone(&caller.app),
+        watcher,
+        after,
+        include_values,
+        permit,
+    );
     Ok((headers, Extension(IsStream), Body::new(stream)).into_response())
 }
 

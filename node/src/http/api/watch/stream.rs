@@ -155,7 +155,12 @@ impl EventStream {
         }
     }
 
-    fn put_event_data<'a>(&self, key: &'a str, record: &'a Record, created: bool) -> PutEventData<'a> {
+    fn put_event_data<'a>(
+        &self,
+        key: &'a str,
+        record: &'a Record,
+        created: bool,
+    ) -> PutEventData<'a> {
         let now_ms = || self.app.store.get().map_or(0, |store| store.now_ms());
         PutEventData {
             key: key.into(),

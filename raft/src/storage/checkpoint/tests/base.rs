@@ -63,7 +63,10 @@ fn reading_changes_no_byte() {
     let state = write_sample_bases(dir.path());
     let before = read_files(dir.path());
     for _ in 0..3 {
-        assert_eq!(dump_state(&reopen(dir.path()).unwrap().1), dump_state(&state));
+        assert_eq!(
+            dump_state(&reopen(dir.path()).unwrap().1),
+            dump_state(&state)
+        );
         assert!(read_files(dir.path()) == before);
     }
     let mut rng = StdRng::seed_from_u64(seed());
@@ -100,7 +103,10 @@ fn reading_changes_no_byte() {
             );
         }
     }
-    assert_eq!(dump_state(&reopen(dir.path()).unwrap().1), dump_state(&state));
+    assert_eq!(
+        dump_state(&reopen(dir.path()).unwrap().1),
+        dump_state(&state)
+    );
     assert!(read_files(dir.path()) == before);
 }
 
@@ -121,6 +127,9 @@ fn removes_unfinished_sled_file_on_startup() {
         b"half",
     )
     .unwrap();
-    assert_eq!(dump_state(&reopen(dir.path()).unwrap().1), dump_state(&state));
+    assert_eq!(
+        dump_state(&reopen(dir.path()).unwrap().1),
+        dump_state(&state)
+    );
     assert!(read_files(dir.path()) == before);
 }

@@ -33,7 +33,8 @@ impl AtomicChange {
     /// Checks startup after every step: each new file is written (first partially), `commit_file`
     /// is renamed into place, and each old file is removed.
     fn check_every_step(&self, commit_file: &str) {
-        let is_new = |(path, bytes): &(&PathBuf, &Vec<u8>)| self.files_before.get(*path) != Some(*bytes);
+        let is_new =
+            |(path, bytes): &(&PathBuf, &Vec<u8>)| self.files_before.get(*path) != Some(*bytes);
         let (committed, new): (Vec<_>, Vec<_>) = self
             .files_after
             .iter()
@@ -47,9 +48,17 @@ impl AtomicChange {
             committed[0].1,
         )]) {
             on_disk.insert(path.clone(), bytes[..bytes.len() / 2].to_vec());
-            self.check_startup(&on_disk, &self.state_before, &format!("half of {}", path.display()));
+            self.check_startup(
+                &on_disk,
+                &self.state_before,
+                &format!("half of {}", path.display()),
+            );
             on_disk.insert(path.clone(), bytes.clone());
-            self.check_startup(&on_disk, &self.state_before, &format!("all of {}", path.display()));
+            self.check_startup(
+                &on_disk,
+                &self.state_before,
+                &format!("all of {}", path.display()),
+            );
         }
         on_disk.remove(&PathBuf::from(commit_file).with_extension("new"));
         on_disk.insert(committed[0].0.clone(), committed[0].1.clone());

@@ -127,12 +127,19 @@ fn journals_only_new_entries_of_an_age_list() {
     checkpoints.write_blocking(state.freeze()).unwrap();
     apply(&mut state, 150_001, age("n", 5));
     checkpoints.write_blocking(state.freeze()).unwrap();
-    let journals = lock(&checkpoints.live_files).as_ref().unwrap().journals.clone();
+    let journals = lock(&checkpoints.live_files)
+        .as_ref()
+        .unwrap()
+        .journals
+        .clone();
     assert!(
         journals[0].bytes > 150_000 && journals[1].bytes < 500,
         "{journals:?}"
     );
-    assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&state));
+    assert_eq!(
+        dump_state(&restart(checkpoints, &dir).1),
+        dump_state(&state)
+    );
 }
 
 /// If the panic were ignored, journals would silently grow without bound.
@@ -236,7 +243,10 @@ fn small_journals_are_compacted() {
         "{:?}",
         checkpoints.base_and_journal_counts()
     );
-    assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&state));
+    assert_eq!(
+        dump_state(&restart(checkpoints, &dir).1),
+        dump_state(&state)
+    );
 }
 
 fn snapshot_bytes(state: &State) -> Vec<u8> {
@@ -303,7 +313,11 @@ fn reports_snapshot_being_received() {
         !checkpoints.is_receiving(),
         "still set after a failed receive"
     );
-    drop(checkpoints.receive(&snapshot_bytes(&sample_state())[..]).unwrap());
+    drop(
+        checkpoints
+            .receive(&snapshot_bytes(&sample_state())[..])
+            .unwrap(),
+    );
     assert!(
         !checkpoints.is_receiving(),
         "still set after a successful receive"
@@ -323,7 +337,8 @@ fn stale_snapshot_is_ignored() {
     assert_eq!(dump_state(&loaded), dump_state(&newer));
 }
 
-/// If written items were not released, the view would keep every overwritten value until the last base is written.
+/// If written items were not released, the view would keep every overwritten value until the last
+/// base is written.
 #[test]
 fn compaction_releases_written_items() {
     let dir = TempDir::new().unwrap();
@@ -368,7 +383,10 @@ fn compaction_stops_at_already_compacted_range() {
     }
     checkpoints.write_blocking(state.freeze()).unwrap();
     checkpoints.compact_all(&state);
-    assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&state));
+    assert_eq!(
+        dump_state(&restart(checkpoints, &dir).1),
+        dump_state(&state)
+    );
 }
 
 /// Ranges grow and shrink, and only some of them are compacted before the next change.
@@ -412,7 +430,10 @@ fn partial_compaction_loses_no_data() {
                 assert_eq!(dump_state(&loaded), dump_state(&state));
             }
         }
-        assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&state));
+        assert_eq!(
+            dump_state(&restart(checkpoints, &dir).1),
+            dump_state(&state)
+        );
     }
 }
 

@@ -14,7 +14,9 @@ async fn bit_flip_is_never_mistaken_for_torn_write() {
         append(&mut log, vec![entry(index, 20)]).await.unwrap();
     }
     // Longer than a sector.
-    append(&mut log, vec![zero_filled_entry(6, 700)]).await.unwrap();
+    append(&mut log, vec![zero_filled_entry(6, 700)])
+        .await
+        .unwrap();
     drop(log);
     let file = oldest_wal_file(dir.path());
     let mut good = std::fs::read(&file).unwrap();
@@ -50,7 +52,9 @@ async fn discards_truncated_last_frame() {
         .await
         .unwrap();
     let before = written_len(dir.path());
-    append(&mut log, vec![zero_filled_entry(2, 1200)]).await.unwrap();
+    append(&mut log, vec![zero_filled_entry(2, 1200)])
+        .await
+        .unwrap();
     let after = written_len(dir.path());
     drop(log);
     let good = std::fs::read(oldest_wal_file(dir.path())).unwrap();
@@ -84,9 +88,16 @@ async fn missing_sectors_are_torn_write_or_corruption() {
         .await
         .unwrap();
     let start = written_len(dir.path());
-    append(&mut log, vec![zero_filled_entry(2, 1000), entry(3, 900), zero_filled_entry(4, 600)])
-        .await
-        .unwrap();
+    append(
+        &mut log,
+        vec![
+            zero_filled_entry(2, 1000),
+            entry(3, 900),
+            zero_filled_entry(4, 600),
+        ],
+    )
+    .await
+    .unwrap();
     let end = written_len(dir.path());
     let last = copy_log(&dir);
     append(&mut log, vec![entry(5, 20)]).await.unwrap();

@@ -15,7 +15,10 @@ pub(super) struct AppliedOnce {
 impl Invariant for AppliedOnce {
     fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
         let ClientOp::Incremented {
-            counter, increment_count: done, sum, ..
+            counter,
+            increment_count: done,
+            sum,
+            ..
         } = &entry.op
         else {
             return Ok(());

@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::testing::simulation::history::{ClientOp, HistoryEntry};
 use crate::testing::simulation::invariants::Invariant;
 
-/// Maximum lag of a watcher: six election timeouts for a staleness check to fail, plus a margin for the previous check.
+/// Maximum lag of a watcher: six election timeouts for a staleness check to fail, plus a margin for
+/// the previous check.
 const STALENESS_MAX: Duration = Duration::from_millis(4500);
 
 #[derive(Default)]

@@ -22,7 +22,9 @@
 //! can reach the other. The configured address and the address in the current membership are tried
 //! as well, because an openraft replication stream keeps the member record that it started with.
 //!
-//! **A member cannot act on behalf of another.** It may only request votes for itself, and may only send entries and snapshots under its own leadership. See [`check_candidate`] and [`check_leader`].
+//! **A member cannot act on behalf of another.** It may only request votes for itself, and may only
+//! send entries and snapshots under its own leadership. See [`check_candidate`] and
+//! [`check_leader`].
 //!
 //! **One process per member.** Copying a data directory, by cloning a machine or a volume snapshot,
 //! creates two processes that vote as the same member. Each startup therefore generates a random
@@ -99,7 +101,8 @@ pub(crate) struct PeerRegistry {
     regressed_processes: Mutex<HashMap<u64, ProcessV1>>,
     /// The member that detected a log regression in this process, if any.
     regression_reported_by: watch::Sender<Option<u64>>,
-    /// The last node that connected to this address on behalf of a cluster that this process does not belong to, and the ID of the member that it expected.
+    /// The last node that connected to this address on behalf of a cluster that this process does
+    /// not belong to, and the ID of the member that it expected.
     pub(crate) foreign_caller: watch::Sender<Option<(String, u64)>>,
 }
 
@@ -160,7 +163,10 @@ impl PeerRegistry {
     /// Returns the introduction that this process sends to peers.
     pub(crate) fn introduction(&self) -> IntroductionV1 {
         let NodeAddresses { peer, http } = self.local_addresses.clone();
-        let membership = self.membership_index_plus_one.load(Ordering::Relaxed).saturating_sub(1);
+        let membership = self
+            .membership_index_plus_one
+            .load(Ordering::Relaxed)
+            .saturating_sub(1);
         IntroductionV1 {
             process: self.local_process,
             membership,
@@ -180,7 +186,8 @@ impl PeerRegistry {
         let expected_name = lock(&self.listed_members)
             .get(&handshake.to)
             .map(|(name, _)| name.clone());
-        if let Some(name) = expected_name.filter(|name| !connection.peer_identity.allows_name(name)) {
+        if let Some(name) = expected_name.filter(|name| !connection.peer_identity.allows_name(name))
+        {
             return Err(ConnectError::CertificateMismatch {
                 address: address.to_owned(),
                 name,
@@ -374,7 +381,11 @@ impl PeerRegistry {
         self.level_max(id).unwrap_or(LEVEL_OLDEST) < level
     }
 
-    fn with_process_watch<T>(&self, id: u64, f: impl FnOnce(&watch::Sender<Option<ProcessV1>>) -> T) -> T {
+    fn with_process_watch<T>(
+        &self,
+        id: u64,
+        f: impl FnOnce(&watch::Sender<Option<ProcessV1>>) -> T,
+    ) -> T {
         let mut known = lock(&self.processes);
         f(known.entry(id).or_insert_with(|| watch::Sender::new(None)))
     }
@@ -440,7 +451,9 @@ impl PeerRegistry {
                         address: member.peer.clone(),
                     }));
                 }
-                Ok(Err(_)) | Err(_) if self.with_process_watch(id, |known| known.receiver_count() > 0) => {
+                Ok(Err(_)) | Err(_)
+                    if self.with_process_watch(id, |known| known.receiver_count() > 0) =>
+                {
                     return Err(io::Error::other(
                         "another process of this member may still be connected",
                     ));
@@ -501,7 +514,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Builds the handshake that probes which process listens at a member's address. The probe does not
 /// request admission.
-pub(crate) fn probe_handshake(cluster_id: u128, own_id: u64, own_name: &str, id: u64) -> HandshakeV1 {
+pub(crate) fn probe_handshake(
+    cluster_id: u128,
+    own_id: u64,
+    own_name: &str,
+    id: u64,
+) -> HandshakeV1 {
     HandshakeV1::new(Channel::Control, cluster_id, own_id, own_name, id)
 }
 

@@ -74,7 +74,8 @@ pub(crate) enum RequestV1<'a> {
     StateHash {
         index: u64,
     },
-    /// Reports that the recipient's state hash at `index` differs from `agreed`, the hash of the majority.
+    /// Reports that the recipient's state hash at `index` differs from `agreed`, the hash of the
+    /// majority.
     StateDiffers {
         index: u64,
         agreed: DigestV1,
@@ -396,7 +397,8 @@ pub(crate) struct BootstrapRequestV1 {
 pub(crate) enum BootstrapResponseV1 {
     /// The responder belongs to no cluster and has the same `initial_cluster`.
     Empty,
-    /// The responder durably belongs to this cluster. The cluster ID is reported as 0 unless the caller already knew it.
+    /// The responder durably belongs to this cluster. The cluster ID is reported as 0 unless the
+    /// caller already knew it.
     Member { cluster_id: u128 },
     /// The responder belongs to no cluster but has a different `initial_cluster`, given here.
     ListMismatch(String),
@@ -404,9 +406,11 @@ pub(crate) enum BootstrapResponseV1 {
     Invited { cluster_id: u128 },
     /// The bootstrap node has durably recorded that the caller joined.
     Admitted { cluster_id: u128 },
-    /// The caller joined the cluster earlier and has since lost its data. The cluster ID may be 0, as in [`Self::Member`].
+    /// The caller joined the cluster earlier and has since lost its data. The cluster ID may be 0,
+    /// as in [`Self::Member`].
     Lost { cluster_id: u128 },
-    /// The responder's cluster was bootstrapped with a member list that differs from the caller's. The cluster ID may be 0, as in [`Self::Member`].
+    /// The responder's cluster was bootstrapped with a member list that differs from the caller's.
+    /// The cluster ID may be 0, as in [`Self::Member`].
     FormedWith { cluster_id: u128, members: String },
     /// The responder created its cluster by a restore or recovery, and empty nodes should join it.
     Restored,

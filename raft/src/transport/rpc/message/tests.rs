@@ -260,7 +260,7 @@ fn responses() -> Vec<ResponseV1> {
             permits: 258,
         })),
         written(Reply::SessionFailed(SessionError::TooManyWaiters {
-            waiting_max: 258,
+            queue_max: 258,
         })),
         written(Reply::SessionFailed(SessionError::NotHeld)),
         rejected(WriteRejectionV1::NotLeader(None)),

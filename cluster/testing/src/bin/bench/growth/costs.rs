@@ -59,7 +59,11 @@ pub struct PopulatedCluster {
 
 impl PopulatedCluster {
     /// Starts a cluster and writes its keys.
-    pub async fn start(servers: &ServerArguments, size: ClusterSize, window: Duration) -> Result<Self> {
+    pub async fn start(
+        servers: &ServerArguments,
+        size: ClusterSize,
+        window: Duration,
+    ) -> Result<Self> {
         let interval = format!(
             "--storage-checkpoint-interval={}s",
             CHECKPOINT_INTERVAL.as_secs()
@@ -80,7 +84,9 @@ impl PopulatedCluster {
         let writers = if is_batched {
             populated.connect_batch_writers().await?
         } else {
-            populated.connect_requesters(&populated.put_request()).await?
+            populated
+                .connect_requesters(&populated.put_request())
+                .await?
         };
         requests::send_each(writers, 0..key_numbers).await?;
         populated.wait_idle().await?;
@@ -210,7 +216,12 @@ impl PopulatedCluster {
 
     /// Opens connections that send `request`.
     async fn connect_requesters(&self, request: &Request) -> Result<Vec<PreparedRequester>> {
-        requests::connect_with(&setup::client_addresses(&self.cluster), CONNECTIONS, request).await
+        requests::connect_with(
+            &setup::client_addresses(&self.cluster),
+            CONNECTIONS,
+            request,
+        )
+        .await
     }
 
     /// Measures the CPU time per request, summed over all nodes, in microseconds.
@@ -251,7 +262,9 @@ impl PopulatedCluster {
 pub async fn age_append_costs(populated: &PopulatedCluster, ages: u32) -> Result<Costs> {
     let name = if ages == 0 { KEY_PLACEHOLDER } else { "long" };
     if ages > 0 {
-        let appends: Vec<_> = (0..AGES_PER_REQUEST).map(|_| batch::Operation::append_age(name, 40)).collect();
+        let appends: Vec<_> = (0..AGES_PER_REQUEST)
+            .map(|_| batch::Operation::append_age(name, 40))
+            .collect();
         let request = requests::encode_with_body(
             "POST /v1/batch",
             "application/cbor",

@@ -21,7 +21,7 @@ use comfy_table::Table;
 use hearth_testing::streams;
 use serde_json::{Value, json};
 
-use self::costs::{PopulatedCluster, ClusterSize, age_append_costs};
+use self::costs::{ClusterSize, PopulatedCluster, age_append_costs};
 use crate::output;
 use crate::setup::{self, ServerArguments};
 
@@ -227,7 +227,8 @@ async fn measure_dimension(
         Dimension::Watchers => {
             for watchers in [0, 100, 1000, 10_000] {
                 let populated = PopulatedCluster::start(servers, default_size, window).await?;
-                let streams = streams::open_idle_watches(populated.node_address(), watchers).await?;
+                let streams =
+                    streams::open_idle_watches(populated.node_address(), watchers).await?;
                 steps.push((u32::try_from(watchers)?, populated.request_costs().await?));
                 drop(streams);
             }

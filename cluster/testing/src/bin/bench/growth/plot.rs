@@ -45,7 +45,10 @@ fn draw(series: &[&Series]) -> Result<String, Box<dyn Error>> {
     Ok(svg)
 }
 
-fn draw_chart(series: &Series, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(), Box<dyn Error>> {
+fn draw_chart(
+    series: &Series,
+    area: &DrawingArea<SVGBackend<'_>, Shift>,
+) -> Result<(), Box<dyn Error>> {
     let in_micros = |name: &str| name.contains("µs");
     let all = series
         .steps

@@ -74,7 +74,11 @@ impl Request {
 }
 
 /// Comma-separated puts to `data/NUMBER`. `fields` is appended to each JSON object.
-pub fn put_operations(numbers: impl Iterator<Item = usize>, value_bytes: usize, fields: &str) -> String {
+pub fn put_operations(
+    numbers: impl Iterator<Item = usize>,
+    value_bytes: usize,
+    fields: &str,
+) -> String {
     let value = "v".repeat(value_bytes);
     let put = |number| format!(r#"{{"op":"put","key":"data/{number}","text":"{value}"{fields}}}"#);
     numbers.map(put).collect::<Vec<_>>().join(",")
@@ -199,7 +203,11 @@ impl ApiClient {
     ) -> Result<()> {
         let step = BATCH_OPERATIONS_MAX.min((2 << 20) / value_bytes);
         for first in (0..count).step_by(step) {
-            let batch = Request::batch(&put_operations((first..count).take(step), value_bytes, &fields()));
+            let batch = Request::batch(&put_operations(
+                (first..count).take(step),
+                value_bytes,
+                &fields(),
+            ));
             self.send(&batch, &[200]).await?;
         }
         Ok(())

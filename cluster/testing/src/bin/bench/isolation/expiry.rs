@@ -32,7 +32,12 @@ pub enum ItemKind {
 }
 
 /// Creates `count` items that all expire after `lead_time`, and prints one table row.
-pub async fn measure(api: &ApiClient, kind: ItemKind, count: usize, lead_time: Duration) -> Result<()> {
+pub async fn measure(
+    api: &ApiClient,
+    kind: ItemKind,
+    count: usize,
+    lead_time: Duration,
+) -> Result<()> {
     let due = Instant::now() + lead_time;
     let list_path = match kind {
         ItemKind::Sessions => {

@@ -1,7 +1,11 @@
 //! `bench isolation`: how much one client's most expensive requests slow down another client's
 //! puts.
 //!
-//! A victim client sends small puts on one connection from its own thread, while a noisy client with a different token repeats a scenario. Both use the leader. Each scenario gets a new three-node cluster, so that it inherits neither a backlog nor allocated memory. The baseline runs at the start, in the middle and at the end. Rows go to stderr as they are measured, relative to the baselines so far. The final table on stdout uses the median of all three.
+//! A victim client sends small puts on one connection from its own thread, while a noisy client
+//! with a different token repeats a scenario. Both use the leader. Each scenario gets a new
+//! three-node cluster, so that it inherits neither a backlog nor allocated memory. The baseline
+//! runs at the start, in the middle and at the end. Rows go to stderr as they are measured,
+//! relative to the baselines so far. The final table on stdout uses the median of all three.
 //!
 //! Known limitations: clients and nodes share this machine's CPUs. Without `--rate`, a stall delays
 //! only one put, so it shows in the maximum but rarely in the p99. Failed puts are counted but have
@@ -54,7 +58,8 @@ pub struct Arguments {
     /// Number of connections used by the noisy client.
     #[arg(long, default_value = "1")]
     connections: NonZeroUsize,
-    /// Rate of the measured puts per second, with latency measured from the scheduled time. By default, each put is sent when the previous one completes.
+    /// Rate of the measured puts per second, with latency measured from the scheduled time. By
+    /// default, each put is sent when the previous one completes.
     #[arg(long)]
     rate: Option<NonZeroU32>,
     /// Instead of the scenarios, measure how much a mass expiry delays other expiries.
@@ -160,7 +165,8 @@ async fn run_scenarios(arguments: &Arguments, secrets: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Starts a cluster that requires tokens. Returns the cluster, its leader's address, and an admin client connected to the leader.
+/// Starts a cluster that requires tokens. Returns the cluster, its leader's address, and an admin
+/// client connected to the leader.
 async fn start_cluster(
     arguments: &Arguments,
     secrets: &Path,
@@ -181,7 +187,11 @@ async fn start_cluster(
     ))
 }
 
-async fn measure(arguments: &Arguments, secrets: &Path, scenario: &Scenario) -> Result<ScenarioResult> {
+async fn measure(
+    arguments: &Arguments,
+    secrets: &Path,
+    scenario: &Scenario,
+) -> Result<ScenarioResult> {
     let (cluster, leader, admin) = start_cluster(arguments, secrets).await?;
     let victim = admin.with_new_token("victim", "write").await?;
     let other = admin.with_new_token("other", "admin").await?;

@@ -9,7 +9,9 @@ use hyper::body::Incoming;
 use tokio::time::{timeout, timeout_at};
 
 use super::api::{ApiClient, FAILED_OPERATION_MARKER, Request, TIMEOUT};
-use super::scenarios::{self, Action, PREFIX_DELETE_KEYS_MAX, SESSION_KEYS_MAX, SMALL_VALUE_BYTES, Scenario};
+use super::scenarios::{
+    self, Action, PREFIX_DELETE_KEYS_MAX, SESSION_KEYS_MAX, SMALL_VALUE_BYTES, Scenario,
+};
 
 /// Maximum number of unread responses, over all connections. Beyond it, the oldest is closed.
 const UNREAD_MAX: usize = 200;
@@ -44,7 +46,8 @@ impl OutcomeCounts {
         self.fastest = self.fastest.into_iter().chain(other.fastest).min();
     }
 
-    /// Returns whether at least one response was as expected and all other outcomes can be caused by overload.
+    /// Returns whether at least one response was as expected and all other outcomes can be caused
+    /// by overload.
     pub fn is_valid(&self) -> bool {
         use Outcome::{Disconnected, Expected, Status};
         let is_allowed = |outcome: &Outcome| {
@@ -86,7 +89,10 @@ impl NoisyClient {
         loop {
             let mut last_revision = None;
             if matches!(self.scenario.action, Action::ReplayWatch) {
-                let written = self.api.send_for_json(&Request::put("v1/kv/marker", "")).await?;
+                let written = self
+                    .api
+                    .send_for_json(&Request::put("v1/kv/marker", ""))
+                    .await?;
                 last_revision = Some(
                     written["revision"]
                         .as_u64()
@@ -164,7 +170,8 @@ async fn prepare(api: &ApiClient, action: &Action) -> Result<Request> {
     Ok(match action {
         Action::Repeat(request) | Action::Unread(request) => request.clone(),
         Action::DeletePrefix => {
-            api.put_keys(PREFIX_DELETE_KEYS_MAX, SMALL_VALUE_BYTES, String::new).await?;
+            api.put_keys(PREFIX_DELETE_KEYS_MAX, SMALL_VALUE_BYTES, String::new)
+                .await?;
             scenarios::delete_prefix()
         }
         Action::CloseSession => {

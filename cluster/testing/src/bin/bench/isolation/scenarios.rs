@@ -85,7 +85,11 @@ pub fn all() -> Vec<Scenario> {
     // These bodies are just under 4 MiB.
     let large_puts = |count| put_operations(0..count, 4 * MIB / count - 50, "");
     let too_many = gets(149_000);
-    let conditional = put_operations(0..BATCH_OPERATIONS_MAX, SMALL_VALUE_BYTES, r#","exists":true"#);
+    let conditional = put_operations(
+        0..BATCH_OPERATIONS_MAX,
+        SMALL_VALUE_BYTES,
+        r#","exists":true"#,
+    );
     let (large, page, many) = (
         Keys(1, MIB),
         Keys(1000, 4096),

@@ -277,7 +277,9 @@ impl Lease {
                 }
             }
             let Some(chunk) = self.responses.data().await else {
-                return Err(CallError::ConnectionLost("the member closed the stream".to_owned()));
+                return Err(CallError::ConnectionLost(
+                    "the member closed the stream".to_owned(),
+                ));
             };
             let chunk = chunk.map_err(broken)?;
             self.responses

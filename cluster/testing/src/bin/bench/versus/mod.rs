@@ -32,7 +32,8 @@
 //!   machines.
 //! - The single client thread can be the bottleneck. The report says when it is.
 //! - etcd's revision history is never compacted, which is its default.
-//! - Work that happens once in many thousands of writes, such as a checkpoint, occurs in only some rounds at low throughput, so the median hides it, but in every round at high throughput.
+//! - Work that happens once in many thousands of writes, such as a checkpoint, occurs in only some
+//!   rounds at low throughput, so the median hides it, but in every round at high throughput.
 
 mod cpu;
 mod grpc;

@@ -49,7 +49,12 @@ impl Report {
             .with_context(|| format!("write {}", file.display()))
     }
 
-    fn matching_rounds(&self, operation: Operation, connections: u32, system: System) -> Vec<&Round> {
+    fn matching_rounds(
+        &self,
+        operation: Operation,
+        connections: u32,
+        system: System,
+    ) -> Vec<&Round> {
         let is_match = |round: &&Round| {
             round.operation == operation
                 && round.connections == connections
@@ -73,8 +78,13 @@ impl Report {
             }
             seen_cells.push(cell);
             let hearth = self.matching_rounds(cell.0, cell.1, System::Hearth);
-            let others = [System::Baseline, System::PeerTls, System::Https, System::Etcd]
-                .map(|system| self.matching_rounds(cell.0, cell.1, system));
+            let others = [
+                System::Baseline,
+                System::PeerTls,
+                System::Https,
+                System::Etcd,
+            ]
+            .map(|system| self.matching_rounds(cell.0, cell.1, system));
             for rounds in std::iter::once(&hearth).chain(&others) {
                 if let Some(first) = rounds.first() {
                     table.add_row(measured_row(first, rounds));
@@ -118,7 +128,10 @@ impl Report {
                 ));
             }
             if round.idle_servers_cores > NOISE_CORES_MAX {
-                warn(format!("idle servers used {:.2} cores", round.idle_servers_cores));
+                warn(format!(
+                    "idle servers used {:.2} cores",
+                    round.idle_servers_cores
+                ));
             }
             if round.unrelated_cores > NOISE_CORES_MAX {
                 warn(format!(

@@ -58,7 +58,8 @@ pub const METRICS: [(&str, &str, usize); 6] = [
 ];
 
 impl Round {
-    /// Applies load to `target`, which is one of `all`, while the other clusters stay idle. Failed requests are counted and do not fail the round.
+    /// Applies load to `target`, which is one of `all`, while the other clusters stay idle. Failed
+    /// requests are counted and do not fail the round.
     pub async fn measure(
         arguments: &Arguments,
         operation: Operation,

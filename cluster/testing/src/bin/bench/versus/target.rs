@@ -63,7 +63,8 @@ impl TargetCluster {
             System::Hearth | System::Baseline => {}
             System::PeerTls => options.flags.push(setup::peer_secret_flag(directory)?),
             System::Https => {
-                let identity = rcgen::generate_simple_self_signed([process_loopback().to_string()])?;
+                let identity =
+                    rcgen::generate_simple_self_signed([process_loopback().to_string()])?;
                 for (name, pem) in [
                     ("cert", identity.cert.pem()),
                     ("key", identity.signing_key.serialize_pem()),

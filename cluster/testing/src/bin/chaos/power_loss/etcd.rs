@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hearth_testing::etcd::{self, EtcdCluster};
-use hearth_testing::fault_injection::{Fault, Injection, FaultTarget};
+use hearth_testing::fault_injection::{Fault, FaultTarget, Injection};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::load::Load;
 use hearth_testing::power_loss::Disk;

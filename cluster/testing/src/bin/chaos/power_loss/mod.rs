@@ -12,7 +12,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use hearth_testing::fault_injection::{
-    FREQUENT_CHECKPOINT_FLAGS, Fault, INJECTIONS_MAX, Injection, Phase, FaultTarget, Trial,
+    FREQUENT_CHECKPOINT_FLAGS, Fault, FaultTarget, INJECTIONS_MAX, Injection, Phase, Trial,
 };
 use hearth_testing::power_loss::rules::{DirectorySemantics, Loss};
 use hearth_testing::{Options, seed};
@@ -152,7 +152,9 @@ impl Plan {
     fn new(arguments: &Arguments) -> Self {
         let targets = arguments
             .nodes
-            .map_or(vec![FaultTarget::All, FaultTarget::One], |target| vec![target]);
+            .map_or(vec![FaultTarget::All, FaultTarget::One], |target| {
+                vec![target]
+            });
         let faults = arguments.fault.iter().copied().map(Fault::from);
         Self {
             phases: arguments.phase.clone(),
@@ -210,7 +212,13 @@ async fn run_trial(
             );
         }
         let failed = preserved_writes.is_err();
-        report.record_round(cluster, semantics, *injection, started, preserved_writes.ok());
+        report.record_round(
+            cluster,
+            semantics,
+            *injection,
+            started,
+            preserved_writes.ok(),
+        );
         if failed {
             break;
         }

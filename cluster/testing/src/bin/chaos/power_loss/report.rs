@@ -19,8 +19,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Records and prints a round. `preserved_writes` is the number of acknowledged writes if all were
-    /// preserved, and `None` if the round failed.
+    /// Records and prints a round. `preserved_writes` is the number of acknowledged writes if all
+    /// were preserved, and `None` if the round failed.
     pub fn record_round(
         &mut self,
         cluster: usize,

@@ -8,13 +8,13 @@ use crate::support::output::Output;
 /// Closes a session, deleting its keys and releasing its locks. Its client detects this at the
 /// next renewal.
 #[derive(Debug, clap::Args)]
-pub struct End {
+pub struct Close {
     /// Session ID, as shown by `hearth session list`
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub session: u64,
 }
 
-impl End {
+impl Close {
     /// Closes the session.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         match client.close_session(self.session).await? {
