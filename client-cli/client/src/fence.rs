@@ -4,7 +4,7 @@
 use std::str::FromStr;
 
 /// A percent-encoded lock name and a fencing token, as returned by
-/// [`AcquiredLock::fence`](crate::locks::AcquiredLock::fence).
+/// [`AcquiredLock::if_fence_value`](crate::locks::AcquiredLock::if_fence_value).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fence(String);
 

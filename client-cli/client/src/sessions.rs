@@ -1,11 +1,11 @@
 //! Sessions: `/v1/sessions`. A session stays alive as long as it is renewed. When it expires or is
 //! closed, its keys are deleted and its locks are released.
 //!
-//! [`Client::keep_session`] renews a session in the background. The guaranteed lifetime is measured
-//! from the time a renewal was *sent*: the cluster keeps the session alive for a full TTL from that
-//! point, even across leader changes. The client uses the local monotonic clock, which stops while
-//! the machine is suspended. Writes that must be safe in that case too need the lock's fencing
-//! token (see [`locks`](crate::locks)).
+//! [`Client::open_session_with_keepalive`] renews a session in the background. The guaranteed
+//! lifetime is measured from the time a renewal was *sent*: the cluster keeps the session alive for
+//! a full TTL from that point, even across leader changes. The client uses the local monotonic
+//! clock, which stops while the machine is suspended. Writes that must be safe in that case too
+//! need the lock's fencing token (see [`locks`](crate::locks)).
 
 use std::time::Duration;
 
