@@ -291,8 +291,8 @@ keys! {
             value_name = "PERCENT"
         )]
         pub http_bulk_share_percent: u32,
-        /// Comma-separated origins (scheme://host:port) allowed to make cross-origin requests, or *
-        /// for all [default: none]
+        /// Comma-separated origins (scheme, host and port) allowed to make cross-origin requests,
+        /// or * for all [default: none]
         #[arg(
             long,
             env = "HEARTH_HTTP_CORS_ORIGINS",
