@@ -112,14 +112,19 @@ async fn missing_file_is_reported_or_harmless() {
     let old_copy = copy_dir(dir.path());
     let registry = Registry::new();
     let store = open_with(dir.path(), &registry).await.unwrap();
-    let old_revision = store.revision();
-    for round in 0.. {
-        write(&store, 30..120).await;
-        store.refresh_metrics();
-        if purged_index(&registry) > old_revision {
-            break;
+    // If the checkpoint thread falls behind, a checkpoint of many keys becomes a base. The last
+    // phase changes only one key since the previous checkpoint, so it always leaves a journal.
+    for keys in [30..120, 0..1, 0..1] {
+        let start_revision = store.revision();
+        for round in 0.. {
+            write(&store, keys.clone()).await;
+            store.refresh_metrics();
+            if purged_index(&registry) > start_revision {
+                break;
+            }
+            assert!(round < 6000, "the log was not purged");
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        assert!(round < 1000, "the log was not purged");
     }
     let expected = store.linearizable_view().await.unwrap();
     close(store).await;
@@ -175,10 +180,10 @@ async fn missing_file_is_reported_or_harmless() {
             "started without {needed}"
         );
     }
-    for suffix in [".wal", "state/journal-00000001"] {
+    for part in [".wal", "state/journal-"] {
         assert!(
-            required_files.iter().any(|name| name.ends_with(suffix)),
-            "started without {suffix}"
+            required_files.iter().any(|name| name.contains(part)),
+            "started without {part}"
         );
     }
 
