@@ -96,13 +96,13 @@ codes! {
         "Session key limit reached"
     LockTaken             "lock_taken"              409 retry
         "Lock already held"
-    OtherPermits          "other_permits"           409 stop
+    PermitCountMismatch   "other_permits"           409 stop
         "Lock permit count mismatch"
-    Pointless             "pointless_change"        409 stop
+    NoOpChange            "pointless_change"        409 stop
         "Membership change has no effect"
-    Risky                 "risky_change"            409 stop
+    UnsafeChange          "risky_change"            409 stop
         "Unsafe membership change"
-    Impossible            "impossible_change"       409 stop
+    InvalidChange         "impossible_change"       409 stop
         "Invalid membership change"
     LevelTooLow           "level_too_low"           409 stop
         "Feature level too low"

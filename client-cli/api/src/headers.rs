@@ -22,7 +22,7 @@ pub const HEARTH_IDEMPOTENT_REPLAY: HeaderName =
     HeaderName::from_static("hearth-idempotent-replay");
 /// On 410 `compacted`: the oldest revision after which the node can resume a watch.
 pub const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
-/// On 409 `risky_change`: the name of the risk, which the client sends to accept it.
+/// On 409 `risky_change`: the name of the risk. The client sends it back to force the change.
 pub const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
 /// Makes a write conditional on a lock, given as `name/token`.
 pub const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");

@@ -35,10 +35,10 @@ const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Time that a sole initial member waits to be contacted by an existing cluster before it
 /// bootstraps. A leader contacts each member at least every 400 ms, and a leaderless member does so
 /// every 2 s.
-const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_millis(2500);
-/// The equivalent of `BOOTSTRAP_LISTEN_TIME` for a node without `initial_cluster`, which runs on
+const DISCOVERY_PERIOD: Duration = Duration::from_millis(2500);
+/// The equivalent of `DISCOVERY_PERIOD` for a node without `initial_cluster`, which runs on
 /// loopback and is usually used for evaluation.
-const LOCAL_BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(1);
+const LOCAL_DISCOVERY_PERIOD: Duration = Duration::from_secs(1);
 
 /// The options a node is started with. They are fully validated, except for the state of the disk
 /// and the availability of ports.
@@ -319,12 +319,12 @@ fn trace_options(s: &Settings) -> Option<TraceOptions> {
 
 /// Expands a bare level into filter directives. Any other value is returned unchanged.
 ///
-/// A bare level applies to Hearth's own crates, and libraries log only problems. openraft's
-/// warnings are suppressed because it warns on every retry, whereas hearth_raft logs once when a
-/// peer is lost and once when it returns. `raft_inner` and `stream_append` only log that Raft has
-/// stopped, which the caller receives as an error and hearth_raft logs once. Peer requests during
-/// shutdown trigger this harmlessly. `management` only logs that leadership has changed, which the
-/// caller of a membership change also receives as an error.
+/// A bare level applies to Hearth's own crates, and dependencies log only warnings and errors.
+/// openraft's warnings are suppressed because it warns on every retry, whereas hearth_raft logs
+/// once when a peer becomes unreachable and once when it recovers. `raft_inner` and `stream_append`
+/// only log that Raft has stopped, which the caller receives as an error and hearth_raft logs once.
+/// Peer requests during shutdown trigger this harmlessly. `management` only logs that leadership
+/// has changed, which the caller of a membership change also receives as an error.
 fn log_directives(level: &str) -> String {
     match level.parse::<tracing::Level>() {
         Ok(_) => {
@@ -439,8 +439,8 @@ fn store_options(s: &Settings) -> StoreOptions {
             restores_backup: s.bootstrap_backup.is_some(),
             discovery_period: match &s.initial_cluster {
                 Some(list) if list.0.len() > 1 => Duration::ZERO,
-                Some(_) => BOOTSTRAP_LISTEN_TIME,
-                None => LOCAL_BOOTSTRAP_LISTEN_TIME,
+                Some(_) => DISCOVERY_PERIOD,
+                None => LOCAL_DISCOVERY_PERIOD,
             },
         },
         peer_advertise: s.advertised_peer_address(),

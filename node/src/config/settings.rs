@@ -155,7 +155,8 @@ keys! {
         #[arg(long, env = "HEARTH_REPLACE", value_name = "MEMBER", value_parser = parse_name)]
         pub replace: Option<String>,
         /// If the data is damaged or missing, move any remaining files aside and rejoin the cluster
-        /// under the same name, replacing the old member. Use for one start only
+        /// under the same name, replacing the old member. Remove this setting after the node has
+        /// rejoined
         #[arg(long, env = "HEARTH_REJOIN")]
         pub rejoin: bool,
         /// Maximum time a request may wait for the store before it fails
@@ -357,7 +358,7 @@ keys! {
         pub security_tokens: Option<PathBuf>,
         /// File with the cluster's shared secret: at least 32 characters, the same on every node.
         /// Peers use TLS and must prove that they know it. If the file has several lines, this node
-        /// uses the first and accepts all
+        /// authenticates with the first and accepts any of them from peers
         #[arg(long, env = "HEARTH_SECURITY_PEER_SECRET", value_name = "FILE")]
         pub security_peer_secret: Option<PathBuf>,
         /// PEM certificate for peer authentication, as an alternative to the shared secret. It must
@@ -548,8 +549,8 @@ keys! {
             value_parser = parse_size
         )]
         pub storage_data_bytes_max: ByteSize,
-        /// Minimum free space on the disk of data_dir. Below it, writes that grow the data are
-        /// rejected, but deletes still work
+        /// Minimum free space on the file system that contains data_dir. Below it, writes that grow
+        /// the data are rejected, but deletes still work
         #[arg(
             long,
             env = "HEARTH_STORAGE_DISK_FREE_MIN",
@@ -641,7 +642,8 @@ keys! {
         )]
         pub watch_history_bytes: ByteSize,
         /// Maximum additional memory for events evicted from the history that a watcher has not
-        /// read yet. The default fits the events of the largest allowed prefix delete
+        /// read yet. The default is large enough for all events from the largest allowed prefix
+        /// delete
         #[arg(
             long,
             env = "HEARTH_WATCH_BACKLOG_BYTES",

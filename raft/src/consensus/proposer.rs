@@ -114,6 +114,7 @@ impl Proposer {
             Ok(Ok(outcome)) => outcome,
             // A proposal always responds before it is dropped.
             Ok(Err(_)) => Err(ProposeError::OutcomeUnknown("the node stopped".to_owned())),
+            // Claiming the proposal before the batcher does withdraws it.
             Err(_) if claim.try_claim() => Err(ProposeError::NotLeader(None)),
             Err(_) => {
                 let timeout = self.limits.request_timeout;
@@ -207,9 +208,9 @@ impl Proposer {
     ///
     /// - any command while the disk is stalled or the state is quarantined;
     /// - a command whose response must be cached while the idempotency table is full;
-    /// - a command that grows the data beyond the quota, or at all while disk space is low. Deletes
-    ///   are always allowed. So are overwrites that do not grow the data, until half of the disk
-    ///   reserve is used.
+    /// - a command that would exceed the quota, or that increases the data size while disk space is
+    ///   low. Deletes are always allowed. So are overwrites that do not grow the data, until half
+    ///   of the disk reserve is used.
     ///
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
     fn check_capacity(&self, command: &Command) -> Result<(), ProposeError> {

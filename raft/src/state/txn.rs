@@ -136,24 +136,24 @@ impl State {
 
     /// Estimates the maximum growth caused by `op`, ignoring the effects of earlier operations in
     /// the transaction.
-    pub(super) fn growth_of_txn_op(&self, op: &TxnOp) -> i64 {
+    pub(super) fn txn_op_size_delta(&self, op: &TxnOp) -> i64 {
         match op {
             TxnOp::Put {
                 key,
                 value,
                 content_type,
                 ..
-            } => self.growth_of_put(key, value.len(), content_type),
-            TxnOp::Add { key, .. } => self.growth_of_add(key),
+            } => self.put_size_delta(key, value.len(), content_type),
+            TxnOp::Add { key, .. } => self.add_size_delta(key),
             TxnOp::Delete { .. } | TxnOp::Get { .. } => 0,
         }
     }
 
-    pub(super) fn growth_of_add(&self, key: &str) -> i64 {
+    pub(super) fn add_size_delta(&self, key: &str) -> i64 {
         if self.keys.contains_key(key) {
             0
         } else {
-            self.growth_of_put(key, INTEGER_BYTES_MAX, COUNTER_CONTENT_TYPE)
+            self.put_size_delta(key, INTEGER_BYTES_MAX, COUNTER_CONTENT_TYPE)
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::support::failure::Failure;
 use crate::support::hearthd::exec_hearthd;
 
-/// Creates a local data directory for the only member of a new cluster. Other nodes can join once
+/// Creates a local data directory for a new single-node cluster. Other nodes can join once
 /// it is running.
 ///
 /// Runs `hearthd restore`. Looks for `hearthd` next to this executable, then in PATH.

@@ -28,7 +28,7 @@ pub mod verify;
 pub enum Cluster {
     /// Show the members, leader and quorum (same as `hearth status`)
     Status(Status),
-    /// Authorize a one-time bootstrap of a new cluster on an empty node
+    /// Allow a node with an empty data directory to bootstrap a new cluster, once
     Bootstrap(bootstrap::Bootstrap),
     /// Reserve a member ID for a new node and print its start command
     Add(add::Add),

@@ -18,7 +18,7 @@ use crate::support::output::{Format, Output};
         With -o json: the response of POST /v1/cluster/leader."
 )]
 pub struct Transfer {
-    /// Name or ID of the new leader [default: the voter with the longest log]
+    /// Name or ID of the new leader [default: the voter with the most up-to-date log]
     pub to: Option<String>,
     /// Confirmation options.
     #[command(flatten)]

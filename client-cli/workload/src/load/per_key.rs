@@ -17,7 +17,7 @@ const ATTEMPTS_MAX: u32 = 50;
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Sends the requesters' first request type once for each of `keys`, in roughly ascending order,
+/// Sends one request of type 0 for each key in `keys`, in roughly ascending order,
 /// retrying on failure. Increments `completed_keys` after each key.
 ///
 /// # Errors

@@ -1,6 +1,6 @@
 //! A node loses its disk at the worst moments: during bootstrap, under load, and while another node
-//! restarts. No acknowledged write may be lost, and the node must not silently resume as its old
-//! member.
+//! restarts. No acknowledged write may be lost, and the node must not silently rejoin with its old
+//! member ID.
 
 use std::path::Path;
 use std::process::Command;

@@ -10,7 +10,8 @@ pub(super) const LANES: usize = 8;
 /// Number of values per step, including rejected values.
 pub(super) const STEP_VALUES: u32 = 64;
 
-/// Maximum number of steps per kernel call, because kernels count rejected values in bytes.
+/// Maximum number of steps per kernel call, because kernels count rejected values in 8-bit
+/// counters.
 pub(super) const STEPS_MAX: u32 = 255;
 
 const _: () = {
@@ -20,8 +21,8 @@ const _: () = {
     assert!(SAMPLE_MAX <= 127 && SAMPLE_MAX as u32 * 2 <= u8::MAX as u32);
 };
 
-/// The state of the generators: word `w` of lane `l` is `0[w][l]`, so that a vector holds the same
-/// word of several lanes.
+/// The state of the generators: word `w` of lane `l` is `self.0[w][l]`, so that a vector holds the
+/// same word of several lanes.
 ///
 /// Invariant: no lane is all zeros, which is a fixed point of xoshiro.
 #[derive(Debug, Clone, PartialEq, Eq)]

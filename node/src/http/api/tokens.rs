@@ -31,7 +31,7 @@ const ITEM_BYTES: usize = 256;
 /// Maximum number of prefixes of one token.
 const PREFIXES_MAX: usize = 32;
 
-errors!(CreateErrors: InvalidParameter, InvalidBody, Impossible, NameTaken, TokensFull,
+errors!(CreateErrors: InvalidParameter, InvalidBody, InvalidChange, NameTaken, TokensFull,
     BodyTooLarge, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
 errors!(ListErrors: InvalidParameter, Overloaded, NoLeader);
 errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigured, Overloaded,
@@ -59,7 +59,7 @@ pub(crate) async fn create(
         // enabled.
         let detail = "cannot create a token while authentication is disabled. Set \
             security.tokens first, for example with hearth security init";
-        return Err(Problem::new(Code::Impossible, detail));
+        return Err(Problem::new(Code::InvalidChange, detail));
     }
     let (grant, ttl_ms) = validate_token_request(receive_json(&caller, &head, body).await?)?;
     if configured_tokens(&caller.app).any(|known| known.name == grant.name) {

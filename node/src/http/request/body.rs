@@ -125,7 +125,7 @@ pub(crate) fn parse_json<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, P
 }
 
 /// Accumulates the chunks of a body. A single chunk is kept without copying. Multiple chunks are
-/// copied together immediately, because each one pins its read buffer and many small chunks would
+/// concatenated immediately, because each one pins its read buffer and many small chunks would
 /// use far more memory than their length.
 #[derive(Default)]
 struct ChunkBuffer {
@@ -154,8 +154,8 @@ impl ChunkBuffer {
     }
 }
 
-/// Rejects a body whose `Content-Type` is not JSON. A missing type is accepted, and so is the form
-/// type, which `curl -d` sends for any body.
+/// Rejects a body whose `Content-Type` is not JSON. A missing type is accepted, and so is
+/// `application/x-www-form-urlencoded`, which `curl -d` sends for any body.
 ///
 /// # Errors
 /// Returns a 415 problem that names the type.

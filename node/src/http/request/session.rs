@@ -40,7 +40,7 @@ pub(crate) fn rejection_problem(id: u64, rejection: SessionError) -> Problem {
             let detail = format!(
                 "permits: the current holders and waiters of this lock use permits={permits}"
             );
-            Problem::new(Code::OtherPermits, detail)
+            Problem::new(Code::PermitCountMismatch, detail)
         }
         SessionError::TooManyWaiters { queue_max } => Problem::new(
             Code::Overloaded,

@@ -515,14 +515,14 @@ impl State {
                 value,
                 content_type,
                 ..
-            } => self.growth_of_put(key, value.len(), content_type),
+            } => self.put_size_delta(key, value.len(), content_type),
             Op::PutInSession {
                 key,
                 value,
                 content_type,
                 ..
-            } => self.growth_of_put(key, value.len(), content_type),
-            Op::Add { key, .. } => self.growth_of_add(key),
+            } => self.put_size_delta(key, value.len(), content_type),
+            Op::Add { key, .. } => self.add_size_delta(key),
             // A retry must be able to learn that the lock was granted.
             Op::AcquireLock { lock, session, .. }
                 if self.lock_entry_of(lock, *session).is_some() =>
@@ -580,7 +580,7 @@ impl State {
         }
     }
 
-    pub(crate) fn growth_of_put(&self, key: &str, value_bytes: usize, content_type: &str) -> i64 {
+    pub(crate) fn put_size_delta(&self, key: &str, value_bytes: usize, content_type: &str) -> i64 {
         let old = self.keys.get(key).map_or(0, |old| record_bytes(key, old));
         saturating_i64(key.len() + value_bytes + content_type.len())
             - i64::try_from(old).unwrap_or(i64::MAX)
@@ -598,7 +598,7 @@ impl State {
                 TxnOp::Put { key, .. } => keys.insert(key.as_str()),
                 TxnOp::Delete { .. } | TxnOp::Get { .. } | TxnOp::Add { .. } => true,
             });
-        ops.map(|op| self.growth_of_txn_op(op)).sum()
+        ops.map(|op| self.txn_op_size_delta(op)).sum()
     }
 
     /// Returns the operations of the branch that would be applied.

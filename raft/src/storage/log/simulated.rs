@@ -25,7 +25,7 @@ impl LogStore {
 
 impl Writer {
     pub(super) async fn run_simulated(mut self, shared: Arc<SharedLog>) {
-        let _stopped = WriterExitGuard(&shared);
+        let _exit_guard = WriterExitGuard(&shared);
         loop {
             let next_group = {
                 let mut wal = shared.lock();

@@ -1,4 +1,5 @@
-//! The log writer thread. It writes one group at a time and syncs each before starting the next.
+//! The log writer thread. It writes one batch of records at a time (group commit), and syncs each
+//! before starting the next.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,4 +1,4 @@
-//! This node's side of a verification, whichever node runs it.
+//! The local part of a hash check, regardless of which node coordinates it.
 
 use crate::consensus::state_machine::StateHandle;
 use crate::storage::hash_check::{HashStatus, StateDigest};

@@ -25,7 +25,7 @@ pub(crate) struct Connection {
     pub(crate) peer_identity: PeerIdentity,
     /// The negotiated protocol version.
     pub(crate) version: u16,
-    /// The introduction of the remote process, which expects keepalive frames from this process.
+    /// The information that the remote process sent about itself. That process expects keepalives.
     /// `None` on the bootstrap channel.
     pub(crate) introduction: Option<IntroductionV1>,
 }

@@ -12,7 +12,7 @@ use crate::http::request::RequestHead;
 use crate::http::request::body::receive_json;
 use crate::http::request::caller::Caller;
 
-errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, Pointless, Impossible,
+errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, NoOpChange, InvalidChange,
     NotCaughtUp, MemberUnreachable, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,
     NoQuorum, OutcomeUnknown);
 

@@ -20,16 +20,16 @@ use crate::http::request::path::percent_decode;
 const MEMBER_PATH_PREFIX: &str = "/v1/cluster/members/";
 
 errors!(AddErrors: InvalidParameter, InvalidBody, MemberNotFound, NameTaken, AddressTaken,
-    Pointless, Risky, Impossible, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,
-    NoQuorum, OutcomeUnknown);
+    NoOpChange, UnsafeChange, InvalidChange, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded,
+    NoLeader, NoQuorum, OutcomeUnknown);
 errors!(AddressErrors: InvalidParameter, InvalidName, InvalidBody, MemberNotFound, AddressTaken,
-    Pointless, Impossible, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,
+    NoOpChange, InvalidChange, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,
     NoQuorum, OutcomeUnknown);
-errors!(PromoteErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible,
-    NotCaughtUp, MemberUnreachable, ChangeUnderway, LevelTooLow, NoLeader, NoQuorum,
+errors!(PromoteErrors: InvalidParameter, InvalidName, MemberNotFound, NoOpChange, UnsafeChange,
+    InvalidChange, NotCaughtUp, MemberUnreachable, ChangeUnderway, LevelTooLow, NoLeader, NoQuorum,
     OutcomeUnknown);
-errors!(RemovalErrors: InvalidParameter, InvalidName, MemberNotFound, Pointless, Risky, Impossible,
-    ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
+errors!(RemovalErrors: InvalidParameter, InvalidName, MemberNotFound, NoOpChange, UnsafeChange,
+    InvalidChange, ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
 
 /// Add a member
 ///

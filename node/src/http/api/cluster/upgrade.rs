@@ -10,7 +10,7 @@ use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
 
-errors!(UpgradeErrors: InvalidParameter, Pointless, Risky, Impossible, MemberUnreachable,
+errors!(UpgradeErrors: InvalidParameter, NoOpChange, UnsafeChange, InvalidChange, MemberUnreachable,
     ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
 
 /// Raise the cluster's feature level

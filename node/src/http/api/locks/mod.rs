@@ -42,7 +42,7 @@ const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
 
 errors!(AcquireErrors: InvalidParameter, InvalidName, InvalidBody, SessionNotFound, SessionFull,
-    LockTaken, LockLost, OtherPermits, BodyTooLarge, IdempotencyKeyReused, IdempotencyFull,
+    LockTaken, LockLost, PermitCountMismatch, BodyTooLarge, IdempotencyKeyReused, IdempotencyFull,
     Overloaded, NoLeader, WaitInterrupted, OutcomeUnknown, StorageFull);
 errors!(GetErrors: InvalidParameter, InvalidName, Overloaded, NoLeader);
 errors!(ReleaseErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, IdempotencyKeyReused,

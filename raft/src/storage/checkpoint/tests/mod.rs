@@ -33,7 +33,7 @@ fn restart(checkpoints: Checkpoints, dir: &TempDir) -> (Checkpoints, View) {
 }
 
 impl Checkpoints {
-    /// Compacts every base from `view`, which must be the view of the newest journal.
+    /// Compacts every base from `view`, which must be the state as of the newest journal.
     pub(crate) fn compact_all(&self, view: &State) {
         let mut source = self.compaction_source(view);
         while self.compact_base(&mut source).unwrap() {}
@@ -356,7 +356,7 @@ fn compaction_releases_written_items() {
 }
 
 /// A range that has shrunk is compacted after the ranges that follow it, whose items have already
-/// left the view.
+/// been dropped from the view.
 #[test]
 fn compaction_stops_at_already_compacted_range() {
     let dir = TempDir::new().unwrap();
@@ -366,7 +366,7 @@ fn compaction_stops_at_already_compacted_range() {
     checkpoints.compact_all(&state);
     apply(&mut state, 2000, put("000", b"changed"));
     checkpoints.write_blocking(state.freeze()).unwrap();
-    // Compact only the first base, so that all others lag more than it does next time.
+    // Compact only the first base, so that the other bases are older at the next compaction.
     assert!(
         checkpoints
             .compact_base(&mut checkpoints.compaction_source(&state))
