@@ -455,15 +455,15 @@ fn search_classifies_random_histories() {
                     let response = if rng.random_range(0..5) == 0 {
                         Response::Unknown
                     } else {
-                        Response::Applied { revision: revision }
+                        Response::Applied { revision }
                     };
                     op(begin, end, put(number.into()), response)
                 }
                 1 => {
                     let response = match value.take() {
-                        Some(_) => Response::Applied { revision: revision },
+                        Some(_) => Response::Applied { revision },
                         None => Response::ConditionFailed {
-                            revision: revision,
+                            revision,
                             current: None,
                         },
                     };

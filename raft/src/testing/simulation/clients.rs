@@ -54,7 +54,7 @@ async fn client(name: String, store: &Store, world: &World) {
                     &HistoryEntry {
                         started,
                         ended: started,
-                        known_revision: known_revision,
+                        known_revision,
                         op: ClientOp::LinkedAddSent,
                     },
                 );
@@ -77,7 +77,7 @@ async fn client(name: String, store: &Store, world: &World) {
                 &HistoryEntry {
                     started,
                     ended: now(),
-                    known_revision: known_revision,
+                    known_revision,
                     op,
                 },
             );

@@ -43,7 +43,7 @@ pub(super) async fn execute_change(
         .change_membership(&ChangeRequest {
             change,
             accepted: accepted_risk,
-            mode: mode,
+            mode,
         })
         .await?;
     Ok(change_response(description, mode, outcome))
