@@ -42,8 +42,9 @@ use crate::{allocator, config, descriptors, recovery};
 const DATA_DIR_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to retry binding an address that is in use. A node that is killed while spawning a
 /// local program leaves a child that holds the node's sockets until it calls exec, and a supervisor
-/// may restart the node before that.
-const BIND_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
+/// may restart the node before that. The child may have idle priority, so on a saturated machine
+/// this can take seconds; see `findings/idle-thread-delays-exit.sh`.
+const BIND_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Length of the accept queue. A client that finds it full does not retry for one second. The
 /// kernel caps it at `net.core.somaxconn` (4,096).

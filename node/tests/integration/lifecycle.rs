@@ -65,6 +65,17 @@ fn startup_waits_for_data_dir_lock() {
 }
 
 #[test]
+fn startup_waits_for_address_to_be_released() {
+    // Simulates a starved child of the previous process, which holds its sockets until exec.
+    let mut node = TestNode::new(&[]);
+    let listener = std::net::TcpListener::bind(node.http).unwrap();
+    node.spawn();
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    drop(listener);
+    node.await_ok("/readyz");
+}
+
+#[test]
 fn can_be_stopped_while_waiting_for_data_dir_lock() {
     let (mut node, _lock) = spawn_with_locked_data_dir();
     node.await_log("is still in use by another process");
