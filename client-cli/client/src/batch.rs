@@ -6,8 +6,8 @@
 //! ```no_run
 //! # use hearth_client::{client::Client, error::Error};
 //! # async fn example(client: Client) -> Result<(), Error> {
-//! use crate::batch::Operation;
-//! use crate::idempotency::IdempotencyKey;
+//! use hearth_client::batch::Operation;
+//! use hearth_client::idempotency::IdempotencyKey;
 //!
 //! let operations = [Operation::put("a", "1"), Operation::add("visits", 1), Operation::get("b")];
 //! for result in client.batch(&operations, Some(&IdempotencyKey::random())).await? {

@@ -19,11 +19,11 @@
 //! - A [`watch::Watch`] neither loses nor duplicates events, even when it switches endpoints.
 //!
 //! ```no_run
-//! # async fn example() -> Result<(), crate::error::Error> {
-//! use crate::client::Client;
-//! use crate::idempotency::IdempotencyKey;
-//! use crate::kv::{Condition, Consistency, PutOptions};
-//! use crate::options::Options;
+//! # async fn example() -> Result<(), hearth_client::error::Error> {
+//! use hearth_client::client::Client;
+//! use hearth_client::idempotency::IdempotencyKey;
+//! use hearth_client::kv::{Condition, Consistency, PutOptions};
+//! use hearth_client::options::Options;
 //!
 //! let addresses = ["127.0.0.1:8080", "127.0.0.1:8081"];
 //! let endpoints = addresses.iter().flat_map(|text| text.parse()).collect();

@@ -2,7 +2,7 @@
 //!
 //! ```
 //! use std::time::Duration;
-//! use crate::txn::{Op, Compare, Txn};
+//! use hearth_client::txn::{Op, Compare, Txn};
 //!
 //! // Acquire a lock if it is free, and count the acquisitions.
 //! let txn = Txn::new()

@@ -258,7 +258,7 @@ impl<'a> Notice<'a> {
         Self {
             timestamp: now_timestamp(),
             level,
-            target: "crate::logs",
+            target: "hearth_node::logs",
             node,
             message,
             unreachable: None,
