@@ -101,9 +101,11 @@ impl BackupDirectory {
     pub(super) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<Entry>> {
         let mut entries = match self {
             Self::S3(location) => location.list().await?,
-            Self::Local(path) => {
-                list_directory(path).with_context(|| format!("cannot list {self}"))?
-            }
+            Self::Local(path) => match list_directory(path) {
+                // The first backup creates the directory.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+                listed => listed.with_context(|| format!("cannot list {self}"))?,
+            },
         };
         entries.retain(|entry| entry.name.starts_with(prefix) && entry.name.ends_with(SUFFIX));
         Ok(entries)

@@ -129,18 +129,12 @@ pub(crate) async fn run_schedule(
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        // If listing fails, the backup is attempted and reports the cause.
-        let newest = schedule
-            .list_backups(&directory, &prefix)
-            .await
-            .ok()
-            .and_then(|mut backups| backups.pop());
-        if let Some(newest) = &newest {
+        let listed = schedule.list_backups(&directory, &prefix).await;
+        let newest = listed.as_ref().ok().and_then(|backups| backups.last());
+        if let Some(newest) = newest {
             metrics.record(newest);
         }
-        let is_own = newest
-            .as_ref()
-            .is_some_and(|newest| newest.name.ends_with(&own_suffix));
+        let is_own = newest.is_some_and(|newest| newest.name.ends_with(&own_suffix));
         let written_at = newest.and_then(|newest| newest.modified);
         if written_at.is_some_and(|time| time.elapsed().unwrap_or_default() < schedule.interval) {
             // This node's own backup may exist even though verification or pruning failed.
@@ -153,7 +147,11 @@ pub(crate) async fn run_schedule(
             metrics.failing.set(0);
             continue;
         }
-        let written = write_backup(&schedule, &directory, &prefix, &store).await;
+        let written = match listed {
+            Ok(_) => write_backup(&schedule, &directory, &prefix, &store).await,
+            // Without a listing, every tick would write a backup that is never pruned.
+            Err(error) => Err(error),
+        };
         audit::record_internal("scheduled backup", &directory.to_string(), written.is_ok());
         match written {
             Ok(newest) => {

@@ -530,3 +530,53 @@ async fn wait_for_new_backups(dir: &Path, seen: &mut BTreeSet<String>, count: us
     .await
     .unwrap();
 }
+
+/// Without a listing, a node can neither tell whether a backup is due nor prune old ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scheduled_backup_is_not_uploaded_if_listing_is_denied() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", server.local_addr().unwrap());
+    let flags = [
+        "--backup-interval=1s",
+        "--backup-directory=s3://backups/prod",
+    ];
+    let mut cluster = Cluster::prepare(Options {
+        nodes: 1,
+        flags: flags.map(str::to_owned).to_vec(),
+        ..Options::default()
+    })
+    .unwrap();
+    let environment = [
+        ("AWS_ENDPOINT_URL", endpoint.as_str()),
+        ("AWS_ALLOW_HTTP", "true"),
+        ("AWS_ACCESS_KEY_ID", "test"),
+        ("AWS_SECRET_ACCESS_KEY", "test"),
+    ];
+    cluster
+        .spawn_with(0, |command| _ = command.envs(environment))
+        .unwrap();
+    let deny_all = async {
+        loop {
+            let (mut stream, _) = server.accept().await.unwrap();
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(stream.read_u8().await.unwrap());
+            }
+            assert!(request.starts_with(b"GET "), "{}", request.escape_ascii());
+            let response = b"HTTP/1.1 403 Forbidden\r\nconnection: close\r\n\r\n";
+            stream.write_all(response).await.unwrap();
+        }
+    };
+    let failing = wait::until(WAIT_TIMEOUT, "the failure metric", async || {
+        match cluster.node(0).client.metric("hearth_backup_failing").await {
+            Ok(1) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    tokio::select! {
+        () = deny_all => {}
+        failing = failing => failing.unwrap(),
+    }
+}
