@@ -124,15 +124,19 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         restrict_log_dir(dir)?;
     }
     let backup_directory = backup_directory(&options)?;
-    tokio::select! {
-        () = hearth_raft::wait_for_data_dir(&options.store.data_dir, DATA_DIR_RELEASE_TIMEOUT) => {}
+    let listeners = async {
+        hearth_raft::wait_for_data_dir(&options.store.data_dir, DATA_DIR_RELEASE_TIMEOUT).await;
+        let http = bind("http_listen", &options.http_listen).await?;
+        let peer = bind("peer_listen", &options.peer_listen).await?;
+        let admin = match &options.admin_listen {
+            Some(address) => Some(bind("http.admin_listen", address).await?),
+            None => None,
+        };
+        anyhow::Ok((http, peer, admin))
+    };
+    let (http_listener, peer_listener, admin_listener) = tokio::select! {
+        listeners = listeners => listeners?,
         () = shutdown_signal(&mut interrupt, &mut terminate) => return Ok(ExitCode::SUCCESS),
-    }
-    let http_listener = bind("http_listen", &options.http_listen).await?;
-    let peer_listener = bind("peer_listen", &options.peer_listen).await?;
-    let admin_listener = match &options.admin_listen {
-        Some(address) => Some(bind("http.admin_listen", address).await?),
-        None => None,
     };
     let http_address = http_listener.local_addr()?;
     let (stop_max, data_dir) = (
@@ -430,9 +434,17 @@ fn exit_on_interrupt() {
 /// the address is in use.
 async fn bind(setting: &str, address: &str) -> anyhow::Result<TcpListener> {
     let deadline = Instant::now() + BIND_RETRY_TIMEOUT;
+    let mut has_logged = false;
     loop {
         match listen(address).await {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                if !std::mem::replace(&mut has_logged, true) {
+                    tracing::info!(
+                        setting,
+                        address,
+                        "the address is in use; retrying for up to {BIND_RETRY_TIMEOUT:?}"
+                    );
+                }
                 tokio::time::sleep(BIND_RETRY_INTERVAL).await;
             }
             bound => return bound.with_context(|| format!("{setting} {address}")),

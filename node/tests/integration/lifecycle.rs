@@ -70,9 +70,19 @@ fn startup_waits_for_address_to_be_released() {
     let mut node = TestNode::new(&[]);
     let listener = std::net::TcpListener::bind(node.http).unwrap();
     node.spawn();
-    std::thread::sleep(std::time::Duration::from_secs(1));
+    node.await_log("address is in use; retrying");
     drop(listener);
     node.await_ok("/readyz");
+}
+
+#[test]
+fn can_be_stopped_while_waiting_for_address() {
+    let mut node = TestNode::new(&[]);
+    let _listener = std::net::TcpListener::bind(node.http).unwrap();
+    node.spawn();
+    node.await_log("address is in use; retrying");
+    node.signal(Signal::TERM);
+    assert_eq!(node.wait_exit_code(), Some(0));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! each may be in flight, a limited number may wait with a timeout, and the rest are rejected
 //! immediately and told to retry. Client requests therefore queue here, at a few hundred bytes
 //! each, and not inside Raft. Raft's own traffic, health checks, metrics, compute requests and
-//! local reads bypass the gate.
+//! local reads are exempt from admission control.
 //!
 //! A write that would be rejected is rejected before its body is read (see
 //! [`AdmissionGate::precheck_write`]).
