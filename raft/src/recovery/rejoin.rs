@@ -60,6 +60,10 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
             "rejoin: ignoring the replace setting; a rejoining node replaces only itself"
         );
     }
+    let is_superseded = || match superseded::check_marker(data_dir) {
+        Err(OpenError::Superseded { .. }) => Ok(true),
+        checked => checked.map(|()| false),
+    };
     let replace_self = || Some(options.name.clone());
     let (old_identity, damage, replaces) = match read_identity(data_dir) {
         Ok(Some(identity)) if identity.name != options.name => {
@@ -67,7 +71,7 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
             DataDir::open(data_dir, &options.name)?;
             return Ok(());
         }
-        Ok(Some(_)) if superseded::check_marker(data_dir).is_err() => (
+        Ok(Some(_)) if is_superseded()? => (
             None,
             format!(
                 "{}: an existing cluster supersedes this one",

@@ -364,3 +364,19 @@ async fn restores_backup_written_by_commit_5c7bca9() {
     assert_eq!(ages, [("Ada", vec![1]), ("Zoë", vec![36, 37])]);
     close(store).await;
 }
+
+#[tokio::test]
+async fn rejoin_reports_unreadable_superseded_marker() {
+    let dir = TempDir::new().unwrap();
+    close(open(dir.path()).await.unwrap()).await;
+    // Reading a directory fails even for root.
+    fs::create_dir(dir.path().join("superseded")).unwrap();
+    let error = rejoin(&options(dir.path(), "h:1")).await.unwrap_err();
+    assert!(
+        matches!(
+            error,
+            hearth_raft::RecoveryError::Open(OpenError::Storage(_))
+        ),
+        "{error}"
+    );
+}

@@ -361,7 +361,9 @@ pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .and_then(|()| File::create(path.join(BOOTSTRAP_FILE)).map(drop))
+        .and_then(|()| File::create(path.join(BOOTSTRAP_FILE))?.sync_all())
+        .and_then(|()| File::open(path)?.sync_all())
+        .and_then(|()| sync_ancestors(path))
         .map_err(|source| DataDirError::Io {
             path: path_text(),
             source,
