@@ -100,7 +100,7 @@ pub struct TokenInfo {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(required = true))]
     pub expired: bool,
-    /// Where the token is stored.
+    /// The source that defines the token.
     pub source: TokenSource,
 }
 

@@ -22,17 +22,22 @@ pub(crate) fn write(file: &Path, text: &str) -> Result<(), Failure> {
     })
 }
 
-fn write_new(file: &Path, text: &str) -> io::Result<()> {
+/// Creates an empty file with mode 0600, replacing any existing file or symbolic link.
+pub(crate) fn create_file(file: &Path) -> io::Result<fs::File> {
     // A file left by a killed run might have a different mode.
     match fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut opened = OpenOptions::new()
+    OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(file)?;
+        .open(file)
+}
+
+fn write_new(file: &Path, text: &str) -> io::Result<()> {
+    let mut opened = create_file(file)?;
     opened.write_all(text.as_bytes())?;
     // Sync before the rename, so that a power loss cannot replace the old file with an empty one.
     opened.sync_all()

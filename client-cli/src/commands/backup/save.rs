@@ -1,8 +1,7 @@
 //! `hearth backup save`
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use hearth_client::backup::{BackupVerifier, Header};
@@ -15,6 +14,7 @@ use super::summary::print_header;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
+use crate::support::private_files;
 use crate::support::text::format_size;
 
 /// Writes the backup to a temporary file, verifies its checksum, and then renames it into place.
@@ -176,14 +176,7 @@ struct PartialFile(PathBuf);
 impl PartialFile {
     /// Creates the file, accessible only to the current user.
     fn create(&self) -> Result<File, Failure> {
-        self.with_context(
-            OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o600)
-                .open(&self.0),
-        )
+        self.with_context(private_files::create_file(&self.0))
     }
 
     fn with_context<T>(&self, result: std::io::Result<T>) -> Result<T, Failure> {

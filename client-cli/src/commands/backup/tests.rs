@@ -160,3 +160,16 @@ async fn save_to_closed_pipe_fails() {
         }
     }
 }
+
+#[tokio::test]
+async fn save_does_not_inherit_mode_of_leftover_partial_file() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let dir = tempfile::tempdir().unwrap();
+    let (file, leftover) = (dir.path().join("b"), dir.path().join("b.part"));
+    fs::write(&leftover, "").unwrap();
+    fs::set_permissions(&leftover, fs::Permissions::from_mode(0o644)).unwrap();
+    save(&sample_backup(1), &file, &[]).await.1.unwrap();
+    assert!(!leftover.exists());
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+}

@@ -64,7 +64,7 @@ impl Client {
     /// Signs the certificate and writes it with its key.
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let (dir, name) = (private_files::absolute_path(&self.dir)?, self.name);
-        if is_revoked(&dir, &name) {
+        if is_revoked(&dir, &name)? {
             return Err(Failure::Failed(format!(
                 "certificates named {name} are revoked. Choose another name"
             )));

@@ -115,14 +115,18 @@ fn revoke(table: &mut Table, name: &str, has_certificate: bool) -> bool {
 }
 
 /// Returns whether the token file in `dir` revokes the client certificates called `name`.
-pub(super) fn is_revoked(dir: &Path, name: &str) -> bool {
-    let table = read_token_file(&dir.join("tokens.toml")).unwrap_or_default();
+pub(super) fn is_revoked(dir: &Path, name: &str) -> Result<bool, Failure> {
+    let file = dir.join("tokens.toml");
+    if matches!(file.try_exists(), Ok(false)) {
+        return Ok(false);
+    }
+    let table = read_token_file(&file)?;
     let mut entries = table
         .get("certificate")
         .and_then(Value::as_array)
         .into_iter()
         .flatten();
-    entries.any(|entry| {
+    Ok(entries.any(|entry| {
         entry.get("name") == Some(&name.into()) && entry.get("revoked") == Some(&true.into())
-    })
+    }))
 }

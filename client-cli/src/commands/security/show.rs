@@ -152,10 +152,10 @@ fn collect_certificates(
         let remaining = certificate.not_after.duration_since(now).ok();
         let days_left = remaining.map(|remaining| remaining.as_secs() / DAY.as_secs());
         let is_client = ["read", "write", "admin"].contains(&certificate.role.as_str());
-        let is_revoked = is_client
-            && file
-                .parent()
-                .is_some_and(|dir| is_revoked(dir, &certificate.common_name));
+        let is_revoked = match file.parent() {
+            Some(dir) if is_client => is_revoked(dir, &certificate.common_name)?,
+            _ => false,
+        };
         statuses.push(CertificateStatus {
             file: file.clone(),
             certificate,

@@ -613,3 +613,18 @@ async fn output_matches_transcript() {
     }
     transcript.assert_matches_golden("security/transcript.txt", include_str!("transcript.txt"));
 }
+
+#[tokio::test]
+async fn malformed_token_file_does_not_hide_revocations() {
+    let (_root, dir) = init_temp_dir("init n1=127.0.0.1").await;
+    fs::write(dir.join("tokens.toml"), "[[certificate").unwrap();
+    let issued = run_security("client app --role read", &dir).await.1;
+    let show = ["hearth", "security", "show", dir.to_str().unwrap()];
+    let shown = run_parsed(parse(parser_without_env(), show).unwrap())
+        .await
+        .2;
+    for result in [issued, shown] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("tokens.toml"), "{error}");
+    }
+}
