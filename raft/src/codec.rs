@@ -16,7 +16,7 @@ pub(crate) const FORMAT_V2: u8 = 2;
 
 /// Maximum size of a log entry, peer frame or stored row.
 ///
-/// A value is at most 1 MiB, and a transaction carries several. A larger record indicates
+/// A value is at most 1.5 MiB, and a transaction carries several. A larger record indicates
 /// corruption or an attack, and is rejected before memory is allocated for it.
 pub const RECORD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
@@ -150,6 +150,20 @@ pub(crate) fn encode_v2<T: Serialize>(
         .map_err(|source| CodecError::Malformed { what, source })
 }
 
+/// Appends `record` to `out` in layout version 2, without a format byte.
+///
+/// # Errors
+/// See [`encode_with_prefix`].
+pub(crate) fn append_v2<T: Serialize>(
+    out: &mut Vec<u8>,
+    what: &'static str,
+    record: &T,
+) -> Result<(), CodecError> {
+    options_v2()
+        .serialize_into(out, record)
+        .map_err(|source| CodecError::Malformed { what, source })
+}
+
 /// Decodes the output of [`encode_v2`].
 ///
 /// # Errors
@@ -159,6 +173,64 @@ pub(crate) fn decode_v2<'a, T: Deserialize<'a>>(
     bytes: &'a [u8],
 ) -> Result<T, CodecError> {
     decode_record(what, FORMAT_V2, options_v2(), bytes)
+}
+
+/// Size of the header that [`append_frame`] writes.
+pub(crate) const FRAME_HEADER_BYTES: usize = 8;
+
+/// Appends a frame to `out`: the length and the CRC-32 of the body, both little-endian `u32`, and
+/// then the body, which is `record` with variable-length integers.
+///
+/// The checksum includes `address`, so a frame that is read from another address is rejected. The
+/// body has no format byte, because the magic of its file identifies the layout.
+///
+/// # Errors
+/// Returns [`CodecError::Malformed`] if the body exceeds 4 GiB.
+pub(crate) fn append_frame<T: Serialize>(
+    out: &mut Vec<u8>,
+    address: u64,
+    record: &T,
+) -> Result<(), CodecError> {
+    let what = "frame";
+    let malformed = |source| CodecError::Malformed { what, source };
+    let start = out.len();
+    out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
+    // A limit would cost a second pass to measure the record.
+    let options = options_v2().with_no_limit();
+    options
+        .serialize_into(&mut *out, record)
+        .map_err(malformed)?;
+    let (header, body) = out[start..].split_at_mut(FRAME_HEADER_BYTES);
+    let len = u32::try_from(body.len());
+    let len = len.map_err(|_| malformed(bincode::ErrorKind::SizeLimit.into()))?;
+    header[..4].copy_from_slice(&len.to_le_bytes());
+    header[4..].copy_from_slice(&frame_checksum(body, address));
+    Ok(())
+}
+
+/// Returns the total size of the frame that starts with `header`, or `None` if the header is
+/// incomplete or the size exceeds [`RECORD_BYTES_MAX`].
+pub(crate) fn frame_bytes(header: &[u8]) -> Option<usize> {
+    let len = u32::from_le_bytes(*header.first_chunk()?);
+    (u64::from(len) <= RECORD_BYTES_MAX).then_some(FRAME_HEADER_BYTES + len as usize)
+}
+
+/// Decodes the output of [`append_frame`], or returns `None` if it is corrupt.
+pub(crate) fn decode_frame<'a, T: Deserialize<'a>>(frame: &'a [u8], address: u64) -> Option<T> {
+    let (len, rest) = frame.split_first_chunk()?;
+    let (checksum, body) = rest.split_first_chunk()?;
+    if u32::from_le_bytes(*len) as usize != body.len() || *checksum != frame_checksum(body, address)
+    {
+        return None;
+    }
+    options_v2().with_no_limit().deserialize(body).ok()
+}
+
+fn frame_checksum(body: &[u8], address: u64) -> [u8; 4] {
+    let [a, b, c, d, ..] = address.to_le_bytes();
+    let mut checksum = crc32fast::Hasher::new_with_initial(u32::from_le_bytes([a, b, c, d]));
+    checksum.update(body);
+    checksum.finalize().to_le_bytes()
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The replicated store: Raft over TCP, with an on-disk log and an in-memory state that is
-//! checkpointed to sled.
+//! The replicated store: Raft over TCP, with an on-disk log, an in-memory key index that is
+//! checkpointed to sled, and value files for history and large values.
 //!
 //! **Design.** openraft implements consensus. This crate provides it with a log that uses group
 //! commit, a state machine built on immutable maps, and a transport with one connection per
@@ -15,8 +15,10 @@
 //! | `codec` | versioned bincode encoding |
 //! | `command` | operations, their validation and encoding, and their replies |
 //! | `types` | members, log IDs and openraft's type configuration |
+//! | `value_log` | the files that hold history and large values, their cache and collection |
 //! | `state` | the state machine as pure functions: keys, transactions, sessions, locks, tokens |
-//! | `watch` | the history of key changes, and its watchers |
+//! | `mvcc` | reads of past revisions and events |
+//! | `watch` | watchers and their notification |
 //! | `storage` | the data directory, log, checkpoints, snapshots and backups |
 //! | `clock` | the cluster clock and view freshness |
 //! | `transport` | peer connections: TLS, handshake, framing and RPC messages |
@@ -26,18 +28,19 @@
 //! | `recovery` | offline restore, recovery from a survivor, and rejoin |
 //!
 //! **Write path.** [`Store::write`] encodes the command once and passes it to the leader, either
-//! locally or over the forwarding connection. The leader timestamps and proposes it.
-//! openraft appends it to the log, and the leader's fdatasync overlaps with those of the followers.
+//! locally or over the forwarding connection. The leader timestamps it and proposes it, in one entry
+//! with all concurrent commands. openraft appends the entry to the log, and the leader's fdatasync overlaps with those of the followers.
 //! Once a majority has the entry on disk, every node applies it and publishes a new view, and the
 //! leader responds.
 //!
 //! **Read path.** [`Store::linearizable_view`] requests a read index from the leader, batched with
 //! all concurrent reads. It waits until this node has applied that index and then returns the
-//! published view, without locking or copying.
+//! published view, without locking or copying. [`Store::read_value`] fetches a large value, and
+//! [`Store::range`] reads the past.
 //!
-//! **Watch path.** Once the changes of an entry are visible in the published view, they are
-//! appended to a bounded history (`watch::history`), which wakes the watchers of those keys. Each
-//! [`Watcher`] reads the history from its own position.
+//! **Watch path.** Every change is appended to the value log. Once it is visible in the published
+//! view, it wakes the watchers of its key. Each [`Watcher`] reads the history from its own
+//! position, in memory or on disk.
 //!
 //! **Invariants** (each is restated next to the code that maintains it).
 //! 1. No write is acknowledged before it is on disk on a majority of voters.
@@ -56,6 +59,7 @@ mod codec;
 mod command;
 mod consensus;
 mod membership;
+mod mvcc;
 mod recovery;
 mod state;
 mod storage;
@@ -67,9 +71,11 @@ mod testing;
 mod threads;
 mod transport;
 mod types;
+mod value_log;
 mod watch;
 
 pub use command::context::{FENCES_MAX, Fence, Principal, WriteContext, principal_share};
+pub use command::key::{Key, KeyRange};
 pub use command::op::{
     AGE_YEARS_MAX, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, Condition, INTERNAL_KEY_PREFIX,
     IdempotencyKey, KEY_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op,
@@ -78,6 +84,7 @@ pub use command::op::{
 };
 pub use command::reply::{Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue};
 pub use membership::reconfiguration::MembershipOptions;
+pub use mvcc::range::{RangePage, RangeRequest};
 pub use recovery::error::RecoveryError;
 pub use recovery::new_cluster::{NewCluster, RestoreCounts, TokenPolicy};
 pub use recovery::rejoin::rejoin;
@@ -88,10 +95,10 @@ pub use state::auth::StoredToken;
 pub use state::contents::{State, View};
 pub use state::event::{Change, Event, EventId};
 pub use state::locks::{LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix};
-pub use state::record::{Metadata, Record};
+pub use state::record::{INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record};
 pub use state::sessions::Session;
 pub use storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
-pub use storage::quarantine::Divergence;
+pub use storage::quarantine::{Divergence, QuarantineCause};
 pub use store::Store;
 pub use store::errors::{CloseError, OpenError, ReadError, WatchError, WriteError};
 pub use store::leadership_transfer::TRANSFER_TIMEOUT;
@@ -113,4 +120,4 @@ pub use crate::storage::disk::data_dir::{
 };
 pub use crate::transport::handshake::message::HandshakeRejection;
 pub use crate::transport::socket::tls::{PeerCredentials, PeerSecurity, SECRET_CHARS_MIN};
-pub use crate::watch::{WatchOutcome, Watcher};
+pub use crate::watch::watcher::{WatchOutcome, Watcher};

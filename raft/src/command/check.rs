@@ -137,7 +137,8 @@ impl OpV1<'_> {
             | Self::CancelWait { .. }
             | Self::Add { .. }
             | Self::CreateToken { .. }
-            | Self::RevokeToken { .. } => LEVEL_OLDEST,
+            | Self::RevokeToken { .. }
+            | Self::Compact { .. } => LEVEL_OLDEST,
         }
     }
 
@@ -215,7 +216,7 @@ impl OpV1<'_> {
                     SESSION_METADATA_BYTES_MAX as u64,
                 )
             }
-            Self::EndSession { .. } => Ok(()),
+            Self::EndSession { .. } | Self::Compact { .. } => Ok(()),
             Self::AcquireLock {
                 lock,
                 permits,
@@ -238,7 +239,7 @@ impl OpV1<'_> {
             } => {
                 check_text("id", id, NAME_BYTES_MAX)?;
                 check_text("name", name, NAME_BYTES_MAX)?;
-                check_put(id, data, "", *ttl_ms)
+                check_put(id.as_bytes(), data, "", *ttl_ms)
             }
             Self::RevokeToken { name_or_id } => check_text("token", name_or_id, NAME_BYTES_MAX),
         }
@@ -252,6 +253,7 @@ impl ConditionV1<'_> {
                 check_text("key", key, KEY_BYTES_MAX)?;
                 check_preconditions(std::slice::from_ref(expect))
             }
+            Self::Version { key, .. } => check_text("key", key, KEY_BYTES_MAX),
             Self::Value { key, value } => {
                 check_text("key", key, KEY_BYTES_MAX)?;
                 check_max("value", value.len() as u64, VALUE_BYTES_MAX as u64)
@@ -286,7 +288,7 @@ impl TxnOpV1<'_> {
 }
 
 fn check_put(
-    key: &str,
+    key: &[u8],
     value: &[u8],
     content_type: &str,
     ttl_ms: Option<NonZeroU64>,
@@ -308,8 +310,8 @@ fn check_put(
     check_max("ttl", ttl_ms.map_or(0, NonZeroU64::get), TTL_MS_MAX)
 }
 
-fn check_text(field: &str, text: &str, bytes_max: usize) -> CheckResult {
-    match text.len() {
+fn check_text(field: &str, text: impl AsRef<[u8]>, bytes_max: usize) -> CheckResult {
+    match text.as_ref().len() {
         0 => Err(InvalidCommand::new(field, "must not be empty")),
         bytes => check_max(field, bytes as u64, bytes_max as u64),
     }
@@ -412,6 +414,13 @@ mod tests {
             key: "k".into(),
             only_if,
         };
+        let has_version = |key: &str| {
+            let (key, predicate) = (key.into(), Predicate::Version(1));
+            Op::Txn(Txn {
+                conditions: vec![Condition { key, predicate }],
+                ..Txn::default()
+            })
+        };
         let session = |ttl_ms, metadata_bytes| Op::OpenSession {
             ttl_ms,
             metadata: vec![0; metadata_bytes].into(),
@@ -424,12 +433,12 @@ mod tests {
             wait: true,
         };
         for (op, expected) in [
-            (put(1024, 1 << 20, &"t".repeat(256)), "level 5"),
+            (put(1024, VALUE_BYTES_MAX, &"t".repeat(256)), "level 6"),
             (put(0, 0, ""), "key: must not be empty"),
             (put(1025, 0, ""), "key: 1025 exceeds the limit of 1024"),
             (
-                put(1, (1 << 20) + 1, ""),
-                "value: 1048577 exceeds the limit of 1048576",
+                put(1, VALUE_BYTES_MAX + 1, ""),
+                "value: 1572865 exceeds the limit of 1572864",
             ),
             (
                 put(1, 1, &"t".repeat(257)),
@@ -441,14 +450,14 @@ mod tests {
                     name: "n".repeat(256),
                     age: 150,
                 },
-                "level 5",
+                "level 6",
             ),
             (
                 Op::AgeDeleteIf {
                     name: "n".into(),
                     only_if: vec![],
                 },
-                "level 5",
+                "level 6",
             ),
             (
                 Op::AgeDeleteIf {
@@ -472,9 +481,7 @@ mod tests {
                 "age: 151 exceeds the limit of 150",
             ),
             (
-                Op::DeletePrefix {
-                    prefix: String::new(),
-                },
+                Op::DeletePrefix { prefix: "".into() },
                 "prefix: must not be empty",
             ),
             (
@@ -486,7 +493,7 @@ mod tests {
                 session(86_400_001, 0),
                 "ttl: 86400001 ms; must be 1000 to 86400000",
             ),
-            (session(86_400_000, 1024), "level 5"),
+            (session(86_400_000, 1024), "level 6"),
             (
                 session(1000, 1025),
                 "metadata: 1025 exceeds the limit of 1024",
@@ -496,9 +503,9 @@ mod tests {
                     session: 1,
                     expired: true,
                 },
-                "level 5",
+                "level 6",
             ),
-            (acquire("l", 1000, 4096), "level 5"),
+            (acquire("l", 1000, 4096), "level 6"),
             (acquire("", 1, 0), "lock: must not be empty"),
             (acquire("a\0b", 1, 0), "lock: must not contain a NUL byte"),
             (acquire("l", 0, 0), "permits: must be at least 1"),
@@ -522,7 +529,7 @@ mod tests {
                     lock: "l".into(),
                     token: 1,
                 }]),
-                "level 5",
+                "level 6",
             ),
             (
                 only_if(vec![Precondition::LockHeld {
@@ -539,13 +546,16 @@ mod tests {
                 only_if(vec![Precondition::Revisions(vec![1; 1025])]),
                 "revisions: 1025 exceeds the limit of 1024",
             ),
-            (txn(128, 127, "a"), "level 5"),
+            (txn(128, 127, "a"), "level 6"),
             (txn(129, 0, "a"), "if: 129 exceeds the limit of 128"),
             (
                 txn(0, 128, "a"),
                 "then and else: 129 exceeds the limit of 128",
             ),
             (txn(0, 2, ""), "then[2].key: must not be empty"),
+            (has_version("k"), "level 6"),
+            (has_version(""), "if[0].key: must not be empty"),
+            (Op::Compact { revision: u64::MAX }, "level 6"),
         ] {
             assert_eq!(check_result(&op), expected);
         }
@@ -562,7 +572,7 @@ mod tests {
                 ttl_ms: None,
                 session: None,
             };
-            let mut then = vec![put(value(VALUE_BYTES_MAX)); 31];
+            let mut then = vec![put(value(VALUE_BYTES_MAX)); 21];
             then.push(put(value(last)));
             Command::encode(&Op::Txn(Txn {
                 then,

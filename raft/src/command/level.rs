@@ -3,12 +3,12 @@
 
 /// The oldest level that this build supports. Data directories with a lower level are rejected.
 ///
-/// Levels 1 to 4 belonged to unreleased builds and must not be reused. `.ci/checks/upgrade` finds
+/// Levels 1 to 5 belonged to unreleased builds and must not be reused. `.ci/checks/upgrade` finds
 /// the oldest compatible commit by this declaration.
-pub(crate) const LEVEL_OLDEST: u16 = 5;
+pub(crate) const LEVEL_OLDEST: u16 = 6;
 
 /// The newest level that this build supports.
-pub(crate) const LEVEL_LATEST: u16 = 5;
+pub(crate) const LEVEL_LATEST: u16 = 6;
 
 #[cfg(test)]
 mod tests {
@@ -19,7 +19,7 @@ mod tests {
     use prometheus::Registry;
 
     use super::*;
-    use crate::recovery::new_cluster::{self, TokenPolicy};
+    use crate::recovery::new_cluster::{StagedCluster, TokenPolicy};
     use crate::storage::checkpoint;
     use crate::storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR};
     use crate::testing::simulation;
@@ -36,8 +36,7 @@ mod tests {
         // Create a single-node cluster that is one feature level behind this build.
         let dir = tempfile::TempDir::new().unwrap();
         let data_dir = Arc::new(DataDir::lock(dir.path()).unwrap());
-        let created = new_cluster::create(
-            data_dir,
+        let created = StagedCluster::create(data_dir, 0, 0).unwrap().commit(
             Member::new("n1", "h:1"),
             State::default(),
             TokenPolicy::Drop,

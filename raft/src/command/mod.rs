@@ -1,8 +1,8 @@
 //! Client commands, as they are stored in the log.
 //!
-//! A [`Command`] is encoded once, on the node that receives the request. From then on it is passed
-//! around as shared bytes: over the peer connection to the leader, into the log, to the followers,
-//! and to the state machine, which decodes it and keeps a copy of the value.
+//! A [`Command`] is encoded once, on the node that receives the request. The leader copies it into
+//! a [`CommandBatch`](batch::CommandBatch), which goes into the log, to the followers, and to the
+//! state machine, which decodes each command and keeps a copy of the value.
 //!
 //! Layout, with little-endian integers:
 //!
@@ -18,8 +18,10 @@
 //! The clock and the quota have fixed offsets, so the leader can set them in a command that another
 //! node encoded. Replicas then reach the same result regardless of their own clocks and settings.
 
+pub(crate) mod batch;
 pub(crate) mod check;
 pub(crate) mod context;
+pub(crate) mod key;
 pub(crate) mod level;
 pub(crate) mod op;
 pub(crate) mod reply;
@@ -28,21 +30,24 @@ mod wire;
 use std::fmt;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::codec::{self, CodecError, FORMAT_V1};
 use crate::command::context::WriteContext;
+use crate::command::key::Key;
 use crate::command::op::{Idempotency, IdempotencyKey, Op};
-use crate::command::wire::OpV1;
+use crate::command::wire::{ConditionV1, OpV1, TxnOpV1};
 
 /// The command format. Formats 1 to 3 are retired.
 const FORMAT: u8 = 4;
-/// The hash-check operation. It changes nothing except what is already due, and its entry gives all
-/// replicas a common log index at which to compare state. Clients cannot submit it.
+/// The hash-check operation. It changes nothing except what is already due, and the end of its
+/// entry gives all replicas a common point at which to compare state. Clients cannot submit it.
 pub(crate) const HASH_CHECK: Op = Op::Expire { keys_max: 0 };
 /// Encoded form of the hash-check operation: the format, the operation tag and a key count of zero.
 const HASH_CHECK_RECORD: [u8; 9] = [FORMAT_V1, 8, 0, 0, 0, 0, 0, 0, 0];
+/// Start of an encoded transaction: the format and the operation tag.
+const TXN_RECORD_PREFIX: [u8; 5] = [FORMAT_V1, 7, 0, 0, 0];
 const CLOCK_RANGE: std::ops::Range<usize> = 1..9;
 const QUOTA_RANGE: std::ops::Range<usize> = 9..17;
 const ENVELOPE_LENGTH_RANGE: std::ops::Range<usize> = 17..19;
@@ -119,15 +124,20 @@ impl Command {
         ))
     }
 
-    /// Wraps bytes from the log or a peer. They are decoded when applied, and validated by
+    /// Wraps bytes from a peer. They are decoded when applied, and validated by
     /// [`Command::check`] before they enter the log.
     ///
     /// # Errors
     /// Returns a [`CodecError`] if the bytes do not start with a command header.
     pub(crate) fn from_bytes(bytes: Bytes) -> Result<Self, CodecError> {
+        Self::check_header(&bytes)?;
+        Ok(Self(bytes))
+    }
+
+    fn check_header(bytes: &[u8]) -> Result<(), CodecError> {
         match bytes.first() {
             None => Err(CodecError::Empty { what: "command" }),
-            Some(&FORMAT) if bytes.len() > HEADER_BYTES => Ok(Self(bytes)),
+            Some(&FORMAT) if bytes.len() > HEADER_BYTES => Ok(()),
             Some(&FORMAT) => Err(CodecError::Empty { what: "command" }),
             Some(&found) => Err(CodecError::UnknownFormat {
                 what: "command",
@@ -147,24 +157,52 @@ impl Command {
         self.0[HEADER_BYTES..] == HASH_CHECK_RECORD
     }
 
-    /// Sets the leader's clock, in milliseconds since the Unix epoch.
-    ///
-    /// Copies the bytes only if they are shared.
-    #[must_use]
+    /// Returns the keys whose values applying the command may read: those of a transaction's value
+    /// conditions and gets. Cheap for other operations. Empty if the command is corrupt.
+    pub(crate) fn keys_read(&self) -> Vec<Key> {
+        let op = self.0.get(HEADER_BYTES + self.envelope_bytes()..);
+        let Some(Ok(OpV1::Txn {
+            conditions,
+            then,
+            or_else,
+        })) = op
+            .filter(|op| op.starts_with(&TXN_RECORD_PREFIX))
+            .map(|op| codec::decode("command", op))
+        else {
+            return Vec::new();
+        };
+        let compared = conditions.iter().filter_map(|condition| match condition {
+            ConditionV1::Value { key, .. } => Some(Key::from(*key)),
+            _ => None,
+        });
+        let fetched = then.iter().chain(&or_else).filter_map(|op| match op {
+            TxnOpV1::Get { key } => Some(Key::from(*key)),
+            _ => None,
+        });
+        compared.chain(fetched).collect()
+    }
+
+    /// Returns a copy with the leader's clock set, in milliseconds since the Unix epoch.
+    #[cfg(test)]
     pub(crate) fn with_clock(self, clock_ms: u64) -> Self {
         self.with_field(CLOCK_RANGE, clock_ms)
     }
 
-    /// Sets the leader's data quota. Copies the bytes only if they are shared.
-    #[must_use]
+    /// Returns a copy with the leader's data quota set.
+    #[cfg(test)]
     pub(crate) fn with_quota(self, data_bytes_max: u64) -> Self {
         self.with_field(QUOTA_RANGE, data_bytes_max)
     }
 
+    #[cfg(test)]
     fn with_field(self, field: std::ops::Range<usize>, value: u64) -> Self {
-        let mut bytes = BytesMut::from(self.0);
+        let mut bytes = self.0.to_vec();
         bytes[field].copy_from_slice(&value.to_le_bytes());
-        Self(bytes.freeze())
+        Self(bytes.into())
+    }
+
+    fn envelope_bytes(&self) -> usize {
+        usize::from((&self.0[ENVELOPE_LENGTH_RANGE]).get_u16_le())
     }
 
     /// Returns the idempotency key, if any. Fails like [`Command::decode`].
@@ -174,9 +212,8 @@ impl Command {
 
     /// Decodes the envelope, and returns it with the encoded operation.
     fn split_envelope(&self) -> Result<(WriteContext, Option<Idempotency>, &[u8]), CodecError> {
-        let length = usize::from((&self.0[ENVELOPE_LENGTH_RANGE]).get_u16_le());
         let (envelope, op) = self.0[HEADER_BYTES..]
-            .split_at_checked(length)
+            .split_at_checked(self.envelope_bytes())
             .ok_or_else(envelope_too_long)?;
         let (context, idempotency) = if envelope.is_empty() {
             Default::default()
@@ -229,16 +266,10 @@ fn envelope_too_long() -> CodecError {
     }
 }
 
+/// Prints only the size, because keys and values are user data and must not be logged.
 impl fmt::Debug for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Command({} bytes)", self.0.len())
-    }
-}
-
-/// Prints only the size, because keys and values are user data and must not be logged.
-impl fmt::Display for Command {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
     }
 }
 
@@ -435,6 +466,18 @@ mod tests {
                 .iter()
                 .all(|op| !Command::encode(op).unwrap().is_hash_check())
         );
+    }
+
+    #[test]
+    fn only_transactions_read_keys() {
+        for op in ops() {
+            let expected: &[&str] = match op {
+                Op::Txn(_) => &["b", "a"],
+                _ => &[],
+            };
+            assert_eq!(Command::encode(&op).unwrap().keys_read(), expected);
+            assert_eq!(idempotent(&op).keys_read(), expected);
+        }
     }
 
     #[test]

@@ -7,7 +7,8 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use smol_str::SmolStr;
+
+use crate::command::key::Key;
 
 /// Maximum length of a key or key prefix.
 pub const KEY_BYTES_MAX: usize = 1024;
@@ -15,8 +16,8 @@ pub const KEY_BYTES_MAX: usize = 1024;
 /// other key, but are hidden from watchers. Any API that accepts keys from clients must reject
 /// them.
 pub const INTERNAL_KEY_PREFIX: &str = "\u{0}hearth/";
-/// Maximum size of a value.
-pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum size of a value: 1.5 MiB, which is etcd's default limit for a request.
+pub const VALUE_BYTES_MAX: usize = 1536 * 1024;
 /// Maximum length of a media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 /// Maximum length of the name of an age list, lock or token.
@@ -63,8 +64,8 @@ pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 pub enum Op {
     /// Sets `key` to `value`, unconditionally and without a TTL.
     Put {
-        /// The key: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8. Keys of up to 23 bytes are stored inline.
-        key: SmolStr,
+        /// The key: 1..=[`KEY_BYTES_MAX`] bytes.
+        key: Key,
         /// The value: up to [`VALUE_BYTES_MAX`] arbitrary bytes.
         value: Bytes,
         /// The media type that the client specified, or empty.
@@ -73,7 +74,7 @@ pub enum Op {
     /// Removes `key`. A missing key is not an error.
     Delete {
         /// The key to remove.
-        key: SmolStr,
+        key: Key,
     },
     /// Appends `age` to the age list `name`.
     AgeAppend {
@@ -90,7 +91,7 @@ pub enum Op {
     /// Like [`Op::Put`], with an optional TTL and preconditions.
     PutWithOptions {
         /// The key to set.
-        key: SmolStr,
+        key: Key,
         /// The new value.
         value: Bytes,
         /// The media type, or empty.
@@ -103,15 +104,15 @@ pub enum Op {
     /// Like [`Op::Delete`], with preconditions.
     DeleteIf {
         /// The key to remove.
-        key: SmolStr,
+        key: Key,
         /// Preconditions on the key, all of which must hold.
         only_if: Vec<Precondition>,
     },
     /// Removes every key that starts with `prefix`. Removes nothing if more than
     /// [`PREFIX_KEYS_MAX`] keys match.
     DeletePrefix {
-        /// The prefix: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
-        prefix: String,
+        /// The prefix: 1..=[`KEY_BYTES_MAX`] bytes.
+        prefix: Key,
     },
     /// Applies a transaction atomically.
     Txn(Txn),
@@ -130,7 +131,7 @@ pub enum Op {
     /// Like [`Op::PutWithOptions`], but the key is removed when its session ends.
     PutInSession {
         /// The key to set.
-        key: SmolStr,
+        key: Key,
         /// The new value.
         value: Bytes,
         /// The media type, or empty.
@@ -140,7 +141,7 @@ pub enum Op {
         /// Preconditions on the key, all of which must hold.
         only_if: Vec<Precondition>,
     },
-    /// Opens a session. Its ID is the log index of the entry.
+    /// Opens a session. Its ID is the revision of the command.
     OpenSession {
         /// Time without a keepalive after which the session expires, within [`SESSION_TTL_MS`].
         ttl_ms: u64,
@@ -189,8 +190,8 @@ pub enum Op {
     },
     /// Adds to an integer like [`TxnOp::Add`], with preconditions.
     Add {
-        /// The key: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
-        key: String,
+        /// The key: 1..=[`KEY_BYTES_MAX`] bytes.
+        key: Key,
         /// The amount to add.
         by: i64,
         /// Preconditions on the key, all of which must hold.
@@ -211,6 +212,11 @@ pub enum Op {
     RevokeToken {
         /// The name or the ID of the token.
         name_or_id: String,
+    },
+    /// Discards the history before a revision. Does not advance the revision.
+    Compact {
+        /// The oldest revision that stays readable.
+        revision: u64,
     },
 }
 
@@ -249,7 +255,8 @@ impl Op {
             | Self::Expire { .. }
             | Self::OpenSession { .. }
             | Self::CreateToken { .. }
-            | Self::RevokeToken { .. } => Vec::new(),
+            | Self::RevokeToken { .. }
+            | Self::Compact { .. } => Vec::new(),
         }
     }
 }
@@ -306,8 +313,8 @@ pub struct Txn {
 /// A condition of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Condition {
-    /// The key: 1..=[`KEY_BYTES_MAX`] bytes of UTF-8.
-    pub key: String,
+    /// The key: 1..=[`KEY_BYTES_MAX`] bytes.
+    pub key: Key,
     /// The predicate that the key must satisfy.
     pub predicate: Predicate,
 }
@@ -319,6 +326,8 @@ pub enum Predicate {
     Precondition(Precondition),
     /// The key exists and has this value.
     Value(Bytes),
+    /// The key has this version. A key that does not exist has version 0.
+    Version(u64),
 }
 
 /// An operation within a transaction. It sees the effects of the preceding operations.
@@ -327,7 +336,7 @@ pub enum TxnOp {
     /// Sets a key.
     Put {
         /// The key to set.
-        key: String,
+        key: Key,
         /// The new value.
         value: Bytes,
         /// The media type, or empty.
@@ -340,18 +349,18 @@ pub enum TxnOp {
     /// Removes a key. A missing key is not an error.
     Delete {
         /// The key to remove.
-        key: String,
+        key: Key,
     },
     /// Reads a key.
     Get {
         /// The key to read.
-        key: String,
+        key: Key,
     },
     /// Adds to the decimal integer stored in a key, treating a missing key as 0. Preserves the
     /// key's TTL.
     Add {
         /// The key to update.
-        key: String,
+        key: Key,
         /// The amount to add.
         by: i64,
     },

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Result of applying an entry.
+/// Result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// The entry carried no command.
@@ -56,7 +56,7 @@ pub enum Reply {
     KeyReused,
     /// The session has an entry in the queue of a lock.
     Lock {
-        /// The fencing token: the log index at which the entry was created.
+        /// The fencing token: the revision at which the entry was created.
         token: u64,
         /// Whether the session holds the lock. Otherwise it is waiting.
         granted: bool,
@@ -68,6 +68,17 @@ pub enum Reply {
     /// The command had no effect. This reply is not cached under an idempotency key, and callers of
     /// the store receive it as an error.
     Rejected(Rejection),
+    /// Result of a compaction.
+    Compacted {
+        /// The oldest readable revision. It exceeds the requested one if an earlier compaction went
+        /// further.
+        revision: u64,
+    },
+    /// A hash check was started.
+    HashCheck {
+        /// The log index of the entry after which every replica hashes its state.
+        log_index: u64,
+    },
 }
 
 /// The reason why the state machine rejected a command.
@@ -96,6 +107,14 @@ pub enum Rejection {
     /// A valid token has the requested name.
     #[error("name: another token has this name. Revoke it or choose another name")]
     TokenNameTaken,
+    /// The revision to compact to does not exist yet.
+    #[error("revision: {requested} is in the future. Use a revision up to {current}")]
+    FutureRevision {
+        /// The requested revision.
+        requested: u64,
+        /// The store's revision.
+        current: u64,
+    },
 }
 
 /// Reason why a session or lock operation failed.
@@ -159,12 +178,14 @@ pub struct TxnValue {
     pub value: Bytes,
     /// The media type, or empty if none was specified.
     pub content_type: String,
-    /// Log index of the entry that last wrote the key.
+    /// The revision that last wrote the key.
     pub revision: u64,
-    /// Log index of the entry that created the key.
+    /// The revision that created the key.
     pub created_revision: u64,
     /// Remaining TTL in milliseconds, as of the transaction's clock.
     pub expires_in_ms: Option<u64>,
+    /// Number of times the key was written since it was created, starting at 1.
+    pub version: u64,
 }
 
 /// Reason why an operation in a transaction failed.
@@ -181,23 +202,4 @@ pub enum TxnError {
     },
     /// A key could not be attached to the session with this ID.
     Session(u64, SessionError),
-}
-
-/// Outcome of applying an entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ApplyResult {
-    /// The state machine's reply.
-    pub reply: Reply,
-    /// If the reply was replayed for a repeated idempotency key, the log index of the original
-    /// entry.
-    pub replay_of: Option<u64>,
-}
-
-impl From<Reply> for ApplyResult {
-    fn from(reply: Reply) -> Self {
-        Self {
-            reply,
-            replay_of: None,
-        }
-    }
 }

@@ -10,13 +10,15 @@ use crate::command::op::{Condition, Op, Precondition, Predicate, Txn, TxnOp};
 #[derive(Serialize, Deserialize)]
 pub(super) enum OpV1<'a> {
     Put {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         #[serde(with = "serde_bytes")]
         value: &'a [u8],
         content_type: &'a str,
     },
     Delete {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
     },
     AgeAppend {
         name: &'a str,
@@ -26,7 +28,8 @@ pub(super) enum OpV1<'a> {
         name: &'a str,
     },
     PutWith {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         #[serde(with = "serde_bytes")]
         value: &'a [u8],
         content_type: &'a str,
@@ -34,11 +37,13 @@ pub(super) enum OpV1<'a> {
         only_if: Vec<Precondition>,
     },
     DeleteIf {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         only_if: Vec<Precondition>,
     },
     DeletePrefix {
-        prefix: &'a str,
+        #[serde(with = "serde_bytes")]
+        prefix: &'a [u8],
     },
     Txn {
         #[serde(borrow)]
@@ -56,7 +61,8 @@ pub(super) enum OpV1<'a> {
         only_if: Vec<Precondition>,
     },
     PutInSession {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         #[serde(with = "serde_bytes")]
         value: &'a [u8],
         content_type: &'a str,
@@ -90,7 +96,8 @@ pub(super) enum OpV1<'a> {
         revision: u64,
     },
     Add {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         by: i64,
         only_if: Vec<Precondition>,
     },
@@ -104,25 +111,36 @@ pub(super) enum OpV1<'a> {
     RevokeToken {
         name_or_id: &'a str,
     },
+    Compact {
+        revision: u64,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum ConditionV1<'a> {
     Expect {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         expect: Precondition,
     },
     Value {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         #[serde(with = "serde_bytes")]
         value: &'a [u8],
+    },
+    Version {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        version: u64,
     },
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum TxnOpV1<'a> {
     Put {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         #[serde(with = "serde_bytes")]
         value: &'a [u8],
         content_type: &'a str,
@@ -130,13 +148,16 @@ pub(super) enum TxnOpV1<'a> {
         session: Option<u64>,
     },
     Delete {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
     },
     Get {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
     },
     Add {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         by: i64,
     },
 }
@@ -254,6 +275,9 @@ impl<'a> From<&'a Op> for OpV1<'a> {
                 data,
             },
             Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
+            Op::Compact { revision } => Self::Compact {
+                revision: *revision,
+            },
         }
     }
 }
@@ -298,7 +322,7 @@ impl OpV1<'_> {
                 only_if,
             },
             Self::DeletePrefix { prefix } => Op::DeletePrefix {
-                prefix: prefix.to_owned(),
+                prefix: prefix.into(),
             },
             Self::Txn {
                 conditions,
@@ -369,7 +393,7 @@ impl OpV1<'_> {
                 revision,
             },
             Self::Add { key, by, only_if } => Op::Add {
-                key: key.to_owned(),
+                key: key.into(),
                 by,
                 only_if,
             },
@@ -387,6 +411,7 @@ impl OpV1<'_> {
             Self::RevokeToken { name_or_id } => Op::RevokeToken {
                 name_or_id: name_or_id.to_owned(),
             },
+            Self::Compact { revision } => Op::Compact { revision },
         }
     }
 }
@@ -400,6 +425,10 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
                 expect: expect.clone(),
             },
             Predicate::Value(value) => Self::Value { key, value },
+            Predicate::Version(version) => Self::Version {
+                key,
+                version: *version,
+            },
         }
     }
 }
@@ -408,12 +437,16 @@ impl ConditionV1<'_> {
     fn into_condition(self, command: &Bytes) -> Condition {
         match self {
             Self::Expect { key, expect } => Condition {
-                key: key.to_owned(),
+                key: key.into(),
                 predicate: Predicate::Precondition(expect),
             },
             Self::Value { key, value } => Condition {
-                key: key.to_owned(),
+                key: key.into(),
                 predicate: Predicate::Value(command.slice_ref(value)),
+            },
+            Self::Version { key, version } => Condition {
+                key: key.into(),
+                predicate: Predicate::Version(version),
             },
         }
     }
@@ -452,20 +485,16 @@ impl TxnOpV1<'_> {
                 ttl_ms,
                 session,
             } => TxnOp::Put {
-                key: key.to_owned(),
+                key: key.into(),
                 value: command.slice_ref(value),
                 content_type: content_type.to_owned(),
                 ttl_ms,
                 session,
             },
-            Self::Delete { key } => TxnOp::Delete {
-                key: key.to_owned(),
-            },
-            Self::Get { key } => TxnOp::Get {
-                key: key.to_owned(),
-            },
+            Self::Delete { key } => TxnOp::Delete { key: key.into() },
+            Self::Get { key } => TxnOp::Get { key: key.into() },
             Self::Add { key, by } => TxnOp::Add {
-                key: key.to_owned(),
+                key: key.into(),
                 by,
             },
         }

@@ -1,172 +1,413 @@
 //! End-to-end group commit: queued commands are proposed to Raft in batches.
 //!
-//! A *batch* results in one log append, one message to each follower, one fsync on each node, and
-//! one apply. Its commands share these fixed costs, mainly three fsyncs and the wakeups of a dozen
-//! tasks. At most [`BATCHES_IN_FLIGHT_MAX`] batches are therefore in flight, and the second starts
-//! only once it has as many commands as the first. Otherwise the few clients that were served first
-//! would repeatedly get a batch to themselves. If no batch is in flight, a command waits only for
-//! others that are ready at the same moment. No timer is involved: the slower the disks, the larger
-//! the batches.
+//! A *batch* is one log entry. It results in one log append, one message to each follower, one
+//! fsync on each node, and one apply. Its commands share these fixed costs, mainly three fsyncs and
+//! the wakeups of a dozen tasks. At most [`BATCHES_IN_FLIGHT_MAX`] batches are therefore in flight,
+//! and the second starts only once it has as many commands as the first. Otherwise the few clients
+//! that were served first would repeatedly get a batch to themselves. If no batch is in flight, a
+//! command waits only for others that are ready at the same moment. No timer is involved: the
+//! slower the disks, the larger the batches. A batch that has reached [`BATCH_BYTES_MAX`] gains
+//! nothing by waiting, so more of those may be in flight.
 //!
-//! A queued command has not been proposed yet. Its caller receives a "not proposed" error if this
-//! node loses leadership, if the command waits too long, or if the caller withdraws it
-//! ([`ProposalClaim`](crate::consensus::proposal::ProposalClaim)).
+//! A queued command has not been proposed yet. It is withdrawn, and its caller receives a "not
+//! proposed" error, if this node loses leadership or the command's deadline passes.
+//!
+//! One task proposes the batches, delivers their results and enforces all deadlines, so a command
+//! needs no timer, permit or wakeup of its own.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use tokio::sync::{Notify, mpsc};
-use tokio::time::MissedTickBehavior;
+use openraft::errors::ClientWriteError;
+use openraft::raft::ClientWriteResult;
+use prometheus::local::LocalHistogram;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::clock::cluster_clock::Clock;
-use crate::consensus::proposal::Proposal;
+use crate::command::batch::CommandBatch;
+use crate::consensus::metrics::ConsensusMetrics;
+use crate::consensus::proposal::{Caller, Proposal, node_stopped};
 use crate::consensus::state_machine::Raft;
+use crate::types::raft::{Responder, TypeConfig};
+use crate::types::write_outcome::ProposeError;
 
 /// Maximum number of batches in flight. With one, the disks would idle while responses are in
 /// transit. With more, batches get smaller and cost more CPU time per command.
 const BATCHES_IN_FLIGHT_MAX: usize = 2;
+/// The same limit for starting a batch that has reached [`BATCH_BYTES_MAX`].
+const FULL_BATCHES_IN_FLIGHT_MAX: usize = 8;
 /// Maximum number of commands in a batch.
 const BATCH_COMMANDS_MAX: usize = 4096;
-/// Interval at which queued commands are checked for timeouts and loss of leadership.
+/// Maximum size of a batch. A larger command gets a batch to itself.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Interval at which commands are checked for timeouts and loss of leadership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Proposes commands in batches.
 pub(crate) struct ProposalBatcher {
-    /// The channel is unbounded, but each proposal holds one of a limited number of permits.
-    sender: mpsc::UnboundedSender<Proposal>,
+    shared: Arc<Shared>,
+    proposals_max: usize,
+    task: AbortHandle,
 }
 
-/// Counts of the batches and commands that are proposed but not yet completed.
-#[derive(Default)]
-struct InFlightBatches {
-    batches: AtomicUsize,
-    commands: AtomicUsize,
-    /// Notified when a batch completes.
-    completed: Notify,
+struct Shared {
+    queue: Mutex<Queue>,
+    /// Notified when a new command allows a batch to start.
+    ready: Notify,
+    metrics: Arc<ConsensusMetrics>,
 }
 
-impl InFlightBatches {
-    /// Returns whether a batch of `commands` commands may start.
-    fn can_start(&self, commands: usize) -> bool {
-        match self.batches.load(Ordering::Acquire) {
-            0 => true,
-            batches => {
-                batches < BATCHES_IN_FLIGHT_MAX
-                    && commands
-                        >= self
-                            .commands
-                            .load(Ordering::Acquire)
-                            .min(BATCH_COMMANDS_MAX)
-            }
+impl Shared {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        // No code panics while holding this lock.
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn fail(&self, caller: &mut Caller, error: ProposeError) {
+        if caller.is_waiting() {
+            self.metrics.count_failed_proposal(&error);
+            caller.respond(Err(error));
         }
     }
+}
 
-    fn start(self: &Arc<Self>, commands: usize) -> Arc<BatchGuard> {
-        debug_assert!((1..=BATCH_COMMANDS_MAX).contains(&commands));
-        let batches_before = self.batches.fetch_add(1, Ordering::AcqRel);
-        debug_assert!(batches_before < BATCHES_IN_FLIGHT_MAX);
-        self.commands.fetch_add(commands, Ordering::AcqRel);
-        Arc::new(BatchGuard {
-            in_flight: Arc::clone(self),
-            commands,
-        })
+/// The commands that are waiting for a batch, and counts of those that are in flight.
+#[derive(Default)]
+struct Queue {
+    proposals: VecDeque<Proposal>,
+    /// Total size of `proposals` in a batch.
+    bytes: usize,
+    batches_in_flight: usize,
+    commands_in_flight: usize,
+}
+
+impl Queue {
+    fn push(&mut self, proposal: Proposal) {
+        self.bytes += CommandBatch::framed_bytes(&proposal.command);
+        self.proposals.push_back(proposal);
     }
-}
 
-/// Guard shared by all commands of a batch. The batch completes when the last command drops it.
-struct BatchGuard {
-    in_flight: Arc<InFlightBatches>,
-    commands: usize,
-}
+    /// Returns whether a batch may start.
+    fn can_start(&self) -> bool {
+        if self.bytes >= BATCH_BYTES_MAX {
+            return self.batches_in_flight < FULL_BATCHES_IN_FLIGHT_MAX;
+        }
+        self.batches_in_flight < BATCHES_IN_FLIGHT_MAX
+            && self.proposals.len() >= self.commands_in_flight.clamp(1, BATCH_COMMANDS_MAX)
+    }
 
-impl Drop for BatchGuard {
-    fn drop(&mut self) {
-        let commands_before = self
-            .in_flight
-            .commands
-            .fetch_sub(self.commands, Ordering::AcqRel);
-        let batches_before = self.in_flight.batches.fetch_sub(1, Ordering::AcqRel);
-        debug_assert!(commands_before >= self.commands && batches_before > 0);
-        self.in_flight.completed.notify_one();
+    /// Removes the commands of the next batch, if it may start.
+    fn take_batch(&mut self) -> Option<Vec<Proposal>> {
+        if !self.can_start() {
+            return None;
+        }
+        let (mut count, mut bytes) = (0, 0);
+        for proposal in self.proposals.iter().take(BATCH_COMMANDS_MAX) {
+            let with_next = bytes + CommandBatch::framed_bytes(&proposal.command);
+            if count > 0 && with_next > BATCH_BYTES_MAX {
+                break;
+            }
+            (count, bytes) = (count + 1, with_next);
+        }
+        self.bytes -= bytes;
+        self.batches_in_flight += 1;
+        self.commands_in_flight += count;
+        Some(self.proposals.drain(..count).collect())
+    }
+
+    /// Records that a batch of `commands` commands is no longer in flight.
+    fn finish_batch(&mut self, commands: usize) {
+        self.batches_in_flight -= 1;
+        self.commands_in_flight -= commands;
+    }
+
+    /// Removes and returns the commands whose callers match `should_withdraw`.
+    fn withdraw(&mut self, should_withdraw: impl Fn(&Caller) -> bool) -> Vec<Proposal> {
+        let mut withdrawn = Vec::new();
+        self.bytes = 0;
+        for proposal in std::mem::take(&mut self.proposals) {
+            match should_withdraw(&proposal.caller) {
+                true => withdrawn.push(proposal),
+                false => self.push(proposal),
+            }
+        }
+        withdrawn
     }
 }
 
 impl ProposalBatcher {
-    /// Starts the batching task, which stops when this handle is dropped. A command waits at most
-    /// `queue_timeout` for its batch.
-    pub(crate) fn new(raft: Raft, clock: Arc<Clock>, queue_timeout: Duration) -> Self {
-        let (sender, mut queue) = mpsc::unbounded_channel::<Proposal>();
-        let in_flight = Arc::new(InFlightBatches::default());
-        tokio::spawn(async move {
-            let mut pending = Vec::new();
-            let mut ticker = tokio::time::interval(CHECK_INTERVAL);
-            ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            while let Some(first) = queue.recv().await {
-                debug_assert!(pending.is_empty(), "the previous batch left proposals");
-                pending.push(first);
-                // A peer frame carries many commands, and connections are read one after another.
-                // Yield so that all commands that are ready join this batch.
-                tokio::task::yield_now().await;
-                loop {
-                    while pending.len() < BATCH_COMMANDS_MAX {
-                        let Ok(next) = queue.try_recv() else { break };
-                        pending.push(next);
-                    }
-                    if pending.is_empty() || in_flight.can_start(pending.len()) {
-                        break;
-                    }
-                    tokio::select! {
-                        () = in_flight.completed.notified() => {}
-                        Some(next) = queue.recv(), if pending.len() < BATCH_COMMANDS_MAX => {
-                            pending.push(next)
-                        },
-                        _ = ticker.tick() => {
-                            // In-flight batches may have to wait for the next leader to resolve
-                            // them, but queued commands can be retried there immediately. Dropping
-                            // a proposal reports that it was not proposed.
-                            let is_leader =
-                                raft.server_metrics().borrow_watched().state == ServerState::Leader;
-                            pending.retain(|proposal: &Proposal| {
-                                is_leader && proposal.age() < queue_timeout
-                            });
-                        }
-                    }
-                }
-                if pending.is_empty() {
-                    continue;
-                }
-                let Some(clock_ms) = clock.now_ms() else {
-                    // A leader that has just started must first determine the cluster clock.
-                    // Dropping the proposals reports that they were not proposed.
-                    pending.clear();
-                    continue;
-                };
-                let batch = in_flight.start(pending.len());
-                for proposal in pending.drain(..) {
-                    submit(&raft, clock_ms, proposal, Arc::clone(&batch)).await;
-                }
-            }
+    /// Starts the batching task, which stops when this handle is dropped. Every command is stamped
+    /// with the quota `data_bytes_max`. At most `proposals_max` are queued or in flight.
+    /// `request_timeout` appears only in error messages, because each command has its own deadline.
+    pub(crate) fn new(
+        raft: Raft,
+        clock: Arc<Clock>,
+        metrics: Arc<ConsensusMetrics>,
+        data_bytes_max: u64,
+        proposals_max: usize,
+        request_timeout: Duration,
+    ) -> Self {
+        let durations = metrics.propose_duration_seconds.local();
+        let shared = Arc::new(Shared {
+            queue: Mutex::default(),
+            ready: Notify::new(),
+            metrics,
         });
-        Self { sender }
+        let task = BatchTask {
+            shared: Arc::clone(&shared),
+            raft,
+            clock,
+            data_bytes_max,
+            request_timeout,
+            in_flight: Vec::new(),
+            durations,
+        };
+        Self {
+            shared,
+            proposals_max,
+            task: tokio::spawn(task.run()).abort_handle(),
+        }
     }
 
-    /// Queues `proposal` for the next batch.
-    pub(crate) fn propose(&self, proposal: Proposal) {
-        // The task ends only with the runtime, and a dropped proposal still responds.
-        drop(self.sender.send(proposal));
+    /// Queues `proposal` for a batch, or responds with `Overloaded`.
+    pub(crate) fn propose(&self, mut proposal: Proposal) {
+        let mut queue = self.shared.queue();
+        if queue.proposals.len() + queue.commands_in_flight >= self.proposals_max {
+            drop(queue);
+            return self
+                .shared
+                .fail(&mut proposal.caller, ProposeError::Overloaded);
+        }
+        // If a batch could already start, the task has been notified or is about to check.
+        let could_start = queue.can_start();
+        queue.push(proposal);
+        if !could_start && queue.can_start() {
+            drop(queue);
+            self.shared.ready.notify_one();
+        }
     }
 }
 
-/// Passes `proposal` to openraft. It holds `batch` until it completes.
-async fn submit(raft: &Raft, clock_ms: u64, proposal: Proposal, batch: Arc<BatchGuard>) {
-    if let Some((command, responder)) = proposal.propose(batch) {
-        // If the Raft core is down, it drops the responder, which reports the error.
-        drop(
-            raft.client_write_ff(command.with_clock(clock_ms), Some(responder))
-                .await,
-        );
+impl Drop for ProposalBatcher {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// A batch that was passed to openraft.
+struct InFlightBatch {
+    /// The caller of each command, in order.
+    callers: Vec<Caller>,
+    /// Number of commands that the queue counts for this batch, including withdrawn ones.
+    commands: usize,
+    result: oneshot::Receiver<ClientWriteResult<TypeConfig>>,
+}
+
+struct BatchTask {
+    shared: Arc<Shared>,
+    raft: Raft,
+    clock: Arc<Clock>,
+    data_bytes_max: u64,
+    request_timeout: Duration,
+    in_flight: Vec<InFlightBatch>,
+    /// Collects the latencies of a batch, so that the shared histogram is updated once.
+    durations: LocalHistogram,
+}
+
+impl BatchTask {
+    async fn run(mut self) {
+        let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let is_busy = !self.in_flight.is_empty();
+            tokio::select! {
+                biased;
+                (batch, result) = next_completed(&mut self.in_flight) => {
+                    self.deliver(batch, result);
+                }
+                // Commands wait in the queue only behind a batch in flight.
+                _ = ticker.tick(), if is_busy => self.enforce_deadlines(),
+                // A peer frame carries many commands, and connections are read one after another.
+                // Yield so that all commands that are ready join this batch.
+                () = self.shared.ready.notified() => tokio::task::yield_now().await,
+            }
+            loop {
+                let Some(proposals) = self.shared.queue().take_batch() else {
+                    break;
+                };
+                self.propose(proposals).await;
+            }
+        }
+    }
+
+    /// Passes `proposals` to openraft as one entry.
+    async fn propose(&mut self, proposals: Vec<Proposal>) {
+        let count = proposals.len();
+        // A leader that has just started must first determine the cluster clock.
+        let (clock_ms, now) = (self.clock.now_ms(), Instant::now());
+        let (mut commands, mut callers) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        for mut proposal in proposals {
+            if clock_ms.is_some() && now < proposal.caller.deadline {
+                proposal.caller.mark_proposed();
+                commands.push(proposal.command);
+                callers.push(proposal.caller);
+            } else {
+                self.shared
+                    .fail(&mut proposal.caller, ProposeError::NotLeader(None));
+            }
+        }
+        let Some(clock_ms) = clock_ms.filter(|_| !commands.is_empty()) else {
+            return self.shared.queue().finish_batch(count);
+        };
+        let batch = CommandBatch::stamped(&commands, clock_ms, self.data_bytes_max);
+        drop(commands);
+        let (sender, result) = oneshot::channel();
+        self.in_flight.push(InFlightBatch {
+            callers,
+            commands: count,
+            result,
+        });
+        let responder = Responder(Box::new(move |result| drop(sender.send(result))));
+        // If the Raft core is down or its queue stays full, the responder is dropped, which
+        // completes the batch. Waiting longer would delay the deadlines of other commands.
+        let submitted = self.raft.client_write_ff(batch, Some(responder));
+        drop(tokio::time::timeout(CHECK_INTERVAL, submitted).await);
+    }
+
+    /// Responds to the callers of a completed batch. `result` is `None` if Raft has stopped.
+    fn deliver(&mut self, mut batch: InFlightBatch, result: Option<ClientWriteResult<TypeConfig>>) {
+        // Release the capacity first, because a caller may submit its next command immediately.
+        self.shared.queue().finish_batch(batch.commands);
+        let error = match result {
+            Some(Ok(written)) => {
+                assert_eq!(written.data.len(), batch.callers.len());
+                let now = Instant::now();
+                for caller in &batch.callers {
+                    self.durations
+                        .observe((now - caller.submitted_at).as_secs_f64());
+                }
+                self.durations.flush();
+                let waiting = batch.callers.iter().filter(|caller| caller.is_waiting());
+                self.shared.metrics.count_applied_proposals(waiting.count());
+                for (caller, write) in batch.callers.iter_mut().zip(written.data) {
+                    caller.mark_applied(written.log_id.index);
+                    caller.respond(Ok(write));
+                }
+                return;
+            }
+            // In openraft 0.10 alpha 37, this means that nothing was appended. An entry that was
+            // appended and later truncated gets `LogEntryDiscarded` instead.
+            Some(Err(ClientWriteError::ForwardToLeader(forward))) => {
+                ProposeError::NotLeader(forward.leader_id)
+            }
+            Some(Err(other)) => ProposeError::OutcomeUnknown(other.to_string()),
+            None => node_stopped(),
+        };
+        for caller in &mut batch.callers {
+            self.shared.fail(caller, error.clone());
+        }
+    }
+
+    /// Withdraws the queued commands that must not wait any longer, and reports an unknown outcome
+    /// for overdue commands in flight.
+    fn enforce_deadlines(&mut self) {
+        let now = Instant::now();
+        // In-flight batches may have to wait for the next leader to resolve them, but queued
+        // commands can be retried there immediately.
+        let is_leader = self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
+        let withdrawn = self
+            .shared
+            .queue()
+            .withdraw(|caller| !is_leader || caller.deadline <= now);
+        for mut proposal in withdrawn {
+            self.shared
+                .fail(&mut proposal.caller, ProposeError::NotLeader(None));
+        }
+        let callers = self
+            .in_flight
+            .iter_mut()
+            .flat_map(|batch| &mut batch.callers);
+        for caller in callers.filter(|caller| caller.is_local() && caller.deadline <= now) {
+            let reason = format!("not applied within {:?}", self.request_timeout);
+            self.shared
+                .fail(caller, ProposeError::OutcomeUnknown(reason));
+        }
+    }
+}
+
+/// Waits until any of `batches` completes, and removes it. The result is `None` if openraft dropped
+/// the responder. Cancel safe.
+async fn next_completed(
+    batches: &mut Vec<InFlightBatch>,
+) -> (InFlightBatch, Option<ClientWriteResult<TypeConfig>>) {
+    poll_fn(|cx| {
+        for at in 0..batches.len() {
+            if let Poll::Ready(result) = Pin::new(&mut batches[at].result).poll(cx) {
+                return Poll::Ready((batches.remove(at), result.ok()));
+            }
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Command;
+    use crate::command::op::Op;
+    use crate::consensus::proposal::Recipient;
+
+    fn push(queue: &mut Queue, count: usize, value_bytes: usize) {
+        let command = Command::encode(&Op::Put {
+            key: "k".into(),
+            value: vec![0; value_bytes].into(),
+            content_type: String::new(),
+        });
+        let (command, now) = (command.unwrap(), Instant::now());
+        for _ in 0..count {
+            queue.push(Proposal {
+                command: command.clone(),
+                caller: Caller::new(Recipient::Peer(Box::new(drop)), now, now, None),
+            });
+        }
+    }
+
+    /// Starts every batch that may start, and returns their numbers of commands.
+    fn start(queue: &mut Queue) -> Vec<usize> {
+        std::iter::from_fn(|| Some(queue.take_batch()?.len())).collect()
+    }
+
+    #[test]
+    fn second_batch_waits_until_it_matches_the_first() {
+        let mut queue = Queue::default();
+        push(&mut queue, 3, 10);
+        assert_eq!(start(&mut queue), [3]);
+        push(&mut queue, 2, 10);
+        assert!(!queue.can_start());
+        push(&mut queue, 1, 10);
+        assert_eq!(start(&mut queue), [3]);
+        push(&mut queue, BATCH_COMMANDS_MAX + 1, 10);
+        assert!(!queue.can_start());
+        queue.finish_batch(3);
+        assert_eq!(start(&mut queue), [BATCH_COMMANDS_MAX]);
+    }
+
+    #[test]
+    fn limits_batch_size_and_proposes_larger_command_alone() {
+        let mut queue = Queue::default();
+        push(&mut queue, 4, BATCH_BYTES_MAX / 4);
+        push(&mut queue, 20, BATCH_BYTES_MAX + 1);
+        assert_eq!(start(&mut queue), [3, 1, 1, 1, 1, 1, 1, 1]);
+        assert_eq!(queue.withdraw(|_| true).len(), 14);
+        assert_eq!(queue.bytes, 0);
     }
 }

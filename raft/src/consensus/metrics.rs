@@ -3,7 +3,7 @@
 use prometheus::{Histogram, IntCounter, IntCounterVec, Registry};
 
 use crate::telemetry::metrics::{counter_vec, histogram};
-use crate::types::write_outcome::{ProposeError, ProposeResult};
+use crate::types::write_outcome::ProposeError;
 
 /// Metrics for requests to the store.
 pub(crate) struct ConsensusMetrics {
@@ -50,17 +50,18 @@ impl ConsensusMetrics {
         })
     }
 
-    pub(crate) fn count_proposal(&self, outcome: &ProposeResult) {
-        let label = match outcome {
-            Ok(_) => return self.applied.inc(),
-            Err(ProposeError::NotLeader(_)) => "not_leader",
-            Err(ProposeError::StorageFull { .. } | ProposeError::LowDiskSpace { .. }) => {
-                "storage_full"
-            }
-            Err(ProposeError::Overloaded) => "overloaded",
-            Err(ProposeError::IdempotencyTableFull { .. }) => "answers_full",
-            Err(ProposeError::OutcomeUnknown(_)) => "unknown",
-            Err(ProposeError::Invalid { .. }) => "invalid",
+    pub(crate) fn count_applied_proposals(&self, count: usize) {
+        self.applied.inc_by(count as u64);
+    }
+
+    pub(crate) fn count_failed_proposal(&self, error: &ProposeError) {
+        let label = match error {
+            ProposeError::NotLeader(_) => "not_leader",
+            ProposeError::StorageFull { .. } | ProposeError::LowDiskSpace { .. } => "storage_full",
+            ProposeError::Overloaded => "overloaded",
+            ProposeError::IdempotencyTableFull { .. } => "answers_full",
+            ProposeError::OutcomeUnknown(_) => "unknown",
+            ProposeError::Invalid { .. } => "invalid",
         };
         self.proposals.with_label_values(&[label]).inc();
     }

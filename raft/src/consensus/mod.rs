@@ -20,5 +20,5 @@ mod proposal;
 pub(crate) mod proposer;
 pub(crate) mod read_index;
 pub(crate) mod snapshot_data;
-mod snapshot_sender;
+pub(crate) mod snapshot_sender;
 pub(crate) mod state_machine;

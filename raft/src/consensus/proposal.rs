@@ -1,141 +1,107 @@
 //! Tracks a command from submission until its result is delivered.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-
-use openraft::errors::ClientWriteError;
-use openraft::raft::ClientWriteResult;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::command::Command;
-use crate::command::reply::ApplyResult;
-use crate::consensus::metrics::ConsensusMetrics;
 use crate::telemetry::stages::TracedWrite;
-use crate::types::raft::{Responder, TypeConfig};
-use crate::types::write_outcome::{CommittedWrite, ProposeError, ProposeResult};
+use crate::types::write_outcome::{ProposeError, ProposeResult};
 
-/// Flag shared by a queued command and its caller. Whichever takes it first decides whether the
-/// command is proposed or withdrawn.
-#[derive(Clone, Default)]
-pub(crate) struct ProposalClaim(Arc<AtomicBool>);
-
-impl ProposalClaim {
-    /// Tries to take the claim. Returns `true` if it was not already taken.
-    pub(crate) fn try_claim(&self) -> bool {
-        !self.0.swap(true, Ordering::AcqRel)
-    }
+/// A validated command that is waiting to be proposed.
+pub(crate) struct Proposal {
+    pub(crate) command: Command,
+    pub(crate) caller: Caller,
 }
 
-/// A command that is waiting to be proposed. It holds a proposal permit until its result is
-/// delivered. The result is delivered exactly once, even if the proposal is dropped during
+/// The destination of a command's result.
+pub(crate) enum Recipient {
+    /// A task on this node.
+    Local(oneshot::Sender<ProposeResult>),
+    /// A function that responds to the peer that forwarded the command. It must not block.
+    Peer(Box<dyn FnOnce(ProposeResult) + Send>),
+}
+
+/// The submitter of a command. It receives exactly one result, even if it is dropped during
 /// shutdown.
-pub(crate) struct Proposal {
-    command: Option<Command>,
-    respond: Option<Box<dyn FnOnce(ProposeResult) + Send>>,
-    started: Instant,
-    metrics: Arc<ConsensusMetrics>,
-    /// Lets the caller withdraw the command. `None` if it cannot be withdrawn.
-    claim: Option<ProposalClaim>,
+pub(crate) struct Caller {
+    /// `None` once the result has been delivered.
+    recipient: Option<Recipient>,
+    pub(crate) submitted_at: Instant,
+    /// The command is withdrawn if it has not been proposed by this time.
+    pub(crate) deadline: Instant,
     /// Whether the command was passed to openraft, after which this node no longer controls its
     /// outcome.
-    proposed: bool,
+    is_proposed: bool,
     traced: Option<Box<TracedWrite>>,
-    _permit: OwnedSemaphorePermit,
 }
 
-impl Proposal {
+impl Caller {
     pub(crate) fn new(
-        command: Command,
-        respond: impl FnOnce(ProposeResult) + Send + 'static,
-        claim: Option<ProposalClaim>,
-        metrics: Arc<ConsensusMetrics>,
+        recipient: Recipient,
+        submitted_at: Instant,
+        deadline: Instant,
         traced: Option<Box<TracedWrite>>,
-        permit: OwnedSemaphorePermit,
     ) -> Self {
         Self {
-            command: Some(command),
-            respond: Some(Box::new(respond)),
-            started: Instant::now(),
-            metrics,
-            claim,
-            proposed: false,
+            recipient: Some(recipient),
+            submitted_at,
+            deadline,
+            is_proposed: false,
             traced,
-            _permit: permit,
         }
     }
 
-    /// Returns the time since the proposal was created.
-    pub(crate) fn age(&self) -> Duration {
-        self.started.elapsed()
-    }
-
-    /// Returns the command and the responder that openraft calls with its result, or `None` if the
-    /// command was withdrawn. `batch_guard` is held until the responder runs.
-    pub(crate) fn propose<R: Send + 'static>(
-        mut self,
-        batch_guard: R,
-    ) -> Option<(Command, Responder<ClientWriteResult<TypeConfig>>)> {
-        if self.claim.as_ref().is_some_and(|claim| !claim.try_claim()) {
-            return None;
-        }
-        let command = self.command.take()?;
-        self.proposed = true;
+    /// Records that the command is being passed to openraft.
+    pub(crate) fn mark_proposed(&mut self) {
+        self.is_proposed = true;
         if let Some(traced) = &mut self.traced {
             traced.mark_proposed();
         }
-        let responder = Responder(Box::new(move |result| {
-            self.complete(result);
-            drop(batch_guard);
-        }));
-        Some((command, responder))
     }
 
-    fn complete(mut self, result: ClientWriteResult<TypeConfig>) {
-        let outcome = match result {
-            Ok(written) => {
-                self.metrics
-                    .propose_duration_seconds
-                    .observe(self.started.elapsed().as_secs_f64());
-                if let Some(traced) = self.traced.take() {
-                    traced.finish_applied(written.log_id.index);
-                }
-                let ApplyResult { reply, replay_of } = written.data;
-                let revision = replay_of.unwrap_or(written.log_id.index);
-                Ok(CommittedWrite {
-                    revision,
-                    reply,
-                    replayed: replay_of.is_some(),
-                })
-            }
-            // In openraft 0.10 alpha 37, this means that nothing was appended. An entry that was
-            // appended and later truncated gets `LogEntryDiscarded` instead.
-            Err(ClientWriteError::ForwardToLeader(forward)) => {
-                Err(ProposeError::NotLeader(forward.leader_id))
-            }
-            Err(other) => Err(ProposeError::OutcomeUnknown(other.to_string())),
-        };
-        self.deliver_result(outcome);
+    /// Records that the command was applied in the entry at `log_index`.
+    pub(crate) fn mark_applied(&mut self, log_index: u64) {
+        if let Some(traced) = self.traced.take() {
+            traced.finish_applied(log_index);
+        }
+    }
+
+    /// Returns whether the result has yet to be delivered.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.recipient.is_some()
+    }
+
+    /// Returns whether the command came from this node. A peer enforces its own timeout.
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self.recipient, Some(Recipient::Local(_)))
     }
 
     /// Delivers the result, unless that has already happened.
-    fn deliver_result(&mut self, outcome: ProposeResult) {
-        if let Some(respond) = self.respond.take() {
-            self.metrics.count_proposal(&outcome);
-            if let (Some(traced), Err(error)) = (self.traced.take(), &outcome) {
-                traced.finish_failed(format!("{error:?}"));
-            }
-            respond(outcome);
+    pub(crate) fn respond(&mut self, outcome: ProposeResult) {
+        if let (Some(traced), Err(error)) = (self.traced.take(), &outcome) {
+            traced.finish_failed(format!("{error:?}"));
+        }
+        match self.recipient.take() {
+            // The task may have stopped waiting.
+            Some(Recipient::Local(sender)) => drop(sender.send(outcome)),
+            Some(Recipient::Peer(respond)) => respond(outcome),
+            None => {}
         }
     }
 }
 
-impl Drop for Proposal {
+impl Drop for Caller {
     fn drop(&mut self) {
-        self.deliver_result(Err(match self.proposed {
-            true => ProposeError::OutcomeUnknown("the node stopped".to_owned()),
-            false => ProposeError::NotLeader(None),
-        }));
+        if self.is_waiting() {
+            self.respond(Err(match self.is_proposed {
+                true => node_stopped(),
+                false => ProposeError::NotLeader(None),
+            }));
+        }
     }
+}
+
+/// Returns the error for a command that was in flight when Raft stopped.
+pub(crate) fn node_stopped() -> ProposeError {
+    ProposeError::OutcomeUnknown("the node stopped".to_owned())
 }

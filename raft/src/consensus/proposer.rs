@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hearth_monitoring::traces::{self, TraceContext};
 use openraft::async_runtime::WatchReceiver;
-use tokio::sync::Semaphore;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::Clock;
@@ -15,7 +15,7 @@ use crate::command::{Command, DecodedCommand};
 use crate::consensus::batcher::ProposalBatcher;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
-use crate::consensus::proposal::{Proposal, ProposalClaim};
+use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::disk::space::DiskMonitor;
 use crate::storage::log::in_flight_sync::StallDetector;
@@ -41,7 +41,6 @@ pub(crate) struct Proposer {
     raft: Raft,
     state: StateHandle,
     limits: ProposalLimits,
-    proposal_permits: Arc<Semaphore>,
     idempotency_quota: IdempotencyQuota,
     batcher: ProposalBatcher,
     clock: Arc<Clock>,
@@ -67,20 +66,19 @@ impl Proposer {
         clock: Arc<Clock>,
         stages: Option<Arc<StageTracker>>,
     ) -> Arc<Self> {
-        // A node that forwards a command waits at most `request_timeout`, so it must learn before
-        // then if the command was not proposed.
         let batcher = ProposalBatcher::new(
             raft.clone(),
             Arc::clone(&clock),
-            limits.request_timeout * 3 / 4,
+            Arc::clone(&metrics),
+            limits.data_bytes_max,
+            limits.proposals_max,
+            limits.request_timeout,
         );
-        let proposal_permits = Arc::new(Semaphore::new(limits.proposals_max));
         Arc::new(Self {
             raft,
             state,
             idempotency_quota: IdempotencyQuota::new(limits.idempotency),
             limits,
-            proposal_permits,
             batcher,
             clock,
             metrics,
@@ -105,79 +103,47 @@ impl Proposer {
     /// # Errors
     /// Every error except `OutcomeUnknown` means that the command was not proposed.
     pub(crate) async fn propose_until(&self, command: Command, deadline: Instant) -> ProposeResult {
-        let (sender, outcome) = tokio::sync::oneshot::channel();
-        let claim = ProposalClaim::default();
-        // The caller may have stopped waiting.
-        let respond = move |outcome| drop(sender.send(outcome));
-        self.enqueue(command, Some(claim.clone()), traces::current(), respond);
-        match tokio::time::timeout_at(deadline, outcome).await {
-            Ok(Ok(outcome)) => outcome,
-            // A proposal always responds before it is dropped.
-            Ok(Err(_)) => Err(ProposeError::OutcomeUnknown("the node stopped".to_owned())),
-            // Claiming the proposal before the batcher does withdraws it.
-            Err(_) if claim.try_claim() => Err(ProposeError::NotLeader(None)),
-            Err(_) => {
-                let timeout = self.limits.request_timeout;
-                Err(ProposeError::OutcomeUnknown(format!(
-                    "not applied within {timeout:?}"
-                )))
-            }
-        }
+        let (sender, outcome) = oneshot::channel();
+        let traced = self.trace(traces::current(), false);
+        let caller = Caller::new(Recipient::Local(sender), Instant::now(), deadline, traced);
+        self.enqueue(command, caller);
+        // A caller always responds before it is dropped.
+        outcome.await.unwrap_or_else(|_| Err(node_stopped()))
     }
 
-    /// Proposes `command` and calls `respond` exactly once with the result. `trace_context` is set
-    /// if the request is traced.
-    pub(crate) fn propose_with<A>(
+    /// Proposes a forwarded `command` and calls `respond` exactly once with the result.
+    /// `trace_context` is set if the request is traced.
+    pub(crate) fn propose_with(
         &self,
         command: Command,
         trace_context: Option<TraceContext>,
-        respond: A,
-    ) where
-        A: FnOnce(ProposeResult) + Send + 'static,
-    {
-        self.enqueue(command, None, trace_context, respond);
+        respond: impl FnOnce(ProposeResult) + Send + 'static,
+    ) {
+        // The peer waits at most `request_timeout`, so it must learn before then if the command was
+        // not proposed.
+        let now = Instant::now();
+        let deadline = now + self.limits.request_timeout * 3 / 4;
+        let traced = self.trace(trace_context, true);
+        let caller = Caller::new(Recipient::Peer(Box::new(respond)), now, deadline, traced);
+        self.enqueue(command, caller);
     }
 
-    fn enqueue<A>(
-        &self,
-        command: Command,
-        claim: Option<ProposalClaim>,
-        trace_context: Option<TraceContext>,
-        respond: A,
-    ) where
-        A: FnOnce(ProposeResult) + Send + 'static,
-    {
-        let permit = match self
+    fn trace(&self, request: Option<TraceContext>, is_forwarded: bool) -> Option<Box<TracedWrite>> {
+        let traced = TracedWrite::new(self.stages.as_ref()?, request?, is_forwarded);
+        Some(Box::new(traced))
+    }
+
+    fn enqueue(&self, command: Command, mut caller: Caller) {
+        match self
             .validate(&command)
             .and_then(|()| self.check_capacity(&command))
         {
-            Ok(()) => Arc::clone(&self.proposal_permits)
-                .try_acquire_owned()
-                .map_err(|_| ProposeError::Overloaded),
-            Err(error) => Err(error),
-        };
-        let permit = match permit {
-            Ok(permit) => permit,
+            Ok(()) => self.batcher.propose(Proposal { command, caller }),
             Err(error) => {
-                let outcome = Err(error);
-                self.metrics.count_proposal(&outcome);
-                return respond(outcome);
+                self.metrics.count_failed_proposal(&error);
+                caller.respond(Err(error));
             }
-        };
-        let traced = self.stages.as_ref().zip(trace_context);
-        let traced = traced.map(|(stages, trace_context)| {
-            Box::new(TracedWrite::new(stages, trace_context, claim.is_none()))
-        });
-        let command = command.with_quota(self.limits.data_bytes_max);
-        let proposal = Proposal::new(
-            command,
-            respond,
-            claim,
-            Arc::clone(&self.metrics),
-            traced,
-            permit,
-        );
-        self.batcher.propose(proposal);
+        }
     }
 
     /// Rejects a command that some member could not apply, because the entry would halt that member

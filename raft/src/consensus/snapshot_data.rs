@@ -1,26 +1,15 @@
 //! The snapshot data type used with openraft.
 
-use crate::state::contents::View;
-use crate::storage::checkpoint::ReceivedSnapshot;
+use crate::storage::checkpoint::incoming::ReceivedSnapshot;
+use crate::storage::checkpoint::outgoing::PinnedCheckpoint;
 
 /// The contents of a snapshot, on either the sending or the receiving side.
 #[derive(Debug)]
 pub enum SnapshotData {
-    /// A frozen view of this node's state.
-    View(View),
+    /// A checkpoint of this node that can be sent.
+    Outgoing(PinnedCheckpoint),
     /// A complete state received from the leader.
-    Incoming(ReceivedSnapshot),
-    /// A checkpoint of this node that exists only on disk.
+    Incoming(Box<ReceivedSnapshot>),
+    /// A checkpoint of this node that can be neither sent nor installed.
     OnDisk,
-}
-
-impl SnapshotData {
-    /// Returns the state if it is in memory.
-    pub(crate) fn view(&self) -> Option<&View> {
-        match self {
-            Self::View(view) => Some(view),
-            Self::Incoming(incoming) => Some(incoming.view()),
-            Self::OnDisk => None,
-        }
-    }
 }

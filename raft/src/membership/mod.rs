@@ -9,7 +9,7 @@
 //! replicates it. Only one change runs at a time. Changes to the voters use joint consensus, and a
 //! leader that finds an unfinished joint configuration completes it.
 //!
-//! **Member IDs** are derived from log indexes: the leader proposes a no-op entry and uses its
+//! **Member IDs** are derived from log indexes: the leader proposes a blank entry and uses its
 //! index. IDs are never reused, even after a member is removed.
 //!
 //! **Joining.** The leader first reserves an ID by adding a learner marked `reserved`. The new node

@@ -1,9 +1,11 @@
 //! Errors from restore, recover and rejoin operations.
 
 use std::io;
+use std::path::Path;
 
 use crate::storage::backup::BackupError;
 use crate::storage::disk::data_dir::DataDirError;
+use crate::storage::quarantine::QuarantineCause;
 use crate::store::errors::OpenError;
 
 /// The reason why a recovery operation failed. Each message is a single line, and nothing has been
@@ -37,6 +39,17 @@ pub enum RecoveryError {
     IdentityMissing {
         /// The data directory.
         path: String,
+    },
+    /// The node to recover is quarantined, so its data is known to be wrong.
+    #[error(
+        "cannot recover from data_dir {path}: the node is quarantined ({cause}). Recover another \
+         node, or restore a backup"
+    )]
+    Quarantined {
+        /// The data directory.
+        path: String,
+        /// The reason for the quarantine.
+        cause: QuarantineCause,
     },
     /// A damaged node could not obtain a new member ID from its cluster.
     #[error(
@@ -87,4 +100,14 @@ pub enum RecoveryError {
         /// The underlying file system error.
         source: io::Error,
     },
+}
+
+impl RecoveryError {
+    /// Returns a function that attributes an I/O error to the data directory `dir`.
+    pub(super) fn io_in(dir: &Path) -> impl Fn(io::Error) -> Self + Copy {
+        move |source| Self::Io {
+            path: dir.display().to_string(),
+            source,
+        }
+    }
 }

@@ -12,8 +12,9 @@
 //! **Revisions.** Clients may hold revisions and fencing tokens that are newer than the source
 //! data, and one backup may be restored twice. Only the system clock can order the resulting
 //! clusters, so the first revision of a new cluster is the number of microseconds since 2020. No
-//! revision repeats, provided that clusters average fewer than a million log entries per second and
-//! the clock does not go backwards between two restores.
+//! revision repeats, provided that clusters average fewer than a million revisions per second and
+//! the clock does not go backwards between two restores. The log index starts at the same number,
+//! and the history starts empty.
 //!
 //! **Crash safety.** New data is written to a staging directory and then replaces the old data
 //! atomically. See [`crate::storage::disk::staging_dir`].

@@ -8,16 +8,14 @@ use std::sync::Arc;
 
 use openraft::storage::RaftLogStorage;
 use prometheus::Registry;
-use smol_str::SmolStr;
 
 use crate::clock::cluster_clock::wall_clock_ms;
 use crate::command::level::LEVEL_LATEST;
-use crate::command::op::INTERNAL_KEY_PREFIX;
 use crate::command::reply::Reply;
 use crate::recovery::error::RecoveryError;
 use crate::state::auth::TOKEN_PREFIX;
 use crate::state::contents::State;
-use crate::state::event::{Change, Changes};
+use crate::state::history::History;
 use crate::state::locks::lock_name_of_key;
 use crate::storage::checkpoint;
 use crate::storage::disk::data_dir::{
@@ -26,15 +24,19 @@ use crate::storage::disk::data_dir::{
 use crate::storage::disk::marker;
 use crate::storage::disk::staging_dir::StagingDir;
 use crate::storage::log::{LogOptions, LogStore};
+use crate::store::startup::storage::INSPECTION_CACHE_BYTES;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::member::Member;
 use crate::types::raft::{Membership, StoredMembership};
+use crate::value_log::{ValueDirectory, ValueImporter};
 
 /// 2020-01-01T00:00:00Z. Microseconds since then stay exact in JSON (below 2^53) until the year
 /// 2305.
 const REVISION_EPOCH_MS: u64 = 1_577_836_800_000;
 /// 2026-01-01T00:00:00Z. A system clock that shows an earlier time is assumed to be unset.
 const CLOCK_MIN_MS: u64 = 1_767_225_600_000;
+/// Estimated disk space for the metadata of a key, age list or cached response.
+const ITEM_OVERHEAD_BYTES: u64 = 128;
 
 /// The policy for the API tokens of the old cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,39 +88,85 @@ pub struct NewCluster {
     pub previous_data: Option<PathBuf>,
 }
 
-/// Replaces the contents of `dir` with a new cluster that has `state`, and `member` as its only
-/// member. Blocks on disk I/O.
-///
-/// # Errors
-/// Fails if the system clock is not set, or if the disk is full or returns an error. The directory
-/// is then unchanged.
-pub(crate) async fn create(
-    dir: Arc<DataDir>,
-    member: Member,
-    mut state: State,
-    tokens: TokenPolicy,
-) -> Result<NewCluster, RecoveryError> {
-    let (now_ms, source_revision) = (wall_clock_ms(), state.revision());
-    if now_ms < CLOCK_MIN_MS {
-        return Err(RecoveryError::ClockNotSet);
+/// A new cluster whose values are being written to a staging directory. Dropping it leaves the data
+/// directory unchanged.
+pub(crate) struct StagedCluster {
+    /// Destination for the values of the state that is passed to [`StagedCluster::commit`].
+    pub(super) importer: ValueImporter,
+    /// Declared after `importer`, so that writing stops before the files are removed.
+    staging: StagingDir,
+    data_dir: PathBuf,
+}
+
+impl StagedCluster {
+    /// Creates the staging directory for a state of `data_bytes` in `items` keys, age lists and
+    /// cached responses.
+    ///
+    /// # Errors
+    /// Fails if the system clock is not set, or if the disk is too small or returns an error.
+    pub(crate) fn create(
+        dir: Arc<DataDir>,
+        data_bytes: u64,
+        items: u64,
+    ) -> Result<Self, RecoveryError> {
+        now_ms()?;
+        let data_dir = dir.path().to_owned();
+        let io_error = RecoveryError::io_in(&data_dir);
+        // This comes first, because it frees the space of an interrupted attempt.
+        let staging = StagingDir::create(dir).map_err(io_error)?;
+        check_free_space(&data_dir, data_bytes, items)?;
+        let state_dir = staging.path().join(STATE_DIR);
+        std::fs::create_dir(&state_dir).map_err(io_error)?;
+        let values = ValueDirectory::new(&state_dir, INSPECTION_CACHE_BYTES).map_err(io_error)?;
+        Ok(Self {
+            importer: ValueImporter::new(&values),
+            staging,
+            data_dir: data_dir.clone(),
+        })
     }
-    let (revision, is_clock_behind) = first_revision(source_revision, now_ms);
-    state.clock_ms = state.clock_ms.max(now_ms);
-    let inventory = drop_transient(&mut state, tokens);
-    check_free_space(&dir, &state)?;
-    let (path, name) = (dir.path().display().to_string(), member.name.clone());
-    let written = write_node_files(dir, member, state, revision).await;
-    let (cluster_id, previous_data) =
-        written.map_err(|source| RecoveryError::Io { path, source })?;
-    Ok(NewCluster {
-        cluster_id,
-        name,
-        revision,
-        source_revision,
-        inventory,
-        is_clock_behind,
-        previous_data,
-    })
+
+    /// Replaces the contents of the data directory with a new cluster that has `state`, and
+    /// `member` as its only member. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if the system clock is not set, or if the disk is full or returns an error. The
+    /// directory is then unchanged.
+    pub(crate) async fn commit(
+        self,
+        member: Member,
+        mut state: State,
+        tokens: TokenPolicy,
+    ) -> Result<NewCluster, RecoveryError> {
+        let io_error = RecoveryError::io_in(&self.data_dir);
+        let (now_ms, source_revision) = (now_ms()?, state.revision());
+        // Member IDs derive from log indexes, so those must not repeat either.
+        let (revision, is_clock_behind) =
+            first_revision(source_revision.max(state.applied_index()), now_ms);
+        state.clock_ms = state.clock_ms.max(now_ms);
+        let inventory = drop_transient(&mut state, tokens);
+        let log = self.importer.finish().map_err(io_error)?;
+        state.history = History::open(log, revision, Vec::new());
+        state.revision = revision;
+        let name = member.name.clone();
+        let written = write_node_files(self.staging, member, state, revision).await;
+        let (cluster_id, previous_data) = written.map_err(io_error)?;
+        Ok(NewCluster {
+            cluster_id,
+            name,
+            revision,
+            source_revision,
+            inventory,
+            is_clock_behind,
+            previous_data,
+        })
+    }
+}
+
+/// Returns the system time in milliseconds since the Unix epoch, unless the clock is not set.
+fn now_ms() -> Result<u64, RecoveryError> {
+    Some(wall_clock_ms())
+        .filter(|now_ms| *now_ms >= CLOCK_MIN_MS)
+        .ok_or(RecoveryError::ClockNotSet)
 }
 
 /// Returns the first revision of a new cluster, and whether the system time is earlier than the
@@ -140,19 +188,18 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
         sessions: sessions.len() as u64,
         ..RestoreCounts::default()
     };
-    let (mut dropped, mut locks) = (Vec::<SmolStr>::new(), BTreeSet::new());
+    let (mut dropped, mut locks) = (Vec::new(), BTreeSet::new());
     for (key, record) in &state.keys {
-        if let Some(id) = key.strip_prefix(TOKEN_PREFIX) {
+        if let Some(id) = key.strip_prefix(TOKEN_PREFIX.as_bytes()) {
             // A token in the layout of an unreleased build decodes without a name, and cannot be
             // used.
-            if tokens == TokenPolicy::Keep
-                && state.token(id).is_some_and(|token| !token.name.is_empty())
-            {
+            let token = str::from_utf8(id).ok().and_then(|id| state.token(id));
+            if tokens == TokenPolicy::Keep && token.is_some_and(|token| !token.name.is_empty()) {
                 inventory.kept_tokens += 1;
                 continue;
             }
             inventory.dropped_tokens += 1;
-        } else if key.starts_with(INTERNAL_KEY_PREFIX) {
+        } else if key.is_internal() {
             locks.extend(lock_name_of_key(key));
         } else if record.session().is_some() {
             inventory.session_keys += 1;
@@ -166,34 +213,36 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
     }
     inventory.locks = locks.len() as u64;
     for key in dropped {
-        state.remove(&mut Changes::default(), &key, Change::Deleted);
+        state.discard_key(&key);
     }
     // Otherwise, a retry with the same idempotency key would report that the client still has the
     // lock or session.
     for response in state.cached_responses.clone().iter() {
-        if sessions.contains(&response.revision())
-            || matches!(response.reply(), Ok(Reply::Lock { .. }))
-        {
+        let is_transient = match response.reply() {
+            // Commands that changed nothing may share the revision that opened a session.
+            Ok(Reply::Written { .. }) => sessions.contains(&response.revision()),
+            Ok(Reply::Lock { .. }) => true,
+            _ => false,
+        };
+        if is_transient {
             state.remove_cached_response(response.key());
         }
     }
     inventory
 }
 
-/// Checks that the disk has enough free space for `state`.
-fn check_free_space(dir: &DataDir, state: &State) -> Result<(), RecoveryError> {
-    let path = || dir.path().display().to_string();
-    let disk = rustix::fs::statvfs(dir.path()).map_err(|error| RecoveryError::Io {
-        path: path(),
-        source: error.into(),
-    })?;
+/// Checks that the disk has enough free space for a state of `data_bytes` in `items` items.
+fn check_free_space(dir: &Path, data_bytes: u64, items: u64) -> Result<(), RecoveryError> {
+    let disk = rustix::fs::statvfs(dir).map_err(|error| RecoveryError::io_in(dir)(error.into()))?;
     let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-    // The checkpoint is somewhat larger than the data, and even an empty log has one segment.
-    let needed_bytes =
-        state.data_bytes + state.data_bytes / 2 + LogOptions::default().segment_bytes;
+    // The files are somewhat larger than the data, and even an empty log has one segment. The
+    // arithmetic saturates, because the header of a backup has not been verified yet.
+    let needed_bytes = data_bytes
+        .saturating_add(data_bytes / 8 + LogOptions::default().segment_bytes)
+        .saturating_add(items.saturating_mul(ITEM_OVERHEAD_BYTES));
     match free_bytes < needed_bytes {
         true => Err(RecoveryError::InsufficientSpace {
-            path: path(),
+            path: dir.display().to_string(),
             free_bytes,
             needed_bytes,
         }),
@@ -203,7 +252,7 @@ fn check_free_space(dir: &DataDir, state: &State) -> Result<(), RecoveryError> {
 
 /// Writes the node's files. Returns the cluster ID and the location of the previous data.
 async fn write_node_files(
-    dir: Arc<DataDir>,
+    staging: StagingDir,
     member: Member,
     mut state: State,
     revision: u64,
@@ -225,7 +274,6 @@ async fn write_node_files(
     state.last_applied = Some(last.into());
     state.membership = Arc::new(StoredMembership::new(Some(last.into()), membership));
 
-    let staging = StagingDir::create(dir)?;
     write_log(
         &staging.path().join(LOG_DIR),
         VoteV1 {
@@ -235,9 +283,7 @@ async fn write_node_files(
         },
     )
     .await?;
-    let state_dir = staging.path().join(STATE_DIR);
-    std::fs::create_dir(&state_dir)?;
-    checkpoint::write_initial(&state_dir, &state)?;
+    checkpoint::write_initial(&staging.path().join(STATE_DIR), &state)?;
     // Cluster ID 0 means "no cluster".
     let cluster_id = rand::random::<u128>().max(1);
     let identity = Identity {
@@ -272,7 +318,7 @@ mod tests {
     fn first_revision_exceeds_all_earlier_clusters() {
         let now_ms = CLOCK_MIN_MS;
         let (first, _) = first_revision(500, now_ms);
-        // The first restored cluster has written 900,000 entries a second for ten seconds.
+        // The first restored cluster has written 900,000 revisions a second for ten seconds.
         let reached = first + 9_000_000;
         for source in [0, 500, first, reached] {
             let (second, is_clock_behind) = first_revision(source, now_ms + 10_000);

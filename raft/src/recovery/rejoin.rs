@@ -178,7 +178,7 @@ async fn find_corruption(
     }
     match quarantine::read_marker(&data_dir.join(QUARANTINE_FILE)) {
         Ok(None) => {}
-        Ok(Some(divergence)) => return Ok(Some(divergence.to_string())),
+        Ok(Some(cause)) => return Ok(Some(cause.to_string())),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Ok(Some(error.to_string()));
         }
@@ -186,7 +186,7 @@ async fn find_corruption(
     }
     let registry = Registry::new();
     let metrics = StateMetrics::register(&registry).map_err(OpenError::from)?;
-    let opened = storage::open(dir, &registry, &metrics).await;
+    let opened = storage::open(dir, storage::INSPECTION_CACHE_BYTES, &registry, &metrics).await;
     let anchor = ClockAnchor::read(&data_dir.join(CLOCK_FILE));
     match (opened, anchor) {
         (Err(OpenError::Corrupt(error)), _) => Ok(Some(error.to_string())),

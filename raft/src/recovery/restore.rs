@@ -1,11 +1,13 @@
 //! Restores a backup as a single-member cluster.
 
+use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::recovery::error::RecoveryError;
-use crate::recovery::new_cluster::{self, NewCluster, TokenPolicy};
+use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
+use crate::state::contents::State;
 use crate::storage::backup::BackupReader;
 use crate::storage::disk::data_dir::{
     BOOTSTRAP_FILE, DataDir, DataDirError, LOCK_FILE, LOG_DIR, STATE_DIR, is_system_entry,
@@ -28,11 +30,11 @@ const EMPTY_NODE_FILES: [&str; 7] = [
 ];
 
 /// Creates a new cluster in `data_dir` from `backup`, with `member` as its only member. Blocks on
-/// I/O.
+/// I/O. Large values are streamed to disk, so only the key index has to fit in memory.
 ///
 /// # Errors
-/// Fails if the directory is not empty, the backup is invalid, or the disk returns an error. The
-/// entire backup is verified before anything is written.
+/// Fails if the directory is not empty, the backup is invalid, or the disk returns an error. An
+/// invalid backup leaves the contents of the directory as they were.
 pub async fn restore(
     backup: BackupReader<impl Read>,
     data_dir: &Path,
@@ -40,21 +42,69 @@ pub async fn restore(
     tokens: TokenPolicy,
 ) -> Result<NewCluster, RecoveryError> {
     check_empty(data_dir)?;
-    let state = backup.read_state()?;
+    let original = OriginalDir::inspect(data_dir);
     let dir = Arc::new(DataDir::open(data_dir, &member.name)?.0);
     // Check again, now that the directory is locked.
     check_empty(data_dir)?;
+    let (staged, state) = stage(backup, &dir).inspect_err(|_| {
+        if let Err(error) = original.reinstate() {
+            tracing::warn!(%error, "cannot clean up data_dir after the failed restore");
+        }
+    })?;
     remove_empty_store(&dir).await?;
-    new_cluster::create(dir, member, state, tokens).await
+    staged.commit(member, state, tokens).await
+}
+
+/// Reads and verifies the entire backup, and writes its large values to the staging directory.
+fn stage(
+    backup: BackupReader<impl Read>,
+    dir: &Arc<DataDir>,
+) -> Result<(StagedCluster, State), RecoveryError> {
+    let header = &backup.header;
+    let items = [header.keys, header.names, header.answers];
+    let items = items.into_iter().fold(0, u64::saturating_add);
+    let mut staged = StagedCluster::create(Arc::clone(dir), header.data_bytes, items)?;
+    let state = backup.read_state(&mut staged.importer)?;
+    Ok((staged, state))
+}
+
+/// The parts of a data directory that a restore changes before it has verified the backup.
+struct OriginalDir<'a> {
+    path: &'a Path,
+    /// The data directory and its ancestors, as far as they did not exist. Innermost first.
+    missing_dirs: Vec<&'a Path>,
+    had_lock_file: bool,
+    had_staging_dir: bool,
+}
+
+impl<'a> OriginalDir<'a> {
+    fn inspect(path: &'a Path) -> Self {
+        let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+        let missing_dirs = path.ancestors().take_while(is_missing);
+        Self {
+            path,
+            missing_dirs: missing_dirs.collect(),
+            had_lock_file: path.join(LOCK_FILE).exists(),
+            had_staging_dir: path.join(STAGING_DIR).exists(),
+        }
+    }
+
+    /// Undoes the changes. The directory must still be locked.
+    fn reinstate(&self) -> io::Result<()> {
+        if self.had_staging_dir {
+            // After an interrupted restore, it keeps the node from starting without data.
+            fs::create_dir_all(self.path.join(STAGING_DIR))?;
+        }
+        if !self.had_lock_file {
+            fs::remove_file(self.path.join(LOCK_FILE))?;
+        }
+        self.missing_dirs.iter().try_for_each(fs::remove_dir)
+    }
 }
 
 fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
-    let path = || dir.display().to_string();
-    let io_error = |source| RecoveryError::Io {
-        path: path(),
-        source,
-    };
-    let entries = match std::fs::read_dir(dir) {
+    let io_error = RecoveryError::io_in(dir);
+    let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries.map_err(io_error)?,
     };
@@ -66,7 +116,7 @@ fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
             .into_owned();
         if !is_system_entry(&found) && !EMPTY_NODE_FILES.contains(&found.as_str()) {
             return Err(RecoveryError::NotEmpty {
-                path: path(),
+                path: dir.display().to_string(),
                 found,
             });
         }
@@ -95,14 +145,11 @@ async fn remove_empty_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
         }
         created => created?,
     }
-    std::fs::remove_file(path("log-newest"))
+    fs::remove_file(path("log-newest"))
         .and_then(|()| {
             [LOG_DIR, STATE_DIR]
                 .into_iter()
-                .try_for_each(|name| std::fs::remove_dir_all(path(name)))
+                .try_for_each(|name| fs::remove_dir_all(path(name)))
         })
-        .map_err(|source| RecoveryError::Io {
-            path: dir_name(),
-            source,
-        })
+        .map_err(RecoveryError::io_in(dir.path()))
 }

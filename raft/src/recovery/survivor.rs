@@ -5,6 +5,7 @@
 //! for it. Acknowledged writes after the end of this node's log are lost.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -15,17 +16,20 @@ use crate::command::op::INTERNAL_KEY_PREFIX;
 use crate::consensus::state_machine::apply_entry;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::recovery::error::RecoveryError;
-use crate::recovery::new_cluster::{self, NewCluster, TokenPolicy};
+use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
 use crate::state::contents::State;
-use crate::state::event::Changes;
-use crate::storage::disk::data_dir::{DataDir, Identity, read_identity};
+use crate::state::history::Changes;
+use crate::state::record::{Metadata, Record};
+use crate::storage::disk::data_dir::{DataDir, Identity, QUARANTINE_FILE, read_identity};
 use crate::storage::disk::staging_dir;
+use crate::storage::quarantine;
 use crate::store::errors::OpenError;
 use crate::store::startup::storage;
-use crate::store::startup::storage::OpenedStorage;
+use crate::store::startup::storage::{INSPECTION_CACHE_BYTES, OpenedStorage};
 use crate::types::id_codec::LogIdV1;
 use crate::types::member::Member;
 use crate::types::raft::LogId;
+use crate::value_log::ValueImporter;
 
 /// A summary of a stopped node's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +72,8 @@ impl SurvivingNode {
     /// not change.
     ///
     /// # Errors
-    /// Returns [`RecoveryError`] if, for example, the node is running or its data is corrupt.
+    /// Returns [`RecoveryError`] if, for example, the node is running or quarantined, or its data
+    /// is corrupt.
     pub async fn inspect(data_dir: &Path) -> Result<Self, RecoveryError> {
         staging_dir::recover_interrupted_replacement(data_dir)?;
         let no_node = || RecoveryError::IdentityMissing {
@@ -77,13 +82,24 @@ impl SurvivingNode {
         let identity = read_identity(data_dir)?.ok_or_else(no_node)?;
         let (dir, identity) = DataDir::open(data_dir, &identity.name)?;
         let (dir, identity) = (Arc::new(dir), identity.ok_or_else(no_node)?);
+        let marker = quarantine::read_marker(&data_dir.join(QUARANTINE_FILE));
+        if let Some(cause) = marker.map_err(RecoveryError::io_in(data_dir))? {
+            let path = data_dir.display().to_string();
+            return Err(RecoveryError::Quarantined { path, cause });
+        }
         let registry = Registry::new();
         let metrics = StateMetrics::register(&registry).map_err(OpenError::from)?;
         let OpenedStorage {
             mut log,
             checkpoints,
             view,
-        } = storage::open(Arc::clone(&dir), &registry, &metrics).await?;
+        } = storage::open(
+            Arc::clone(&dir),
+            INSPECTION_CACHE_BYTES,
+            &registry,
+            &metrics,
+        )
+        .await?;
         checkpoints.close();
 
         let log_state = log.get_log_state().await.map_err(OpenError::Storage)?;
@@ -91,11 +107,11 @@ impl SurvivingNode {
         let mut state = State::from_checkpointed(&view);
         let end = log_state.last_log_id.map_or(0, |id| id.index + 1);
         let mut changes = Changes::default();
-        while state.revision() + 1 < end {
-            let entries = log.limited_get_log_entries(state.revision() + 1, end).await;
+        while state.applied_index() + 1 < end {
+            let start = state.applied_index() + 1;
+            let entries = log.limited_get_log_entries(start, end).await;
             for entry in entries.map_err(OpenError::Storage)? {
-                apply_entry(&mut state, entry, &mut changes)
-                    .map_err(|error| OpenError::Corrupt(error.into()))?;
+                apply_entry(&mut state, entry, &mut changes).map_err(OpenError::Corrupt)?;
             }
             // There are no watchers, so discard the events.
             changes = Changes::default();
@@ -110,7 +126,7 @@ impl SurvivingNode {
             cluster_id: identity.cluster_id,
             voters: names.map(|member| member.name.clone()).collect(),
             is_sole_voter: *membership.get_joint_config() == [BTreeSet::from([identity.node_id])],
-            last_log_index: state.revision(),
+            last_log_index: state.applied_index(),
             last_log_term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
             committed_index: index(committed.max(view.last_applied)),
             clock_ms: state.clock_ms,
@@ -134,7 +150,7 @@ impl SurvivingNode {
         let Self {
             dir,
             identity,
-            state,
+            mut state,
             ..
         } = self;
         let member = state
@@ -143,8 +159,28 @@ impl SurvivingNode {
             .get_node(&identity.node_id)
             .cloned()
             .unwrap_or_default();
-        new_cluster::create(dir, Member::new(identity.name, member.peer), state, tokens).await
+        let items = state.keys.len() + state.ages.len() + state.cached_responses.len();
+        let mut staged = StagedCluster::create(Arc::clone(&dir), state.data_bytes, items as u64)?;
+        import_values(&mut state, &mut staged.importer)
+            .map_err(RecoveryError::io_in(dir.path()))?;
+        let member = Member::new(identity.name, member.peer);
+        staged.commit(member, state, tokens).await
     }
+}
+
+/// Copies the live values of `state` to `importer`, and points its records at the copies. The
+/// history is left behind.
+fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<()> {
+    let keys: Vec<_> = state.keys.keys().cloned().collect();
+    for key in keys {
+        let Some(old) = state.get(&key).map(|record| state.pin(record)) else {
+            continue;
+        };
+        let value = old.read_uncached()?;
+        let record = Record::import(&key, Metadata::clone(&old), &value, importer)?;
+        state.keys.insert(key, record);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -153,16 +189,20 @@ mod tests {
 
     use super::*;
 
+    async fn create_node(dir: &Path) -> NewCluster {
+        let data_dir = Arc::new(DataDir::open(dir, "n1").unwrap().0);
+        let staged = StagedCluster::create(data_dir, 0, 0).unwrap();
+        let member = Member::new("n1", "h:1");
+        let created = staged.commit(member, State::default(), TokenPolicy::Drop);
+        created.await.unwrap()
+    }
+
     /// Rerunning a recovery script must not create yet another cluster, which would exclude nodes
     /// that have joined since.
     #[tokio::test]
     async fn recovered_node_is_sole_voter() {
         let dir = TempDir::new().unwrap();
-        let data_dir = Arc::new(DataDir::open(dir.path(), "n1").unwrap().0);
-        let member = Member::new("n1", "h:1");
-        let created = new_cluster::create(data_dir, member, State::default(), TokenPolicy::Drop)
-            .await
-            .unwrap();
+        let created = create_node(dir.path()).await;
         let survivor = SurvivingNode::inspect(dir.path()).await.unwrap();
         let SurvivingState {
             cluster_id,
@@ -175,5 +215,18 @@ mod tests {
             (created.cluster_id, &["n1".to_owned()][..])
         );
         assert!(is_sole_voter);
+    }
+
+    #[tokio::test]
+    async fn refuses_quarantined_node() {
+        let dir = TempDir::new().unwrap();
+        create_node(dir.path()).await;
+        let cause = quarantine::QuarantineCause::CorruptFile { number: 7 };
+        quarantine::write_marker(&dir.path().join(QUARANTINE_FILE), cause).unwrap();
+        let error = SurvivingNode::inspect(dir.path()).await.err().unwrap();
+        assert!(
+            matches!(error, RecoveryError::Quarantined { .. }),
+            "{error}"
+        );
     }
 }

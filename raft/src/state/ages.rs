@@ -14,7 +14,7 @@ pub struct AgeList {
 }
 
 impl AgeList {
-    /// Creates a list that contains `age`, written by the entry at log index `revision`.
+    /// Creates a list that contains `age`, written at `revision`.
     pub(crate) fn new(age: u8, revision: u64, hash: u64) -> Self {
         Self {
             ages: Vector::unit(age),
@@ -34,7 +34,7 @@ impl AgeList {
         }
     }
 
-    /// Appends restored ages. `revision` is the log index of the entry that wrote the last of them.
+    /// Appends restored ages. The last of them was written at `revision`.
     pub(crate) fn extend(&mut self, ages: &[u8], revision: u64) {
         self.ages.extend(ages.iter().copied());
         self.revision = revision;
@@ -68,12 +68,12 @@ impl AgeList {
             .copied()
     }
 
-    /// Returns the log index of the entry that created the list.
+    /// Returns the revision that created the list.
     pub fn created_revision(&self) -> u64 {
         self.created_revision
     }
 
-    /// Returns the log index of the last entry that appended to the list.
+    /// Returns the last revision that appended to the list.
     pub fn revision(&self) -> u64 {
         self.revision
     }

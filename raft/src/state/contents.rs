@@ -6,8 +6,10 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
 
+use crate::command::key::Key;
 use crate::state::ages::AgeList;
 use crate::state::dirty_set::DirtySet;
+use crate::state::history::History;
 use crate::state::idempotency_table::IdempotencyTable;
 use crate::state::record::Record;
 use crate::state::usage::ResourceUsage;
@@ -19,13 +21,14 @@ pub type View = Arc<State>;
 /// The complete replicated state at one log index.
 #[derive(Debug, Clone, Default)]
 pub struct State {
-    /// Keys in byte order. Keys of up to 23 bytes are stored inline in the tree nodes, which avoids
-    /// pointer chasing on comparison and reference count updates when a tree node is copied.
-    pub keys: OrdMap<SmolStr, Record>,
+    /// Keys in byte order.
+    pub keys: OrdMap<Key, Record>,
+    /// The changes of keys since the compacted revision, and the large values.
+    pub(crate) history: History,
     /// Age lists by name, in byte order. Each list is in insertion order.
     pub ages: OrdMap<SmolStr, AgeList>,
     /// Keys that have a TTL, ordered by expiry time. Derived from `keys`.
-    pub(crate) expiries: OrdSet<(NonZeroU64, SmolStr)>,
+    pub(crate) expiries: OrdSet<(NonZeroU64, Key)>,
     /// Number of sessions. Derived from `keys`.
     pub(crate) session_usage: ResourceUsage,
     /// Responses cached under idempotency keys.
@@ -33,6 +36,10 @@ pub struct State {
     /// Total size in bytes of keys, values, content types and age lists. Limited by
     /// `storage.data_bytes_max`.
     pub data_bytes: u64,
+    /// The part of `data_bytes` that is in the value log instead of memory. Derived from `keys`.
+    pub(crate) stored_bytes: u64,
+    /// See [`State::revision`].
+    pub(crate) revision: u64,
     /// A hash of all keys, ages and cached responses. It is identical on every replica at the same
     /// log index.
     pub hash: u64,
@@ -48,10 +55,27 @@ pub struct State {
 }
 
 impl State {
-    /// Returns the store's revision: the log index of the last applied entry, or 0 if there is
-    /// none.
+    /// Returns the store's revision. A new cluster is at 1, and each command that changes data adds
+    /// 1.
     pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the oldest revision that can be read, and that a watch can resume after.
+    pub fn compacted_revision(&self) -> u64 {
+        self.history.compacted_revision
+    }
+
+    /// Returns the log index of the last applied entry, or 0 if there is none.
+    pub fn applied_index(&self) -> u64 {
         self.last_applied.map_or(0, |id| id.index)
+    }
+
+    /// Returns the approximate size of the keys and age lists in a checkpoint's bases, in bytes.
+    pub(crate) fn index_bytes(&self) -> u64 {
+        /// Typical size of the revisions, addresses and lengths of one record.
+        const RECORD_OVERHEAD_BYTES: u64 = 32;
+        self.data_bytes - self.stored_bytes + RECORD_OVERHEAD_BYTES * self.keys.len() as u64
     }
 
     /// Returns the metadata for a snapshot of this state.
@@ -65,7 +89,7 @@ impl State {
     /// Creates a mutable state from `view`, which must already be fully checkpointed.
     pub(crate) fn from_checkpointed(view: &Self) -> Self {
         Self {
-            dirty: DirtySet::tracking_since(view.last_applied),
+            dirty: DirtySet::tracking_since(view.last_applied, view.revision),
             ..view.clone()
         }
     }

@@ -1,12 +1,10 @@
-//! Watch events. There is one event per key change, in log order.
+//! Watch events. There is one event per key change, in revision order.
 
 use std::fmt;
 use std::str::FromStr;
 
-use smol_str::SmolStr;
-
-use crate::command::op::INTERNAL_KEY_PREFIX;
-use crate::state::record::Record;
+use crate::command::key::Key;
+use crate::state::record::PinnedRecord;
 
 /// The prefix of the internal keys that hold lock entries. No other internal keys can be watched.
 pub(crate) const LOCK_PREFIX: &str = "\u{0}hearth/lock/";
@@ -14,26 +12,12 @@ pub(crate) const LOCK_PREFIX: &str = "\u{0}hearth/lock/";
 /// A change to a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// The key was written by a put or an add.
-    Put {
-        /// The new record, shared with the state.
-        record: Record,
-        /// Whether the key was newly created.
-        created: bool,
-    },
+    /// The key was written by a put or an add, and now has this record.
+    Put(PinnedRecord),
     /// The key was deleted, individually or by prefix.
     Deleted,
     /// The key's TTL expired.
     Expired,
-}
-
-impl Change {
-    /// Returns whether this puts a value of more than 64 KiB. A reader that may stall should not
-    /// retain such a value, but fetch it with
-    /// [`Watcher::large_record`](crate::watch::Watcher::large_record) when it needs it.
-    pub fn is_large(&self) -> bool {
-        matches!(self, Self::Put { record, .. } if record.value().len() > 64 * 1024)
-    }
 }
 
 /// A single change to a single key.
@@ -42,26 +26,27 @@ pub struct Event {
     /// The resume position for a watcher that has received this event and all earlier ones.
     pub id: EventId,
     /// The key.
-    pub key: SmolStr,
+    pub key: Key,
     /// The change to the key.
     pub change: Change,
+    /// The record before the change, or `None` if the change created the key.
+    pub previous: Option<PinnedRecord>,
 }
 
 /// A position between two events, identical on every node. It is either after all events of a
-/// revision, written `17`, or after some of them, written `17.3`. IDs sort in log order.
+/// revision, written `17`, or after some of them, written `17.3`. IDs sort in revision order.
 ///
 /// A revision has several events if it comes from a transaction, a prefix deletion, or the expiry
 /// of several keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventId {
-    /// Log index of the entry.
     revision: u64,
     /// Number of the revision's events before this position, across all keys, or
     /// [`END_OF_REVISION`] for all of them.
     position: u32,
 }
 
-/// Sentinel position meaning all events of a revision. No entry changes this many keys.
+/// Sentinel position meaning all events of a revision. No command changes this many keys.
 const END_OF_REVISION: u32 = u32::MAX;
 
 impl EventId {
@@ -76,6 +61,22 @@ impl EventId {
     /// Returns the position after the first `position` events of `revision`.
     pub(crate) fn within_revision(revision: u64, position: u32) -> Self {
         Self { revision, position }
+    }
+
+    /// Returns the position before the event that this position follows.
+    pub(crate) fn before_event(self) -> Self {
+        match self.position {
+            ..=1 => Self::end_of(self.revision.saturating_sub(1)),
+            position => Self::within_revision(self.revision, position - 1),
+        }
+    }
+
+    /// Returns the revision and the position of the first event that could follow.
+    pub(crate) fn next_event(self) -> (u64, u32) {
+        match self.position {
+            END_OF_REVISION => (self.revision.saturating_add(1), 1),
+            position => (self.revision, position + 1),
+        }
     }
 
     /// Returns the revision that this position belongs to.
@@ -130,48 +131,6 @@ impl FromStr for EventId {
             }
             _ => Err(invalid()),
         }
-    }
-}
-
-/// A key change that has not yet been assigned a position within its revision.
-#[derive(Debug)]
-pub(crate) struct KeyChange {
-    pub(crate) revision: u64,
-    pub(crate) key: SmolStr,
-    pub(crate) change: Change,
-}
-
-/// The key changes made while applying entries. The state records them and the history consumes
-/// them.
-#[derive(Debug, Default)]
-pub(crate) struct Changes {
-    revision: u64,
-    pub(crate) list: Vec<KeyChange>,
-    /// Number of commands applied so far that were not part of a bulk request.
-    pub(crate) ordinary_writes: u64,
-}
-
-impl Changes {
-    /// Attributes subsequent changes to the entry at log index `revision`.
-    pub(crate) fn begin_revision(&mut self, revision: u64) {
-        self.revision = revision;
-    }
-
-    /// Returns the log index of the entry being applied.
-    pub(crate) fn revision(&self) -> u64 {
-        self.revision
-    }
-
-    /// Records a change for watchers, unless the key is an internal key that cannot be watched.
-    pub(crate) fn record(&mut self, key: SmolStr, change: Change) {
-        if key.starts_with(INTERNAL_KEY_PREFIX) && !key.starts_with(LOCK_PREFIX) {
-            return;
-        }
-        self.list.push(KeyChange {
-            revision: self.revision,
-            key,
-            change,
-        });
     }
 }
 

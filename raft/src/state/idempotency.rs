@@ -2,7 +2,7 @@
 //!
 //! The table is part of the replicated state. It is included in checkpoints and snapshots, and its
 //! contents depend only on the commands. Each command carries its own retention period, because
-//! settings can differ between nodes. Responses are removed in insertion order once they expire.
+//! settings can differ between nodes. Responses are removed in revision order once they expire.
 //!
 //! **Size limit.** When the table is full, the leader rejects writes with idempotency keys before
 //! proposing them ([`crate::consensus::idempotency_quota`]). Applying a write never evicts an
@@ -11,10 +11,11 @@
 
 use crate::codec::CodecError;
 use crate::command::op::{Idempotency, IdempotencyKey};
-use crate::command::reply::{ApplyResult, Reply};
+use crate::command::reply::Reply;
 use crate::state::contents::State;
 use crate::state::hash;
 use crate::state::idempotency_table::{ByRevision, CachedResponse, IdempotencyEntry};
+use crate::types::write_outcome::CommittedWrite;
 
 /// Maximum number of expired responses that one command removes, which keeps each command fast. A
 /// command adds at most one response, so an oversized table still shrinks.
@@ -34,44 +35,44 @@ impl State {
     pub(super) fn replay_cached_reply(
         &self,
         idempotency: &Idempotency,
-    ) -> Result<Option<ApplyResult>, CodecError> {
+    ) -> Result<Option<CommittedWrite>, CodecError> {
         let cached = self.cached_responses.get(&idempotency.key);
         Ok(
             match cached.filter(|cached| cached.expires_at_ms() > self.clock_ms) {
                 None => None,
                 Some(cached) if cached.fingerprint() != idempotency.fingerprint => {
-                    Some(Reply::KeyReused.into())
+                    Some(self.outcome(Reply::KeyReused))
                 }
-                Some(cached) => Some(ApplyResult {
+                Some(cached) => Some(CommittedWrite {
+                    revision: cached.revision(),
                     reply: cached.reply()?,
-                    replay_of: Some(cached.revision()),
+                    replayed: true,
                 }),
             },
         )
     }
 
-    /// Caches the reply to the command at `revision`, and returns it.
+    /// Caches the reply to the command that was just applied, and returns it.
     ///
     /// # Errors
     /// [`CodecError`] if the reply cannot be encoded. The node must then stop.
     pub(super) fn cache_reply(
         &mut self,
         idempotency: &Idempotency,
-        revision: u64,
         reply: Reply,
-    ) -> Result<ApplyResult, CodecError> {
+    ) -> Result<Reply, CodecError> {
         // Any existing entry for this key has expired.
         self.remove_cached_response(&idempotency.key);
         let response = CachedResponse {
             fingerprint: idempotency.fingerprint,
-            revision,
+            revision: self.revision,
             expires_at_ms: self.clock_ms.saturating_add(idempotency.window_ms),
             reply,
         };
         let entry = self.insert_cached_response(&idempotency.key, &response)?;
         self.dirty.mark_response_added(entry);
         self.evict_expired_responses(EVICTIONS_PER_COMMAND_MAX);
-        Ok(response.reply.into())
+        Ok(response.reply)
     }
 
     /// Removes up to `limit` expired responses.

@@ -22,7 +22,7 @@ pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 98;
 pub(crate) struct CachedResponse {
     /// A hash of the operation.
     pub(crate) fingerprint: u128,
-    /// Log index of the original write.
+    /// The revision after the original write.
     pub(crate) revision: u64,
     /// Expiry time, measured by [`State::clock_ms`](crate::state::contents::State::clock_ms).
     pub(crate) expires_at_ms: u64,
@@ -83,7 +83,7 @@ impl IdempotencyEntry {
         u128::from_le_bytes(self.header().fingerprint)
     }
 
-    /// Returns the log index of the original write.
+    /// Returns the revision after the original write.
     pub(crate) fn revision(&self) -> u64 {
         self.header().revision
     }
@@ -141,13 +141,15 @@ impl PartialEq for IdempotencyEntry {
 
 impl Eq for IdempotencyEntry {}
 
-/// An [`IdempotencyEntry`] ordered by revision.
+/// An [`IdempotencyEntry`] ordered by revision, then by expiry time and key. Writes that change
+/// nothing share a revision, and a later one must not delay the eviction of an earlier one.
 #[derive(Debug, Clone)]
 pub(crate) struct ByRevision(pub(super) IdempotencyEntry);
 
 impl Ord for ByRevision {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.0.revision().cmp(&other.0.revision())
+        let age = |entry: &IdempotencyEntry| (entry.revision(), entry.expires_at_ms());
+        (age(&self.0), &self.0).cmp(&(age(&other.0), &other.0))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Locks, semaphores and elections.
 //!
 //! A lock is a FIFO queue of entries. Each entry is an internal key that is attached to a session.
-//! The log index that created the entry is its fencing token, so tokens increase from holder to
+//! The revision that created the entry is its fencing token, so tokens increase from holder to
 //! holder.
 //!
 //! **Invariants.**
@@ -9,12 +9,12 @@
 //! - A granted entry is removed only by an explicit release or by the end of its session.
 //! - A lock is never granted to a request whose API token was revoked or has expired.
 
-use std::ops::Bound;
-
+use crate::command::key::{Key, KeyRange};
 use crate::command::op::LOCK_WAITERS_MAX;
 use crate::command::reply::{Reply, SessionError};
 use crate::state::contents::State;
-use crate::state::event::{Change, Changes, LOCK_PREFIX};
+use crate::state::event::LOCK_PREFIX;
+use crate::state::history::{Changes, Removal};
 use crate::state::record::Record;
 use crate::state::row::Row;
 use crate::state::sessions::session_expiry;
@@ -95,8 +95,9 @@ pub fn lock_entry_key(lock: &str, token: u64) -> String {
 }
 
 /// Returns the name of the lock if `key` is a lock entry.
-pub fn lock_name_of_key(key: &str) -> Option<&str> {
-    key.strip_prefix(LOCK_PREFIX)?.split('\0').next()
+pub fn lock_name_of_key(key: &[u8]) -> Option<&str> {
+    let entry = str::from_utf8(key.strip_prefix(LOCK_PREFIX.as_bytes())?).ok()?;
+    entry.split('\0').next()
 }
 
 /// Returns a key that sorts after the entries of `lock` and before those of the next lock.
@@ -107,12 +108,8 @@ fn lock_range_end(lock: &str) -> String {
 impl State {
     /// Returns the queue of a lock: first the holders, then the waiters.
     pub fn lock_entries<'a>(&'a self, lock: &str) -> impl Iterator<Item = LockEntry<'a>> + use<'a> {
-        let (start, end) = (lock_prefix(lock), lock_range_end(lock));
-        let range = self.keys.range::<_, str>((
-            Bound::Included(start.as_str()),
-            Bound::Excluded(end.as_str()),
-        ));
-        range.map(|(_, record)| LockEntry::decode(record))
+        self.scan_prefix(lock_prefix(lock))
+            .map(|(_, record)| LockEntry::decode(record))
     }
 
     /// Returns the names of the held locks that begin with `prefix` and sort after `after`, in byte
@@ -127,10 +124,8 @@ impl State {
             _ => format!("{LOCK_PREFIX}{prefix}"),
         };
         std::iter::from_fn(move || {
-            let (key, _) = self
-                .keys
-                .range::<_, str>((Bound::Included(from.as_str()), Bound::Unbounded))
-                .next()?;
+            let (start, end) = (Key::from(&from), None);
+            let (key, _) = self.range(&KeyRange { start, end }).next()?;
             let name = lock_name_of_key(key)?;
             from = lock_range_end(name);
             name.starts_with(prefix).then_some(name)
@@ -140,7 +135,7 @@ impl State {
     /// Returns whether the entry with this fencing token is granted, or `None` if it does not
     /// exist.
     pub fn holds_lock(&self, lock: &str, token: u64) -> Option<bool> {
-        Some(LockEntry::decode(self.keys.get(lock_entry_key(lock, token).as_str())?).granted)
+        Some(LockEntry::decode(self.get(lock_entry_key(lock, token))?).granted)
     }
 
     pub(super) fn lock_entry_of(&self, lock: &str, session: u64) -> Option<LockEntry<'_>> {
@@ -148,7 +143,7 @@ impl State {
         let key = self
             .attached_keys_from(session, &prefix)
             .next()
-            .filter(|key| key.starts_with(&prefix))?;
+            .filter(|key| key.starts_with(prefix.as_bytes()))?;
         self.keys.get(key).map(LockEntry::decode)
     }
 
@@ -221,7 +216,7 @@ impl State {
             .lock_entry_of(lock, session)
             .map(|entry| lock_entry_key(lock, entry.token));
         if let Some(key) = &key {
-            self.remove_attached_key(changes, key, Change::Deleted);
+            self.remove_attached_key(changes, key.as_bytes(), Removal::Deleted);
         }
         Reply::Deleted {
             existed: key.is_some(),
@@ -248,10 +243,15 @@ impl State {
 
     /// Removes a key that is attached to a session. If it is a granted lock entry, the permit
     /// passes to the next waiter.
-    pub(super) fn remove_attached_key(&mut self, changes: &mut Changes, key: &str, change: Change) {
+    pub(super) fn remove_attached_key(
+        &mut self,
+        changes: &mut Changes,
+        key: &[u8],
+        removal: Removal,
+    ) {
         let is_granted = |record| LockEntry::decode(record).granted;
         let released = lock_name_of_key(key).filter(|_| self.keys.get(key).is_some_and(is_granted));
-        self.remove(changes, key, change);
+        self.remove(changes, key, removal);
         if let Some(lock) = released {
             self.grant_next(changes, lock);
         }
@@ -274,7 +274,7 @@ impl State {
             unauthorized.push(key);
         }
         for key in unauthorized {
-            self.remove(changes, &key, Change::Deleted);
+            self.remove(changes, key.as_bytes(), Removal::Deleted);
         }
         if let Some((key, value, session)) = next {
             self.put_with_expiry(

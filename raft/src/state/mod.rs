@@ -6,17 +6,16 @@
 //! count updates. A reader takes the published [`View`](crate::state::contents::View) and sees a
 //! single fixed revision. Reads, scans, snapshots and checkpoints all work this way.
 //!
-//! **Watches.** Once every new view includes an entry, its changes are appended to the
-//! [`crate::watch::history`], a bounded list of recent changes from which [`crate::watch`] serves
-//! all watchers.
+//! **Revisions.** The revision is a counter. Each command that changes data advances it by one, and
+//! all changes of that command carry the new value. They are also appended to the [`history`].
 //!
-//! **Persistence.** This module does no I/O. It only records what has changed ([`dirty_set`]), for
-//! [`crate::storage::measure_checkpoint`] to write. [`crate::consensus::state_machine`] passes it
-//! the log's entries.
+//! **Persistence.** This module does no I/O of its own. It records what has changed ([`dirty_set`])
+//! for a checkpoint to write, and appends to the value log in memory. A transaction that compares
+//! or reads a large value gets it from [`crate::value_log`], normally from its cache.
 //!
 //! **Invariants.**
-//! - Applying is deterministic: the state never depends on a clock, randomness or an I/O result
-//!   (invariant 3).
+//! - Applying is deterministic: the state never depends on a clock or randomness, and a failed read
+//!   stops the node instead of changing a result (invariant 3).
 //! - A view includes every entry whose reply was sent before the view was taken, so an acknowledged
 //!   write is visible to all later reads on this node.
 
@@ -27,6 +26,7 @@ pub(crate) mod contents;
 pub(crate) mod dirty_set;
 pub(crate) mod event;
 pub(crate) mod hash;
+pub(crate) mod history;
 mod idempotency;
 pub(crate) mod idempotency_table;
 pub(crate) mod locks;

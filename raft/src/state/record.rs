@@ -1,18 +1,33 @@
 //! The record stored under a key.
 
+use std::io;
 use std::num::NonZeroU64;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::command::op::INTERNAL_KEY_PREFIX;
 use crate::state::hash::splitmix64;
+use crate::value_log::segment::OpenFile;
+use crate::value_log::{Segment, ValueImporter, ValueLog, ValueRef};
 
-/// A key's value and its [`Metadata`]. There may be millions of records, so each is a single
-/// allocation, 64 bytes larger than the value. Cheap to clone.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Maximum size of a value that is kept in memory. Larger values are only in the value log.
+///
+/// The state hash covers inline values and the digests of the others, so all members must agree on
+/// this size.
+pub const INLINE_VALUE_BYTES_MAX: usize = 512;
+/// Size of a [`ValueRef`] in a record: the digest, the length and the address.
+const VALUE_REF_BYTES: usize = 20;
+/// Size of the part of a [`ValueRef`] that is the same on every node.
+const VALUE_IDENTITY_BYTES: usize = 12;
+
+/// A key's [`Metadata`], and either its value or a reference to the value. There may be millions of
+/// records, so each is a single allocation. Cheap to clone.
+#[derive(Debug, Clone)]
 pub struct Record(ThinArc<Metadata, u8>);
 
 /// The metadata of a value.
@@ -20,10 +35,12 @@ pub struct Record(ThinArc<Metadata, u8>);
 pub struct Metadata {
     /// The value's media type, or empty if none was specified.
     pub content_type: Arc<str>,
-    /// Log index of the entry that last wrote the key.
+    /// The revision that last wrote the key.
     pub revision: u64,
-    /// Log index of the entry that created the key.
+    /// The revision that created the key.
     pub created_revision: u64,
+    /// Number of times the key was written since it was created, starting at 1.
+    pub version: u64,
     /// Either the expiry time, measured by
     /// [`State::clock_ms`](crate::state::contents::State::clock_ms), or the encoded session that
     /// the key is attached to. `None` if the key never expires. See [`Metadata::expires_at_ms`] and
@@ -32,33 +49,183 @@ pub struct Metadata {
     /// The record's contribution to [`State::hash`](crate::state::contents::State::hash).
     /// [`Record::new`] computes it, so that overwriting a value does not have to read it again.
     pub(crate) hash: u64,
+    /// The address of the change that wrote this record, or 0 if it is not in the value log.
+    pub(crate) address: u64,
+    /// The address of an earlier change of the same key, or 0. See [`crate::mvcc`].
+    pub(crate) skip_address: u64,
+    /// Whether the record holds a [`ValueRef`] instead of the value.
+    is_stored: bool,
 }
 
-/// Size of the reference count, the value length and the metadata. With this header, a 256-byte
-/// value exactly fills a jemalloc size class.
+/// Size of the reference count, the value length and the metadata.
 const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>();
-const _: () = assert!(HEADER_BYTES == 64);
+const _: () = assert!(HEADER_BYTES == 96);
+
+impl Metadata {
+    pub(crate) fn new(
+        content_type: Arc<str>,
+        revision: u64,
+        created_revision: u64,
+        version: u64,
+        expires_at_ms: Option<NonZeroU64>,
+    ) -> Self {
+        Self {
+            content_type,
+            revision,
+            created_revision,
+            version,
+            expires_at_ms,
+            hash: 0,
+            address: 0,
+            skip_address: 0,
+            is_stored: false,
+        }
+    }
+}
+
+/// Frozen layout of a value or its reference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ValueV1<'a> {
+    Inline(#[serde(with = "serde_bytes")] &'a [u8]),
+    Stored(ValueRef),
+}
+
+impl<'a> ValueV1<'a> {
+    /// Returns the form in which `key` holds `value`. A stored value has address 0.
+    pub(crate) fn new(key: &[u8], value: &'a [u8]) -> Self {
+        match is_inline(key, value) {
+            true => Self::Inline(value),
+            false => Self::Stored(ValueRef::new(0, value)),
+        }
+    }
+}
+
+/// Internal keys are always inline, because applying commands decodes them.
+fn is_inline(key: &[u8], value: &[u8]) -> bool {
+    value.len() <= INLINE_VALUE_BYTES_MAX || key.starts_with(INTERNAL_KEY_PREFIX.as_bytes())
+}
+
+/// Frozen layout of a record in bases, journals and the value log. See [`Metadata`] for the fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RecordV1<'a> {
+    pub(crate) revision: u64,
+    pub(crate) created_revision: u64,
+    pub(crate) version: u64,
+    pub(crate) expires_at_ms: Option<NonZeroU64>,
+    pub(crate) address: u64,
+    pub(crate) skip_address: u64,
+    pub(crate) content_type: &'a str,
+    #[serde(borrow)]
+    pub(crate) value: ValueV1<'a>,
+}
+
+impl<'a> RecordV1<'a> {
+    pub(crate) fn new(metadata: &'a Metadata, value: ValueV1<'a>) -> Self {
+        Self {
+            revision: metadata.revision,
+            created_revision: metadata.created_revision,
+            version: metadata.version,
+            expires_at_ms: metadata.expires_at_ms,
+            address: metadata.address,
+            skip_address: metadata.skip_address,
+            content_type: &metadata.content_type,
+            value,
+        }
+    }
+
+    /// Creates the record of `key`. `last_content_type` is that of the previous call, kept for
+    /// reuse because most keys have the same one.
+    pub(crate) fn to_record(self, key: &[u8], last_content_type: &mut Arc<str>) -> Record {
+        if **last_content_type != *self.content_type {
+            *last_content_type = reuse_content_type(self.content_type, None);
+        }
+        let metadata = Metadata {
+            address: self.address,
+            skip_address: self.skip_address,
+            ..Metadata::new(
+                Arc::clone(last_content_type),
+                self.revision,
+                self.created_revision,
+                self.version,
+                self.expires_at_ms,
+            )
+        };
+        Record::new(key, metadata, self.value)
+    }
+}
+
+impl<'a> From<&'a Record> for RecordV1<'a> {
+    fn from(record: &'a Record) -> Self {
+        let inline = || ValueV1::Inline(&record.0.slice);
+        Self::new(
+            record,
+            record.stored_value().map_or_else(inline, ValueV1::Stored),
+        )
+    }
+}
 
 impl Record {
-    /// Creates the record for `key` from a copy of `value`.
-    pub(crate) fn new(key: &str, mut metadata: Metadata, value: &[u8]) -> Self {
-        metadata.hash = record_hash(key, &metadata, value);
-        Self(ThinArc::from_header_and_slice(metadata, value))
+    /// Creates the record for `key`. An inline value is copied.
+    pub(crate) fn new(key: &[u8], mut metadata: Metadata, value: ValueV1<'_>) -> Self {
+        let mut reference = [0; VALUE_REF_BYTES];
+        metadata.is_stored = matches!(value, ValueV1::Stored(_));
+        let payload = match value {
+            ValueV1::Inline(bytes) => bytes,
+            ValueV1::Stored(value) => {
+                let mut out = &mut reference[..];
+                out.put_u64_le(value.digest);
+                out.put_u32_le(value.bytes);
+                out.put_u64_le(value.address);
+                &reference
+            }
+        };
+        metadata.hash = record_hash(key, &metadata, payload);
+        Self(ThinArc::from_header_and_slice(metadata, payload))
     }
 
-    /// Returns the value.
-    pub fn value(&self) -> &[u8] {
-        &self.0.slice
+    /// Creates a record without history. A large value is written to `importer`.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub(crate) fn import(
+        key: &[u8],
+        mut metadata: Metadata,
+        value: &[u8],
+        importer: &mut ValueImporter,
+    ) -> io::Result<Self> {
+        (metadata.address, metadata.skip_address) = (0, 0);
+        let value = match is_inline(key, value) {
+            true => ValueV1::Inline(value),
+            false => ValueV1::Stored(importer.add(value)?),
+        };
+        Ok(Self::new(key, metadata, value))
     }
 
-    /// Returns the value for use in a response. Small values are copied, so that a slow client's
-    /// connection does not keep the record alive.
-    pub fn to_value(&self) -> Bytes {
-        const COPIED_BYTES_MAX: usize = 4096;
-        match self.value().len() {
-            ..=COPIED_BYTES_MAX => Bytes::copy_from_slice(self.value()),
-            _ => Bytes::from_owner(self.clone()),
-        }
+    /// Returns the length of the value.
+    pub fn value_bytes(&self) -> usize {
+        self.stored_value()
+            .map_or(self.0.slice.len(), |value| value.bytes as usize)
+    }
+
+    /// Returns the value if it is in memory. Otherwise, use [`State::pin`](crate::State::pin) and
+    /// [`Store::read_value`](crate::Store::read_value).
+    pub fn inline_value(&self) -> Option<&[u8]> {
+        (!self.is_stored).then_some(&self.0.slice)
+    }
+
+    /// Returns the reference to the value if the value is in the value log.
+    pub(crate) fn stored_value(&self) -> Option<ValueRef> {
+        let mut reference = &self.0.slice;
+        self.is_stored.then(|| ValueRef {
+            digest: reference.get_u64_le(),
+            bytes: reference.get_u32_le(),
+            address: reference.get_u64_le(),
+        })
+    }
+
+    /// Computes the record's contribution to the state hash again, without reading a stored value.
+    pub(crate) fn recompute_hash(&self, key: &[u8]) -> u64 {
+        record_hash(key, self, &self.0.slice)
     }
 
     /// Returns the reference count.
@@ -66,12 +233,24 @@ impl Record {
     pub(crate) fn ref_count(&self) -> usize {
         ThinArc::strong_count(&self.0)
     }
+}
 
-    /// Returns the record's memory usage in bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        HEADER_BYTES + self.value().len()
+/// Compares the replicated contents, and ignores addresses.
+impl PartialEq for Record {
+    fn eq(&self, other: &Self) -> bool {
+        let replicated = |record| {
+            let mut fields = RecordV1::from(record);
+            (fields.address, fields.skip_address) = (0, 0);
+            if let ValueV1::Stored(value) = &mut fields.value {
+                value.address = 0;
+            }
+            fields
+        };
+        replicated(self) == replicated(other)
     }
 }
+
+impl Eq for Record {}
 
 impl Deref for Record {
     type Target = Metadata;
@@ -81,31 +260,105 @@ impl Deref for Record {
     }
 }
 
-impl AsRef<[u8]> for Record {
-    fn as_ref(&self) -> &[u8] {
-        self.value()
+/// A record whose value stays readable even after garbage collection has discarded it. It keeps one
+/// file from being deleted, and holds no large value in memory. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct PinnedRecord {
+    record: Record,
+    /// The segment with the value. `None` if the value is inline.
+    segment: Option<Arc<Segment>>,
+}
+
+impl PinnedRecord {
+    /// Pins a record that is current in `log` or was replaced after its compacted revision.
+    pub(crate) fn new(record: Record, log: &ValueLog) -> Self {
+        let segment = record
+            .stored_value()
+            .and_then(|value| log.segment_at(value.address).cloned());
+        Self { record, segment }
+    }
+
+    /// Returns the value if it is inline, cached or not yet written to disk.
+    pub fn try_read(&self) -> Option<Bytes> {
+        match self.stored_value() {
+            None => self.inline_value().map(Bytes::copy_from_slice),
+            Some(value) => self.segment.as_ref()?.try_read_value(value),
+        }
+    }
+
+    /// Reads and verifies the value, through the cache. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns `InvalidData`, naming the file, if the value is corrupt, which also quarantines the
+    /// node. Other errors are transient.
+    pub(crate) fn read_blocking(&self) -> io::Result<Bytes> {
+        self.read_with(Segment::read_value)
+    }
+
+    /// Like [`PinnedRecord::read_blocking`], but leaves the cache alone. Use it to scan all values.
+    pub(crate) fn read_uncached(&self) -> io::Result<Bytes> {
+        self.read_with(|segment, value| {
+            segment.read_value_uncached(value, &mut OpenFile::default())
+        })
+    }
+
+    fn read_with(
+        &self,
+        read: impl FnOnce(&Segment, ValueRef) -> io::Result<Bytes>,
+    ) -> io::Result<Bytes> {
+        match (self.stored_value(), &self.segment) {
+            (None, _) => Ok(Bytes::copy_from_slice(&self.record.0.slice)),
+            (Some(value), Some(segment)) => read(segment, value),
+            (Some(ValueRef { address, .. }), None) => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("no value file covers address {address}"),
+            )),
+        }
     }
 }
 
-/// Computes a key's contribution to [`State::hash`](crate::state::contents::State::hash). Ignores
-/// [`Metadata::hash`].
-pub(crate) fn record_hash(key: &str, metadata: &Metadata, value: &[u8]) -> u64 {
+impl PartialEq for PinnedRecord {
+    fn eq(&self, other: &Self) -> bool {
+        self.record == other.record
+    }
+}
+
+impl Eq for PinnedRecord {}
+
+impl Deref for PinnedRecord {
+    type Target = Record;
+
+    fn deref(&self) -> &Record {
+        &self.record
+    }
+}
+
+/// Computes a key's contribution to [`State::hash`](crate::state::contents::State::hash).
+fn record_hash(key: &[u8], metadata: &Metadata, payload: &[u8]) -> u64 {
     let Metadata {
         content_type,
         revision,
         created_revision,
+        version,
         expires_at_ms,
+        is_stored,
         hash: _,
+        address: _,
+        skip_address: _,
     } = metadata;
-    let mut hash = xxh3_64_with_seed(key.as_bytes(), *revision);
+    let mut hash = xxh3_64_with_seed(key, *revision);
     hash = xxh3_64_with_seed(
         content_type.as_bytes(),
         hash ^ created_revision.rotate_left(32),
     );
+    hash = splitmix64(hash ^ version);
     if let Some(expires_at_ms) = expires_at_ms {
         hash = splitmix64(hash ^ expires_at_ms.get());
     }
-    xxh3_64_with_seed(value, hash)
+    match is_stored {
+        true => xxh3_64_with_seed(&payload[..VALUE_IDENTITY_BYTES], !hash),
+        false => xxh3_64_with_seed(payload, hash),
+    }
 }
 
 /// Returns the media type `new`, reusing the allocation of `old` if they are equal, which is almost

@@ -27,7 +27,7 @@ impl<'a> Row<'a> {
     /// occurs only in old backups, whose internal keys are dropped after loading.
     pub(super) fn decode(record: &'a Record) -> Self {
         let decode = || {
-            let (number, rest) = record.value().split_first_chunk()?;
+            let (number, rest) = record.inline_value()?.split_first_chunk()?;
             let (length, rest) = rest.split_first_chunk()?;
             let (label, data) =
                 rest.split_at_checked(u64::from_le_bytes(*length).try_into().ok()?)?;

@@ -9,12 +9,13 @@
 //! view is released as soon as hashing ends, so it retains only the data overwritten in the
 //! meantime. Hashing runs on a low-priority thread that is throttled to a 50% duty cycle.
 //!
-//! **Known limitation.** As in [`State::hash`], the reply inside a cached response is not hashed.
+//! **Known limitations.** As in [`State::hash`], the reply inside a cached response is not hashed.
+//! A value in a file is represented by its digest, so no file is read. The scrub verifies files.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::state::contents::{State, View};
-use crate::state::{hash, record};
+use crate::state::hash;
 use crate::storage::snapshot::items;
 use crate::storage::snapshot::items::StateEntry;
 use crate::threads::background;
@@ -63,7 +64,7 @@ struct Shared {
 impl HashChecks {
     /// Starts hashing `view`, the state right after a hash-check entry, in the background.
     pub(crate) fn start(&self, view: View) {
-        let (checks, index) = (self.clone(), view.revision());
+        let (checks, index) = (self.clone(), view.applied_index());
         self.with_latest(|latest| *latest = Some((index, HashStatus::InProgress)));
         let hashing = background::run("state-hash", move || {
             Ok(digest(&view, &checks.0.throttle_control, || {
@@ -120,7 +121,7 @@ fn digest(
     let mut recomputed = 0_u64;
     for (number, entry) in items::entries(view, items::START).enumerate() {
         recomputed = recomputed.wrapping_add(match entry {
-            StateEntry::Key(key, record) => record::record_hash(key, record, record.value()),
+            StateEntry::Key(key, record) => record.recompute_hash(key),
             StateEntry::Ages(name, list) => hash::of_age_list(name, list),
             StateEntry::CachedResponse(response) => hash::of_cached_response(response),
         });
@@ -142,16 +143,20 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::state::record::{Metadata, Record};
+    use crate::state::record::{Metadata, Record, ValueV1};
     use crate::state::tests::sample_state;
 
     /// Returns a copy of `state` with one bit flipped in the value of `key`.
     fn with_bit_flip(state: &State, key: &str) -> State {
         let mut state = state.clone();
-        let slot = state.keys.get_mut(key).unwrap();
-        let mut value = slot.value().to_vec();
+        let slot = state.keys.get_mut(key.as_bytes()).unwrap();
+        let mut value = slot.inline_value().unwrap().to_vec();
         value[0] ^= 1;
-        *slot = Record::new(key, Metadata::clone(slot), &value);
+        *slot = Record::new(
+            key.as_bytes(),
+            Metadata::clone(slot),
+            ValueV1::Inline(&value),
+        );
         state
     }
 
@@ -168,7 +173,7 @@ mod tests {
     #[tokio::test]
     async fn bit_flip_changes_only_recomputed_hash() {
         let state = sample_state();
-        let (index, checks) = (state.revision(), HashChecks::default());
+        let (index, checks) = (state.applied_index(), HashChecks::default());
         checks.start(Arc::new(state.clone()));
         let healthy = wait_for_digest(&checks, index).await;
         assert!(
@@ -187,7 +192,7 @@ mod tests {
     async fn new_hash_check_supersedes_previous() {
         let mut state = sample_state();
         let checks = HashChecks::default();
-        let first = state.revision();
+        let first = state.applied_index();
         checks.start(Arc::new(state.clone()));
         crate::state::tests::apply(&mut state, first + 1, crate::state::tests::put("b", b"2"));
         checks.start(Arc::new(state));

@@ -1,9 +1,10 @@
 //! Quarantine: isolates a node whose state is known to be wrong.
 //!
-//! A node whose state differs from the majority's is *quarantined*: it serves no reads, proposes
-//! nothing, sends no snapshots and avoids leadership. Its log is still trusted, so it keeps voting
-//! and replicating, and still counts towards the quorum. If no other node can become leader, it
-//! leads just long enough to replicate its log and transfer leadership.
+//! A node whose state differs from the majority's, or that has a corrupt value file, is
+//! *quarantined*: it serves no reads, proposes nothing, sends no snapshots and avoids leadership.
+//! Its log is still trusted, so it keeps voting and replicating, and still counts towards the
+//! quorum. If no other node can become leader, it leads just long enough to replicate its log and
+//! transfer leadership.
 //!
 //! Quarantine is permanent. The node's checkpoints may contain the same wrong state, so a marker
 //! file in the data directory keeps it quarantined across restarts until it is replaced.
@@ -14,9 +15,11 @@ use std::{fmt, io};
 
 use tokio::sync::watch;
 
+use crate::storage::disk::data_dir::STATE_DIR;
 use crate::storage::disk::marker;
+use crate::value_log::directory::file_name;
 
-const MAGIC: &[u8; 8] = b"HEARTHQ\x01";
+const MAGIC: &[u8; 8] = b"HEARTHQ\x02";
 
 /// The hash mismatch that showed a state to be wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,35 +47,61 @@ impl fmt::Display for Divergence {
     }
 }
 
+/// The reason why a node is quarantined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QuarantineCause {
+    /// The state differs from the majority's.
+    Diverged(Divergence),
+    /// A value file failed verification.
+    CorruptFile {
+        /// The number in the file's name.
+        number: u64,
+    },
+}
+
+impl fmt::Display for QuarantineCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Diverged(divergence) => divergence.fmt(f),
+            Self::CorruptFile { number } => write!(
+                f,
+                "the value file {STATE_DIR}/{} in data_dir is corrupt; check the disk, then \
+                 replace this node",
+                file_name(*number)
+            ),
+        }
+    }
+}
+
 /// A node's quarantine status and its cause.
 pub(crate) struct Quarantine {
-    /// Whether `divergence` is set. A lock-free fast path, because every read checks it.
+    /// Whether `cause` is set. A lock-free fast path, because every read checks it.
     is_set: AtomicBool,
-    divergence: watch::Sender<Option<Divergence>>,
+    cause: watch::Sender<Option<QuarantineCause>>,
 }
 
 impl Quarantine {
     pub(crate) fn new() -> Self {
         Self {
             is_set: AtomicBool::new(false),
-            divergence: watch::Sender::new(None),
+            cause: watch::Sender::new(None),
         }
     }
 
     /// Returns the cause if the node is quarantined.
-    pub(crate) fn cause(&self) -> Option<Divergence> {
+    pub(crate) fn cause(&self) -> Option<QuarantineCause> {
         self.is_set
             .load(Ordering::Acquire)
-            .then(|| *self.divergence.borrow())
+            .then(|| *self.cause.borrow())
             .flatten()
     }
 
     /// Quarantines the node. If it is already quarantined, keeps the original cause.
-    pub(crate) fn enter(&self, divergence: Divergence) {
-        self.divergence.send_if_modified(|current| match current {
+    pub(crate) fn enter(&self, cause: QuarantineCause) {
+        self.cause.send_if_modified(|current| match current {
             Some(_) => false,
             None => {
-                *current = Some(divergence);
+                *current = Some(cause);
                 true
             }
         });
@@ -80,14 +109,14 @@ impl Quarantine {
     }
 
     /// Waits until the node is quarantined, and returns the cause.
-    pub(crate) async fn wait_until_quarantined(&self) -> Divergence {
-        let mut divergence = self.divergence.subscribe();
+    pub(crate) async fn wait_until_quarantined(&self) -> QuarantineCause {
+        let mut cause = self.cause.subscribe();
         loop {
-            if let Some(divergence) = *divergence.borrow_and_update() {
-                return divergence;
+            if let Some(cause) = *cause.borrow_and_update() {
+                return cause;
             }
             // The sender lives in `self`.
-            drop(divergence.changed().await);
+            drop(cause.changed().await);
         }
     }
 }
@@ -96,26 +125,28 @@ impl Quarantine {
 ///
 /// # Errors
 /// See [`marker::read`].
-pub(crate) fn read_marker(path: &Path) -> io::Result<Option<Divergence>> {
-    let fields = marker::read(path, MAGIC)?;
-    Ok(fields.map(|[index, local_hash, majority_hash]| Divergence {
-        index,
-        local_hash,
-        majority_hash,
+pub(crate) fn read_marker(path: &Path) -> io::Result<Option<QuarantineCause>> {
+    Ok(marker::read(path, MAGIC)?.map(|fields| match fields {
+        // Value files are numbered from 1.
+        [0, index, local_hash, majority_hash] => QuarantineCause::Diverged(Divergence {
+            index,
+            local_hash,
+            majority_hash,
+        }),
+        [number, ..] => QuarantineCause::CorruptFile { number },
     }))
 }
 
-/// Durably writes a quarantine marker for `divergence` to `path`. Blocks on disk I/O.
+/// Durably writes a quarantine marker for `cause` to `path`. Blocks on disk I/O.
 ///
 /// # Errors
 /// See [`marker::write`].
-pub(crate) fn write_marker(path: &Path, divergence: Divergence) -> io::Result<()> {
-    let Divergence {
-        index,
-        local_hash,
-        majority_hash,
-    } = divergence;
-    marker::write(path, MAGIC, [index, local_hash, majority_hash])
+pub(crate) fn write_marker(path: &Path, cause: QuarantineCause) -> io::Result<()> {
+    let fields = match cause {
+        QuarantineCause::Diverged(found) => [0, found.index, found.local_hash, found.majority_hash],
+        QuarantineCause::CorruptFile { number } => [number, 0, 0, 0],
+    };
+    marker::write(path, MAGIC, fields)
 }
 
 #[cfg(test)]
@@ -124,15 +155,16 @@ mod tests {
 
     #[tokio::test]
     async fn keeps_first_cause_and_persists_it() {
-        let first = Divergence {
+        let first = QuarantineCause::Diverged(Divergence {
             index: 7,
             local_hash: 1,
             majority_hash: 2,
-        };
+        });
+        let second = QuarantineCause::CorruptFile { number: 9 };
         let quarantine = Quarantine::new();
         assert_eq!(quarantine.cause(), None);
         quarantine.enter(first);
-        quarantine.enter(Divergence { index: 9, ..first });
+        quarantine.enter(second);
         assert_eq!(
             (
                 quarantine.cause(),
@@ -141,9 +173,12 @@ mod tests {
             (Some(first), first)
         );
 
-        let path = tempfile::tempdir().unwrap().keep().join("quarantine");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("quarantine");
         assert_eq!(read_marker(&path).unwrap(), None);
-        write_marker(&path, first).unwrap();
-        assert_eq!(read_marker(&path).unwrap(), Some(first));
+        for cause in [first, second] {
+            write_marker(&path, cause).unwrap();
+            assert_eq!(read_marker(&path).unwrap(), Some(cause));
+        }
     }
 }

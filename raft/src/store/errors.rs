@@ -6,7 +6,7 @@ use crate::command::reply::Rejection;
 use crate::membership::bootstrap::policy::BootstrapError;
 use crate::state::event::EventId;
 use crate::storage::disk::data_dir::DataDirError;
-use crate::storage::quarantine::Divergence;
+use crate::storage::quarantine::QuarantineCause;
 use crate::transport::handshake::message::HandshakeRejection;
 
 /// An error from opening a store. Each message is a single line that names the remedy.
@@ -133,7 +133,7 @@ pub enum WriteError {
     Invalid(String),
 }
 
-/// The reason that a linearizable read failed.
+/// The reason that a read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// No leader confirmed a read index in time.
@@ -153,9 +153,35 @@ pub enum ReadError {
         /// This node's applied revision.
         applied: u64,
     },
-    /// This node's data differs from the majority's.
+    /// The requested revision is no longer retained.
+    #[error(
+        "revision {requested} has been compacted. Read a revision from {oldest} to {newest}, or \
+         raise history.retention and history.bytes_max"
+    )]
+    Compacted {
+        /// The requested revision.
+        requested: u64,
+        /// The oldest readable revision.
+        oldest: u64,
+        /// The current revision.
+        newest: u64,
+    },
+    /// The requested revision does not exist yet.
+    #[error("revision {requested} is in the future. Read a revision from {oldest} to {newest}")]
+    FutureRevision {
+        /// The requested revision.
+        requested: u64,
+        /// The oldest readable revision.
+        oldest: u64,
+        /// The current revision.
+        newest: u64,
+    },
+    /// Reading a value file failed for a reason that may pass.
+    #[error("failed to read a value file: {0}. Retry, or send the request to another node")]
+    Io(String),
+    /// This node's data is known to be wrong.
     #[error("this node is out of service: {0}")]
-    Quarantined(Divergence),
+    Quarantined(QuarantineCause),
 }
 
 /// Closing the store timed out. No acknowledged write is lost, because all of them are in the log.
@@ -172,14 +198,12 @@ pub struct CloseError {
 /// The reason that a watch could not be started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The requested position is older than this node's history.
-    #[error(
-        "{after} is older than this node's history; the oldest revision to resume after is {oldest}"
-    )]
+    /// The requested position has been compacted.
+    #[error("{after} has been compacted; the oldest revision to resume after is {oldest}")]
     Compacted {
         /// The requested position.
         after: EventId,
-        /// The oldest revision that a watch can resume after on this node.
+        /// The oldest revision that a watch can resume after.
         oldest: u64,
     },
     /// This node cannot serve reads.

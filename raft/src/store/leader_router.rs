@@ -70,13 +70,13 @@ impl LeaderRouter {
         if Instant::now() >= deadline {
             return Err(ProposeError::NotLeader(None));
         }
-        let leadership = self.leadership.borrow().clone();
-        let (id, member) = match leadership.leader {
-            _ if leadership.is_leader => {
-                return self.proposer.propose_until(command, deadline).await;
-            }
-            Some(leader) => leader,
-            None => return Err(ProposeError::NotLeader(None)),
+        let remote_leader = match &*self.leadership.borrow() {
+            leadership if leadership.is_leader => None,
+            Leadership { leader: None, .. } => return Err(ProposeError::NotLeader(None)),
+            Leadership { leader, .. } => leader.clone(),
+        };
+        let Some((id, member)) = remote_leader else {
+            return self.proposer.propose_until(command, deadline).await;
         };
         let link = self.peers.link(Channel::Forward, id, &member.peer);
         let request = RequestV1::Write {

@@ -15,7 +15,7 @@
 //! | `sessions` | session renewal and expiry |
 //! | `verification` | compares the replicas' states |
 //! | `leadership_transfer` | transfers leadership to another voter |
-//! | `background` | checkpoints, log purging, key expiry, clock sync and failure detection |
+//! | `background` | checkpoints, compaction, scrubbing, key expiry and failure detection |
 
 pub(crate) mod api;
 pub(crate) mod background;
@@ -67,7 +67,7 @@ use crate::store::sessions::RenewalBatcher;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus, StatusReporter};
 use crate::store::verification::Verifier;
-use crate::threads::blocking::blocking;
+use crate::threads::blocking::{BlockingPool, blocking};
 use crate::transport::rpc::admin::AdminDispatcher;
 use crate::types::member::Member;
 use crate::types::member_change::{ChangeOutcome, ChangeRequest, cluster_feature_level};
@@ -93,6 +93,8 @@ pub struct Store {
     state: StateHandle,
     watches: Arc<Watches>,
     checkpoints: Arc<Checkpoints>,
+    value_reads: BlockingPool,
+    scans: BlockingPool,
     router: Arc<LeaderRouter>,
     membership: Arc<MembershipManager>,
     read_barrier: Arc<ReadBarrier>,
@@ -172,7 +174,7 @@ impl Store {
         self.state
             .quarantine()
             .cause()
-            .map_or(Ok(()), |divergence| Err(ReadError::Quarantined(divergence)))
+            .map_or(Ok(()), |cause| Err(ReadError::Quarantined(cause)))
     }
 
     /// Returns a view that is stale by at most `age_max`. Uses the local view if it is provably
@@ -221,8 +223,7 @@ impl Store {
         }
     }
 
-    /// Returns a view at or after log index `revision` that is no older than `view`, waiting if
-    /// necessary.
+    /// Returns a view at or after `revision` that is no older than `view`, waiting if necessary.
     ///
     /// # Errors
     /// Returns [`ReadError::RevisionNotReached`] if this node has not applied `revision` within the
@@ -233,7 +234,7 @@ impl Store {
         }
         // Do not hold the view while waiting, because it keeps overwritten values in memory.
         drop(view);
-        let reached = self.state.view_at(revision);
+        let reached = self.state.view_at_revision(revision);
         tokio::time::timeout(self.options.request_timeout, reached)
             .await
             .map_err(|_| ReadError::RevisionNotReached {
@@ -372,8 +373,13 @@ impl Store {
             .map_or(floor_ms, |now_ms| now_ms.max(floor_ms))
     }
 
-    /// Returns the log index of the last entry that this node applied.
+    /// Returns the revision that this node has reached.
     pub fn revision(&self) -> u64 {
+        self.state.revision()
+    }
+
+    /// Returns the log index of the last entry that this node applied.
+    pub fn applied_index(&self) -> u64 {
         self.state.applied_index()
     }
 
@@ -499,9 +505,11 @@ impl Store {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let (applied_index, state_hash) = self
             .state
-            .with_state(|state| (state.revision(), state.hash));
+            .with_state(|state| (state.applied_index(), state.hash));
         self.gauges.observe(&metrics, applied_index, state_hash);
-        self.gauges.history.observe(self.watches.history_stats());
+        let history = self.state.with_state(|state| state.history.clone());
+        let directory = self.checkpoints.value_directory();
+        self.gauges.history.observe(&history, directory);
         self.gauges.log.observe(self.log.disk_bytes());
         self.gauges.disk.observe(self.disk_free_bytes());
         self.sessions.refresh_metrics();

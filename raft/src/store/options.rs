@@ -55,15 +55,19 @@ pub struct StoreOptions {
     pub stall_timeout: Duration,
     /// Maximum number of in-flight writes on the leader.
     pub proposals_max: usize,
-    /// Number of applied entries that triggers a checkpoint.
-    pub checkpoint_entries: u64,
+    /// Maximum memory for the cache of values that were read from disk, in bytes.
+    pub cache_bytes: u64,
+    /// Pause between two verifications of all value files. Zero disables them.
+    pub scrub_interval: Duration,
+    /// Number of applied commands that triggers a checkpoint.
+    pub checkpoint_commands: u64,
     /// Number of applied log bytes that triggers a checkpoint.
     pub checkpoint_bytes: u64,
     /// Interval after which a checkpoint is written if any entry has been applied.
     pub checkpoint_interval: Duration,
-    /// Number of checkpointed entries retained in the log for followers that were briefly
-    /// unavailable.
-    pub log_keep_entries: u64,
+    /// Size in bytes of the newest part of the log that is retained, even if it is checkpointed,
+    /// for followers that were briefly unavailable.
+    pub log_keep_bytes: u64,
     /// Maximum number of log bytes retained for a follower that is catching up.
     pub log_catch_up_bytes: u64,
     /// Retention period of the cached response to a write with an idempotency key.
@@ -76,13 +80,10 @@ pub struct StoreOptions {
     pub idempotency_keys_max: u64,
     /// Interval at which the leader compares the state of all members. Zero disables the check.
     pub verify_interval: Duration,
-    /// Maximum number of recent events retained for watchers.
-    pub history_events_max: usize,
-    /// Maximum size of the retained events in bytes, including their values.
+    /// Time for which changes are retained for watches and reads of the past.
+    pub history_retention: Duration,
+    /// Maximum size of the retained changes on disk, in bytes. It overrides `history_retention`.
     pub history_bytes_max: u64,
-    /// Maximum size in bytes of the events that were evicted from the history but that a watcher
-    /// has not read yet.
-    pub backlog_bytes_max: u64,
     /// The tracer that records the spans of traced requests.
     pub tracer: Option<Arc<Tracer>>,
 }

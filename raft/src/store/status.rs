@@ -7,7 +7,7 @@ use openraft::async_runtime::WatchReceiver;
 
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::disk::space::DiskMonitor;
-use crate::storage::quarantine::Divergence;
+use crate::storage::quarantine::QuarantineCause;
 use crate::transport::rpc::message::StatusV1;
 use crate::types::member::Member;
 
@@ -59,6 +59,8 @@ pub struct MemberReport {
     pub last_log_index: u64,
     /// Index of the last applied entry.
     pub applied_index: u64,
+    /// The revision at `applied_index`.
+    pub revision: u64,
     /// Number of keys.
     pub keys: u64,
     /// Size of the stored data in bytes.
@@ -78,6 +80,7 @@ impl From<StatusV1> for MemberReport {
             term: status.term,
             last_log_index: status.last_log_index,
             applied_index: status.applied_index,
+            revision: status.revision,
             keys: status.keys,
             data_bytes: status.data_bytes,
             disk_free_bytes: status.disk_free_bytes,
@@ -109,8 +112,8 @@ pub struct NodeStatus {
     pub is_learner: bool,
     /// The reason that this node was removed from the cluster, or `None` while it is a member.
     pub removal_reason: Option<String>,
-    /// The cause of the quarantine, if this node's data differs from the majority's.
-    pub quarantine: Option<Divergence>,
+    /// The cause of the quarantine, if this node's data is known to be wrong.
+    pub quarantine: Option<QuarantineCause>,
 }
 
 /// Produces the status that this node reports as a member.
@@ -131,7 +134,8 @@ impl StatusReporter {
             state: format!("{:?}", metrics.state).to_lowercase(),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
-            applied_index: state.revision(),
+            applied_index: state.applied_index(),
+            revision: state.revision(),
             keys: state.keys.len() as u64,
             data_bytes: state.data_bytes,
             disk_free_bytes: self.disk.free_bytes(),

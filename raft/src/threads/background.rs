@@ -4,28 +4,46 @@ use std::future::Future;
 use std::io;
 use std::thread::JoinHandle;
 
-// `run_streaming` is for work that consumes input while it runs. All input must have been supplied
-// by the time its future is awaited.
 #[cfg(not(test))]
-pub(crate) use self::{spawn as run, spawn as run_streaming, spawn_drop as dispose};
+pub(crate) use self::{spawn as run_with_priority, spawn_drop as dispose};
 use crate::sys;
 #[cfg(test)]
-pub(crate) use crate::testing::simulation::background::{dispose, run, run_streaming};
+pub(crate) use crate::testing::simulation::background::{dispose, run_with_priority};
 
-/// Runs `work` on a dedicated low-priority thread. The returned future resolves when the work is
-/// done. Dropping it does not stop the work.
+/// The scheduling priority of a background thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// The thread gets about a tenth of a busy CPU.
+    Low,
+    /// The thread competes with requests. Use it for work that must keep up with them.
+    Normal,
+}
+
+/// Runs `work` on a dedicated low-priority thread. See [`spawn`].
+pub(crate) fn run<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> impl Future<Output = io::Result<T>> + Send + 'static {
+    run_with_priority(name, Priority::Low, work)
+}
+
+/// Runs `work` on a dedicated thread. The returned future resolves when the work is done. Dropping
+/// it does not stop the work.
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned, and propagates errors from `work`.
 pub(crate) fn spawn<T: Send + 'static>(
     name: &str,
+    priority: Priority,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> impl Future<Output = io::Result<T>> + Send + 'static {
     let (sender, result) = tokio::sync::oneshot::channel();
     let started = std::thread::Builder::new()
         .name(name.to_owned())
         .spawn(move || {
-            lower_priority();
+            if priority == Priority::Low {
+                lower_priority();
+            }
             // If the receiver was dropped, the result is not needed.
             drop(sender.send(work()));
         });

@@ -1,5 +1,9 @@
 //! Runs work that blocks on disk I/O.
 
+use std::io;
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 /// Runs `work` on the blocking thread pool, so that it does not stall async tasks.
@@ -11,4 +15,30 @@ pub(crate) fn blocking<T: Send + 'static>(
         return tokio::spawn(async { work() });
     }
     tokio::task::spawn_blocking(work)
+}
+
+/// Limits the number of blocking tasks of one kind, and so their threads and open files. Clones
+/// share the limit.
+#[derive(Clone)]
+pub(crate) struct BlockingPool(Arc<Semaphore>);
+
+impl BlockingPool {
+    pub(crate) fn new(tasks_max: usize) -> Self {
+        Self(Arc::new(Semaphore::new(tasks_max)))
+    }
+
+    /// Waits for its turn, then runs `work` like [`blocking`].
+    ///
+    /// # Errors
+    /// Returns the error of `work`, and fails if it panics.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let permit = Arc::clone(&self.0).acquire_owned().await;
+        let permit = permit.map_err(io::Error::other)?;
+        // The permit moves into the task, which keeps running if the caller gives up.
+        let task = blocking(move || (work(), permit).0);
+        task.await.map_err(io::Error::other)?
+    }
 }

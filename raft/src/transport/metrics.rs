@@ -48,8 +48,7 @@ impl PeerMetrics {
             snapshot_sending_bytes: gauge(
                 registry,
                 "hearth_raft_snapshot_sending_bytes",
-                "Estimated total size in bytes of the snapshots that this node is currently \
-                 sending.",
+                "Total size in bytes of the snapshots that this node is currently sending.",
             )?,
             snapshot_received_bytes: gauge(
                 registry,
@@ -68,7 +67,7 @@ impl PeerMetrics {
         connections
     }
 
-    /// Tracks an outgoing snapshot of about `bytes` until the returned guards are dropped. Add the
+    /// Tracks an outgoing snapshot of `bytes` until the returned guards are dropped. Add the
     /// bytes sent to the first guard.
     pub(crate) fn track_snapshot_send(&self, bytes: u64) -> (GaugeGuard, GaugeGuard) {
         let mut total = GaugeGuard::new(&self.snapshot_sending_bytes);

@@ -91,7 +91,7 @@ pub struct ChangeOutcome {
     /// The leader after the change.
     pub leader_after: String,
     /// Log index of the membership entry. `None` for a dry run, or if nothing had to change.
-    pub revision: Option<u64>,
+    pub log_index: Option<u64>,
 }
 
 /// Summary of a member in the result of a change.

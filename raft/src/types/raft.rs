@@ -1,8 +1,8 @@
 //! openraft's type configuration, and type aliases that the whole crate shares.
 
-use crate::command::Command;
-use crate::command::reply::ApplyResult;
+use crate::command::batch::CommandBatch;
 use crate::types::member::Member;
+use crate::types::write_outcome::CommittedWrite;
 
 /// Hearth's type configuration for openraft.
 ///
@@ -12,17 +12,18 @@ use crate::types::member::Member;
 pub struct TypeConfig;
 
 impl openraft::RaftTypeConfig for TypeConfig {
-    type D = Command;
-    type R = ApplyResult;
+    type D = CommandBatch;
+    /// One result per command, in order. Empty for a blank or membership entry.
+    type R = Vec<CommittedWrite>;
     type NodeId = u64;
     type Node = Member;
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<Command, u64, Member>;
+    type Payload = openraft::EntryPayload<CommandBatch, u64, Member>;
     type Entry = openraft::Entry<
         <Self::LeaderId as openraft::vote::RaftLeaderId>::Committed,
-        openraft::EntryPayload<Command, u64, Member>,
+        openraft::EntryPayload<CommandBatch, u64, Member>,
     >;
     #[cfg(not(test))]
     type AsyncRuntime = openraft::TokioRuntime;
@@ -45,7 +46,7 @@ pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// One log entry.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
-/// Payload of a log entry: blank, a command, or a membership.
+/// Payload of a log entry: blank, a batch of commands, or a membership.
 pub type Payload = openraft::alias::PayloadOf<TypeConfig>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<u64, Member>;

@@ -6,7 +6,8 @@ use crate::command::reply::Reply;
 /// An acknowledged write: persisted on a majority and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommittedWrite {
-    /// The log index of the write.
+    /// The revision after the write. A write that changes nothing reports the current revision, so
+    /// several writes can share one.
     pub revision: u64,
     /// The state machine's reply.
     pub reply: Reply,

@@ -1,43 +1,63 @@
 //! Watchers, and how they are notified of key changes.
 //!
-//! **Design.** All watchers on a node read the same [`History`], each with its own cursor and
-//! without a queue. A watcher that has caught up waits under its prefix, and a change wakes the
+//! **Design.** All watchers on a node read the same history, each from its own position and without
+//! a queue. The most recent events are in memory. A watcher that is further behind reads them from
+//! the value log, so it can lag, or resume after a restart, as far back as the compacted revision.
+//!
+//! A watcher that has caught up waits under the common prefix of its range, and a change wakes the
 //! watchers registered under any prefix of its key. This takes one lookup per distinct prefix
-//! length, so ten thousand watchers of other keys cost nothing. A woken watcher records which event
-//! woke it. It therefore misses nothing if unrelated events were evicted while it slept, and
-//! overflows only if its own events were evicted.
+//! length, so ten thousand watchers of other keys cost nothing. A woken watcher skips to the event
+//! that woke it, so the compaction of unrelated events does not affect it.
 //!
 //! **Invariants.**
-//! - A watcher receives each matching event exactly once and in log order, or is notified that this
-//!   is no longer possible.
+//! - A watcher receives each matching event exactly once and in revision order, or is notified that
+//!   this is no longer possible.
 //! - Every delivered event is visible to reads, because changes are recorded only once views
 //!   include them.
 //! - A watcher is waiting, woken or reading. It is in [`WaiterIndex`] exactly while it waits.
 //!
 //! [`Watches`] is locked while a batch of changes is recorded, and for about 20 µs per read.
 
-pub(crate) mod history;
+mod waiters;
+pub(crate) mod watcher;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::task::Waker;
 
-use smol_str::SmolStr;
-
-use crate::state::event::{Changes, Event, EventId};
-use crate::state::record::Record;
-use crate::watch::history::{Cursor, History, HistoryLimits, HistoryStats, ReadOutcome};
+use crate::command::key::KeyRange;
+use crate::mvcc::changes::{EventBatch, is_watched};
+use crate::state::contents::State;
+use crate::state::event::{Event, EventId};
+use crate::threads::blocking::BlockingPool;
+use crate::value_log::ValueLog;
+use crate::watch::waiters::WaiterIndex;
+use crate::watch::watcher::Watcher;
 
 /// Maximum number of watchers woken before yielding.
 const WAKE_BATCH_SIZE: usize = 64;
-/// Capacity of the change list that is retained between batches.
-const RETAINED_CHANGES_CAPACITY: usize = 8192;
+/// Maximum number of events in memory. With two inline values each, they take about 10 MiB.
+const RECENT_EVENTS_MAX: usize = if cfg!(test) { 64 } else { 8192 };
+/// Maximum number of events scanned per lock acquisition, which takes about 20 µs.
+const SCANNED_EVENTS_MAX: usize = 1024;
+/// Maximum number of watchers that read from disk at the same time.
+const DISK_READS_MAX: usize = 4;
 
-/// The watch history and the watchers that read it.
-pub(crate) struct Watches(Mutex<WatchRegistry>);
+/// The watchers of a node, and their access to the history.
+pub(crate) struct Watches {
+    registry: Mutex<WatchRegistry>,
+    disk_reads: BlockingPool,
+}
 
 struct WatchRegistry {
-    history: History,
+    /// The revision up to which events were recorded.
+    revision: u64,
+    /// The value log and the compacted revision as of `revision`.
+    log: ValueLog,
+    compacted_revision: u64,
+    /// All events after `recent_after`. Every ID is within its revision.
+    recent: VecDeque<Event>,
+    recent_after: EventId,
     waiting: WaiterIndex,
     /// The state of each watcher, by watcher ID.
     watchers: HashMap<u64, WatcherState>,
@@ -48,122 +68,59 @@ struct WatchRegistry {
 }
 
 enum WatcherState {
-    /// The watcher needs the events from this sequence number on.
-    Reading(u64),
+    Reading,
     /// The watcher has caught up and is registered in the `WaiterIndex` at `slot`.
-    Waiting { waker: Waker, slot: usize },
-    /// The watcher was woken. Holds the sequence number of the first matching event since it
-    /// started waiting.
-    Woken(u64),
-}
-
-/// Waiting watchers, indexed by key prefix.
-#[derive(Default)]
-struct WaiterIndex {
-    /// Contains no empty lists.
-    by_prefix: HashMap<SmolStr, Vec<u64>>,
-    /// Number of prefixes in `by_prefix` of each length.
-    prefix_counts_by_length: BTreeMap<usize, usize>,
-}
-
-impl WaiterIndex {
-    /// Adds a watcher and returns its slot under `prefix`.
-    fn add(&mut self, prefix: &SmolStr, watcher: u64) -> usize {
-        let watchers = match self.by_prefix.get_mut(prefix) {
-            Some(watchers) => watchers,
-            None => {
-                *self
-                    .prefix_counts_by_length
-                    .entry(prefix.len())
-                    .or_default() += 1;
-                self.by_prefix.entry(prefix.clone()).or_default()
-            }
-        };
-        watchers.push(watcher);
-        watchers.len() - 1
-    }
-
-    /// Removes the watcher at `slot` and returns the watcher that moved into that slot, if any.
-    fn remove(&mut self, prefix: &str, slot: usize) -> Option<u64> {
-        let watchers = self.by_prefix.get_mut(prefix)?;
-        watchers.swap_remove(slot);
-        let moved = watchers.get(slot).copied();
-        if watchers.is_empty() {
-            self.take(prefix);
-        }
-        moved
-    }
-
-    /// Removes and returns all watchers registered under exactly this prefix.
-    fn take(&mut self, prefix: &str) -> Option<Vec<u64>> {
-        let watchers = self.by_prefix.remove(prefix)?;
-        if let Some(prefixes) = self.prefix_counts_by_length.get_mut(&prefix.len()) {
-            *prefixes -= 1;
-            if *prefixes == 0 {
-                self.prefix_counts_by_length.remove(&prefix.len());
-            }
-        }
-        Some(watchers)
-    }
-
-    /// Removes all watchers whose prefix matches `key`, and passes each to `on_match`.
-    fn take_matching(&mut self, key: &str, mut on_match: impl FnMut(u64)) {
-        let mut from = 0;
-        while let Some((&length, _)) = self.prefix_counts_by_length.range(from..).next()
-            && length <= key.len()
-        {
-            from = length + 1;
-            // A prefix always ends at a character boundary.
-            let prefix = key.get(..length);
-            prefix
-                .and_then(|prefix| self.take(prefix))
-                .into_iter()
-                .flatten()
-                .for_each(&mut on_match);
-        }
-    }
+    Waiting {
+        waker: Waker,
+        slot: usize,
+    },
+    /// The watcher was woken. No event up to this position matches it.
+    Woken(EventId),
 }
 
 impl WatchRegistry {
-    /// Replaces or removes the state of a watcher, moves its pin accordingly, and returns the old
-    /// state.
-    fn set_state(&mut self, watcher: u64, state: Option<WatcherState>) -> Option<WatcherState> {
-        if let Some(WatcherState::Reading(sequence) | WatcherState::Woken(sequence)) = state {
-            self.history.pin(sequence);
-        }
-        let old = match state {
-            Some(state) => self.watchers.insert(watcher, state),
-            None => self.watchers.remove(&watcher),
-        };
-        if let Some(WatcherState::Reading(sequence) | WatcherState::Woken(sequence)) = old {
-            self.history.unpin(sequence);
-        }
-        old
+    /// Adopts the revision and the value log of `state`.
+    fn advance_to(&mut self, state: &State) {
+        self.revision = state.revision();
+        self.compacted_revision = state.compacted_revision();
+        self.log = state.history.log.clone();
     }
 
-    /// Collects the wakers of all watchers that match `key`. `sequence` is the sequence number of
-    /// the key's event.
-    fn wake_matching(&mut self, key: &str, sequence: u64, wakeups: &mut Wakeups) {
-        let Self {
-            waiting,
-            watchers,
-            history,
-            ..
-        } = self;
-        waiting.take_matching(key, |watcher| {
-            wakeups.add(watchers, history, watcher, sequence)
-        });
+    fn clear_recent(&mut self) {
+        self.recent.clear();
+        self.recent_after = EventId::end_of(self.revision);
+    }
+
+    /// Returns the next events in `range` after `after`, or `None` if they are not in memory.
+    fn recent_events(
+        &self,
+        range: &KeyRange,
+        after: EventId,
+        events_max: usize,
+    ) -> Option<EventBatch> {
+        if after < self.recent_after {
+            return None;
+        }
+        let first = self.recent.partition_point(|event| event.id <= after);
+        let mut events = Vec::new();
+        for (count, event) in self.recent.range(first..).enumerate() {
+            if events.len() >= events_max || count == SCANNED_EVENTS_MAX {
+                let scanned = event.id.before_event();
+                return Some(EventBatch { events, scanned });
+            }
+            if is_watched(range, &event.key) {
+                events.push(event.clone());
+            }
+        }
+        let scanned = after.max(EventId::end_of(self.revision));
+        Some(EventBatch { events, scanned })
     }
 
     /// Collects the wakers of all waiting watchers.
     fn wake_all(&mut self) -> Wakeups {
-        let (mut wakeups, sequence) = (Wakeups::default(), self.history.next_sequence());
-        for watcher in std::mem::take(&mut self.waiting)
-            .by_prefix
-            .into_values()
-            .flatten()
-        {
-            wakeups.add(&mut self.watchers, &mut self.history, watcher, sequence);
+        let mut wakeups = Wakeups::default();
+        for watcher in self.waiting.take_all() {
+            wakeups.add(&mut self.watchers, watcher, EventId::end_of(self.revision));
         }
         wakeups
     }
@@ -175,16 +132,9 @@ impl WatchRegistry {
 pub(crate) struct Wakeups(Vec<Waker>);
 
 impl Wakeups {
-    fn add(
-        &mut self,
-        watchers: &mut HashMap<u64, WatcherState>,
-        history: &mut History,
-        watcher: u64,
-        sequence: u64,
-    ) {
-        history.pin(sequence);
+    fn add(&mut self, watchers: &mut HashMap<u64, WatcherState>, watcher: u64, skip_to: EventId) {
         if let Some(WatcherState::Waiting { waker, .. }) =
-            watchers.insert(watcher, WatcherState::Woken(sequence))
+            watchers.insert(watcher, WatcherState::Woken(skip_to))
         {
             self.0.push(waker);
         }
@@ -207,228 +157,114 @@ impl Wakeups {
 }
 
 impl Watches {
-    /// Creates an instance whose history starts after log index `revision`.
-    pub(crate) fn new(limits: HistoryLimits, revision: u64) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(WatchRegistry {
-            history: History::new(limits, revision),
-            waiting: WaiterIndex::default(),
-            watchers: HashMap::new(),
-            next_watcher_id: 0,
-            first_active_watcher_id: 0,
-            stopped: false,
-        })))
+    /// Creates an instance for the history of `state`.
+    pub(crate) fn new(state: &State) -> Arc<Self> {
+        Arc::new(Self {
+            registry: Mutex::new(WatchRegistry {
+                revision: state.revision(),
+                log: state.history.log.clone(),
+                compacted_revision: state.compacted_revision(),
+                recent: VecDeque::new(),
+                recent_after: EventId::end_of(state.revision()),
+                waiting: WaiterIndex::default(),
+                watchers: HashMap::new(),
+                next_watcher_id: 0,
+                first_active_watcher_id: 0,
+                stopped: false,
+            }),
+            disk_reads: BlockingPool::new(DISK_READS_MAX),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, WatchRegistry> {
-        // No external code runs under this lock. Even after a panic, the history remains
-        // consistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        // No external code runs under this lock. Even after a panic, the registry is consistent.
+        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the changes of the entries up to log index `revision`, and drains `changes`. Call
-    /// this only once every view includes them, because a watcher must not receive a change that it
-    /// cannot read.
-    pub(crate) fn record(&self, revision: u64, changes: &mut Changes) -> Wakeups {
+    /// Records and drains the `events` that led to `state`. Call this only once every view includes
+    /// them, because a watcher must not receive a change that it cannot read.
+    pub(crate) fn record(&self, state: &State, events: &mut Vec<Event>) -> Wakeups {
         let mut wakeups = Wakeups::default();
-        {
-            let mut shared = self.lock();
-            for (sequence, changed) in (shared.history.next_sequence()..).zip(&changes.list) {
-                shared.wake_matching(&changed.key, sequence, &mut wakeups);
-            }
-            shared.history.record(revision, changes.list.drain(..));
+        let registry = &mut *self.lock();
+        registry.advance_to(state);
+        if registry.watchers.is_empty() {
+            events.clear();
+            registry.clear_recent();
         }
-        changes.list.shrink_to(RETAINED_CHANGES_CAPACITY);
+        for event in events.drain(..) {
+            debug_assert!(event.id > registry.recent_after, "events must be in order");
+            registry.waiting.take_matching(&event.key, |watcher| {
+                wakeups.add(&mut registry.watchers, watcher, event.id.before_event());
+            });
+            if registry.recent.len() == RECENT_EVENTS_MAX {
+                registry.recent.pop_front();
+                let oldest = registry.recent.front().unwrap_or(&event);
+                registry.recent_after = oldest.id.before_event();
+            }
+            registry.recent.push_back(event);
+        }
+        events.shrink_to(RECENT_EVENTS_MAX);
         wakeups
     }
 
-    /// Restarts the history after log index `revision`, because the state was replaced.
-    pub(crate) fn restart(&self, revision: u64) -> Wakeups {
-        let mut shared = self.lock();
-        // Wake the watchers before the restart, so that their position is then outside the history
-        // and they overflow.
-        let wakeups = shared.wake_all();
-        shared.history.restart(revision);
+    /// Switches to the history of `state`, after a snapshot was installed or garbage was collected.
+    /// This releases the files of the previous one. Watchers continue where they were.
+    pub(crate) fn restart(&self, state: &State) -> Wakeups {
+        let mut registry = self.lock();
+        let wakeups = match state.revision() == registry.revision {
+            true => Wakeups::default(),
+            false => registry.wake_all(),
+        };
+        registry.advance_to(state);
+        registry.clear_recent();
         wakeups
-    }
-
-    /// Returns the current size of the history.
-    pub(crate) fn history_stats(&self) -> HistoryStats {
-        self.lock().history.stats()
     }
 
     /// Stops all current and future watchers.
     pub(crate) fn stop(&self) {
         let wakeups = {
-            let mut shared = self.lock();
-            shared.stopped = true;
-            shared.wake_all()
+            let mut registry = self.lock();
+            registry.stopped = true;
+            registry.wake_all()
         };
         wakeups.wake();
     }
 
-    /// Ends all open watchers with [`WatchOutcome::Stale`]. Watchers opened later are not affected.
+    /// Ends all open watchers with [`WatchOutcome::Stale`](watcher::WatchOutcome::Stale). Watchers
+    /// opened later are not affected.
     pub(crate) fn interrupt_as_stale(&self) {
         let wakeups = {
-            let mut shared = self.lock();
-            shared.first_active_watcher_id = shared.next_watcher_id;
-            shared.wake_all()
+            let mut registry = self.lock();
+            registry.first_active_watcher_id = registry.next_watcher_id;
+            registry.wake_all()
         };
         wakeups.wake();
     }
 
     /// Returns whether a watcher may be open that [`Watches::interrupt_as_stale`] would affect.
     pub(crate) fn has_watchers(&self) -> bool {
-        let shared = self.lock();
-        !shared.watchers.is_empty() && shared.first_active_watcher_id < shared.next_watcher_id
+        let registry = self.lock();
+        !registry.watchers.is_empty() && registry.first_active_watcher_id < registry.next_watcher_id
     }
 
-    /// Watches the keys that begin with `prefix`, after the event `after` or from now on.
+    /// Watches the keys in `range`, after the event `after` or from now on.
     ///
     /// # Errors
-    /// If `after` was evicted, returns the oldest revision that a watch can resume after.
+    /// If `after` was compacted, returns the oldest revision that a watch can resume after.
     pub(crate) fn watch(
         self: &Arc<Self>,
-        prefix: &str,
+        range: KeyRange,
         after: Option<EventId>,
     ) -> Result<Watcher, u64> {
-        let mut shared = self.lock();
-        let mut cursor = shared
-            .history
-            .cursor(after.unwrap_or(EventId::end_of(shared.history.revision())))?;
-        let id = shared.next_watcher_id;
-        shared.next_watcher_id += 1;
-        let state =
-            WatcherState::Reading(shared.history.finish_read(&mut cursor, &VecDeque::new()));
-        shared.set_state(id, Some(state));
-        Ok(Watcher {
-            watches: Arc::clone(self),
-            id,
-            prefix: prefix.into(),
-            cursor,
-        })
-    }
-}
-
-/// The outcome of polling a watcher.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WatchOutcome {
-    /// Events were delivered.
-    Events,
-    /// The watcher was too slow, and its next events were evicted. Any events that this poll
-    /// returned are the last.
-    Overflow,
-    /// No more events: the store is closing or quarantined.
-    Stopped,
-    /// No more events: this node could not confirm that its state is up to date.
-    Stale,
-}
-
-/// A reader of the changes to keys with a given prefix.
-pub struct Watcher {
-    watches: Arc<Watches>,
-    id: u64,
-    prefix: SmolStr,
-    cursor: Cursor,
-}
-
-impl Watcher {
-    /// Polls for the next events and appends them to `events`, which must be empty. Returns at most
-    /// `events_max` events, or fewer if their values are large. Stays pending until there is at
-    /// least one.
-    ///
-    /// After any outcome other than [`WatchOutcome::Events`], the watcher is finished and should be
-    /// dropped.
-    pub fn poll_events(
-        &mut self,
-        cx: &mut Context<'_>,
-        events_max: usize,
-        events: &mut VecDeque<Event>,
-    ) -> Poll<WatchOutcome> {
-        let mut shared = self.watches.lock();
-        let shared = &mut *shared;
-        if shared.stopped {
-            return Poll::Ready(WatchOutcome::Stopped);
+        let mut registry = self.lock();
+        let after = after.unwrap_or(EventId::end_of(registry.revision));
+        if after.last_complete_revision() < registry.compacted_revision {
+            return Err(registry.compacted_revision);
         }
-        if self.id < shared.first_active_watcher_id {
-            return Poll::Ready(WatchOutcome::Stale);
-        }
-        match shared.watchers.get_mut(&self.id) {
-            Some(WatcherState::Waiting { waker, .. }) => {
-                waker.clone_from(cx.waker());
-                return Poll::Pending;
-            }
-            Some(WatcherState::Woken(sequence)) => self.cursor.skip_to(*sequence),
-            Some(WatcherState::Reading(_)) | None => {}
-        }
-        let state = match shared
-            .history
-            .read(&mut self.cursor, &self.prefix, events_max, events)
-        {
-            ReadOutcome::Overflowed => return Poll::Ready(WatchOutcome::Overflow),
-            ReadOutcome::More => {
-                if events.is_empty() {
-                    // Yield, so that other tasks can take the lock.
-                    cx.waker().wake_by_ref();
-                }
-                WatcherState::Reading(shared.history.finish_read(&mut self.cursor, events))
-            }
-            ReadOutcome::CaughtUp if events.is_empty() => {
-                let slot = shared.waiting.add(&self.prefix, self.id);
-                WatcherState::Waiting {
-                    waker: cx.waker().clone(),
-                    slot,
-                }
-            }
-            ReadOutcome::CaughtUp => {
-                WatcherState::Reading(shared.history.finish_read(&mut self.cursor, events))
-            }
-        };
-        shared.set_state(self.id, Some(state));
-        if events.is_empty() {
-            Poll::Pending
-        } else {
-            Poll::Ready(WatchOutcome::Events)
-        }
-    }
-
-    /// Returns the record of a large put from the last [`Watcher::poll_events`], unless the watcher
-    /// has overflowed.
-    pub fn large_record(&self, id: EventId, key: &str) -> Option<Record> {
-        self.watches.lock().history.record_of(id, key).cloned()
-    }
-
-    /// Waits for events and discards them, for callers that read the state instead.
-    pub async fn changed(&mut self) -> WatchOutcome {
-        let mut events = VecDeque::new();
-        std::future::poll_fn(|cx| self.poll_events(cx, usize::MAX, &mut events)).await
-    }
-
-    /// Returns the position to resume after: the last delivered event, or the latest revision if no
-    /// matching key has changed since.
-    pub fn position(&mut self) -> EventId {
-        let shared = self.watches.lock();
-        if let Some(WatcherState::Waiting { .. }) = shared.watchers.get(&self.id) {
-            shared.history.mark_caught_up(&mut self.cursor);
-        }
-        self.cursor.delivered()
-    }
-}
-
-impl Drop for Watcher {
-    fn drop(&mut self) {
-        let mut shared = self.watches.lock();
-        let shared = &mut *shared;
-        let Some(WatcherState::Waiting { slot, .. }) = shared.set_state(self.id, None) else {
-            return;
-        };
-        let moved = shared.waiting.remove(&self.prefix, slot);
-        if let Some(moved) = moved
-            && let Some(WatcherState::Waiting {
-                slot: moved_slot, ..
-            }) = shared.watchers.get_mut(&moved)
-        {
-            *moved_slot = slot;
-        }
+        let id = registry.next_watcher_id;
+        registry.next_watcher_id += 1;
+        registry.watchers.insert(id, WatcherState::Reading);
+        Ok(Watcher::new(Arc::clone(self), id, range, after))
     }
 }
 

@@ -1,20 +1,97 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Wake;
+use std::task::{Context, Poll, Wake};
+use std::time::{Duration, Instant};
 
-use proptest::collection::vec;
-use proptest::prelude::*;
+use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::consensus::state_machine::apply_entry;
+use crate::command::op::Op;
 use crate::state::event::Change;
+use crate::state::locks::lock_prefix;
+use crate::state::tests::disk::{Disk, overwrite};
+use crate::state::tests::{events_of, txn_of, txn_put};
+use crate::testing::seed::seed;
+use crate::watch::watcher::WatchOutcome;
 
-const LARGE_LIMITS: HistoryLimits = HistoryLimits {
-    events_max: 10_000,
-    bytes_max: 1 << 30,
-    backlog_bytes_max: 0,
-};
+/// A state and its watchers.
+struct Node {
+    state: State,
+    watches: Arc<Watches>,
+}
 
-/// A waker that counts its wakeups.
+impl Node {
+    fn new() -> Self {
+        let state = State::default();
+        let watches = Watches::new(&state);
+        Self { state, watches }
+    }
+
+    fn apply(&mut self, op: &Op) {
+        let mut events = events_of(&mut self.state, op);
+        self.watches.record(&self.state, &mut events).wake();
+        assert!(events.is_empty());
+    }
+
+    /// Returns a transaction that sets `keys` to the value of the next revision.
+    fn puts(&self, keys: &[&str]) -> Op {
+        let value = value_at(self.state.revision() + 1);
+        txn_of(keys.iter().map(|key| txn_put(*key, &value)))
+    }
+
+    /// Writes `keys` in one revision.
+    fn write(&mut self, keys: &[&str]) {
+        self.apply(&self.puts(keys));
+    }
+
+    /// Writes `keys` without telling the watchers, as if they arrived in a snapshot.
+    fn write_unrecorded(&mut self, keys: &[&str]) -> Vec<Event> {
+        let op = self.puts(keys);
+        events_of(&mut self.state, &op)
+    }
+
+    /// Pushes all earlier events out of memory, in one revision.
+    fn flood(&mut self) {
+        self.write(&["busy"; RECENT_EVENTS_MAX + 1]);
+    }
+
+    fn compact(&mut self, revision: u64) {
+        self.apply(&Op::Compact { revision });
+    }
+
+    fn reader(&self, range: KeyRange, after: &str) -> Reader {
+        let watcher = self.watches.watch(range, Some(after.parse().unwrap()));
+        Reader {
+            watcher: watcher.unwrap(),
+            watches: Arc::clone(&self.watches),
+            wakeups: Arc::default(),
+            received: Vec::new(),
+        }
+    }
+
+    /// Returns a reader of `prefix` that has caught up.
+    async fn waiting_reader(&self, prefix: &str) -> Reader {
+        let mut reader = self.reader(KeyRange::prefix(prefix), &self.state.revision().to_string());
+        assert_eq!(reader.read(9).await, None);
+        reader
+    }
+
+    /// Asserts that dropped watchers left no state behind.
+    fn assert_no_watchers(&self) {
+        let mut registry = self.watches.lock();
+        assert!(registry.watchers.is_empty());
+        assert_eq!(registry.waiting.take_all().count(), 0);
+    }
+}
+
+/// Returns the value that `revision` writes. Every third one is in the value log.
+fn value_at(revision: u64) -> Vec<u8> {
+    let repetitions = if revision.is_multiple_of(3) { 65 } else { 1 };
+    revision.to_le_bytes().repeat(repetitions)
+}
+
 #[derive(Default)]
 struct WakeCounter(AtomicUsize);
 
@@ -24,79 +101,76 @@ impl Wake for WakeCounter {
     }
 }
 
-impl WakeCounter {
-    fn take(&self) -> usize {
-        self.0.swap(0, Ordering::Relaxed)
-    }
-}
-
 /// A watcher and the events that it has received, formatted as `id key`.
 struct Reader {
     watcher: Watcher,
-    counter: Arc<WakeCounter>,
-    waker: Waker,
+    watches: Arc<Watches>,
+    wakeups: Arc<WakeCounter>,
     received: Vec<String>,
 }
 
 impl Reader {
-    fn new(watches: &Arc<Watches>, prefix: &str, after: &str) -> Self {
-        let watcher = watches.watch(prefix, Some(after.parse().unwrap())).unwrap();
-        let counter = Arc::new(WakeCounter::default());
-        Self {
-            watcher,
-            waker: Arc::clone(&counter).into(),
-            counter,
-            received: Vec::new(),
+    fn poll(&mut self, events_max: usize) -> Poll<WatchOutcome> {
+        let (waker, mut events) = (Arc::clone(&self.wakeups).into(), VecDeque::new());
+        let cx = &mut Context::from_waker(&waker);
+        let outcome = self.watcher.poll_events(cx, events_max, &mut events);
+        assert_eq!(
+            outcome == Poll::Ready(WatchOutcome::Events),
+            !events.is_empty()
+        );
+        assert!(events.len() <= events_max);
+        for event in events {
+            if let Change::Put(record) = &event.change
+                && !event.key.is_internal()
+            {
+                for record in event.previous.iter().chain([record]) {
+                    assert_eq!(record.read_uncached().unwrap(), value_at(record.revision));
+                }
+            }
+            self.received.push(format!("{} {}", event.id, event.key));
         }
+        outcome
     }
 
     /// Reads all available events. Returns the outcome that ended the watcher, or `None` if it is
     /// waiting.
-    fn read(&mut self, events_max: usize) -> Option<WatchOutcome> {
-        let mut cx = Context::from_waker(&self.waker);
+    async fn read(&mut self, events_max: usize) -> Option<WatchOutcome> {
+        let (end, started) = (
+            EventId::end_of(self.watches.lock().revision),
+            Instant::now(),
+        );
         loop {
-            let mut events = VecDeque::new();
-            let outcome = self.watcher.poll_events(&mut cx, events_max, &mut events);
-            self.received.extend(
-                events
-                    .iter()
-                    .map(|event| format!("{} {}", event.id, event.key)),
-            );
-            match outcome {
-                Poll::Ready(WatchOutcome::Events) => assert!(!events.is_empty()),
+            assert!(started.elapsed() < Duration::from_secs(60), "no progress");
+            match self.poll(events_max) {
+                Poll::Ready(WatchOutcome::Events) => {}
                 Poll::Ready(ended) => return Some(ended),
-                Poll::Pending => return None,
+                Poll::Pending if self.watcher.position() >= end => return None,
+                Poll::Pending => tokio::task::yield_now().await,
             }
         }
     }
+
+    /// Returns the events that are available and were not returned before.
+    async fn next_events(&mut self) -> Vec<String> {
+        assert_eq!(self.read(2).await, None);
+        std::mem::take(&mut self.received)
+    }
+
+    fn take_wakeups(&self) -> usize {
+        self.wakeups.0.swap(0, Ordering::Relaxed)
+    }
+
+    fn position(&mut self) -> String {
+        self.watcher.position().to_string()
+    }
 }
 
-fn record(watches: &Watches, revision: u64, keys: &[&str]) {
-    let mut changes = Changes::default();
-    changes.begin_revision(revision);
-    keys.iter()
-        .for_each(|key| changes.record((*key).into(), Change::Deleted));
-    watches.record(revision, &mut changes).wake();
-    assert!(changes.list.is_empty());
-}
-
-/// Asserts that dropped watchers left no state behind.
-fn assert_empty(watches: &Watches) {
-    let shared = watches.lock();
-    assert!(shared.watchers.is_empty());
-    assert!(
-        shared.waiting.by_prefix.is_empty() && shared.waiting.prefix_counts_by_length.is_empty()
-    );
-}
-
-#[test]
-fn wakes_only_matching_watchers_once() {
-    let watches = Watches::new(LARGE_LIMITS, 0);
-    let prefixes = ["", "a", "a/", "a/b", "a/c", "b", "é", "\u{1f525}"];
-    let mut readers = prefixes.map(|prefix| Reader::new(&watches, prefix, "0"));
-    readers
-        .iter_mut()
-        .for_each(|reader| assert_eq!(reader.read(9), None));
+#[tokio::test]
+async fn wakes_only_matching_watchers_once() {
+    let (mut node, mut readers) = (Node::new(), Vec::new());
+    for prefix in ["", "a", "a/", "a/b", "a/c", "b", "é", "\u{1f525}"] {
+        readers.push(node.waiting_reader(prefix).await);
+    }
     let cases: [(&[&str], [usize; 8]); 6] = [
         (&["a/b"], [1, 1, 1, 1, 0, 0, 0, 0]),
         (&["b", "b", "b"], [1, 0, 0, 0, 0, 1, 0, 0]),
@@ -106,378 +180,317 @@ fn wakes_only_matching_watchers_once() {
         (&["éa", "\u{1f525}"], [1, 0, 0, 0, 0, 0, 1, 1]),
         (&[], [0; 8]),
     ];
-    for (revision, (keys, expected)) in (1..).zip(cases) {
-        record(&watches, revision, keys);
-        // A second batch finds none of them still waiting.
-        record(&watches, 10 * revision, &[]);
-        let woken = readers.each_ref().map(|reader| reader.counter.take());
+    for (keys, expected) in cases {
+        node.write(keys);
+        let woken: Vec<usize> = readers.iter().map(Reader::take_wakeups).collect();
         assert_eq!(woken, expected, "{keys:?}");
-        readers
-            .iter_mut()
-            .for_each(|reader| assert_eq!(reader.read(9), None));
+        for reader in &mut readers {
+            assert_eq!(reader.read(9).await, None);
+        }
     }
     assert_eq!(readers[3].received, ["1 a/b"]);
     assert_eq!(readers[7].received, ["5 \u{1f525}"]);
     drop(readers);
-    assert_empty(&watches);
+    node.assert_no_watchers();
 }
 
-/// A watcher loses nothing, no matter how many unrelated events are evicted.
-#[test]
-fn unrelated_events_never_overflow_watcher() {
-    let watches = Watches::new(
-        HistoryLimits {
-            events_max: 3,
-            ..LARGE_LIMITS
-        },
-        0,
-    );
-    let mut quiet = Reader::new(&watches, "quiet/", "0");
-    assert_eq!(quiet.read(9), None);
-    for revision in 1..100 {
-        record(&watches, revision, &["busy"]);
+#[tokio::test]
+async fn wakes_many_watchers_in_batches() {
+    let (mut node, mut readers) = (Node::new(), Vec::new());
+    for _ in 0..1000 {
+        readers.push(node.waiting_reader("a").await);
     }
-    assert_eq!((quiet.counter.take(), quiet.read(9)), (0, None));
-    assert_eq!(quiet.watcher.position().to_string(), "99");
-    record(&watches, 100, &["busy", "quiet/1"]);
-    record(&watches, 101, &["busy"]);
-    assert_eq!(quiet.counter.take(), 1);
-    // The position must not advance to revision 101 before the event of revision 100 is delivered.
-    assert_eq!(quiet.watcher.position().to_string(), "99");
-    assert_eq!(
-        (quiet.read(9), &quiet.received[..]),
-        (None, &["100 quiet/1".to_owned()][..])
-    );
-    assert_eq!(quiet.watcher.position().to_string(), "101");
-    // The watcher does overflow once one of its own events is evicted.
-    record(&watches, 102, &["quiet/2"]);
-    for revision in 103..110 {
-        record(&watches, revision, &["busy"]);
-    }
-    assert_eq!(quiet.read(9), Some(WatchOutcome::Overflow));
-    assert_eq!(quiet.watcher.position().to_string(), "101");
-}
-
-#[test]
-fn stop_ends_all_watchers() {
-    let watches = Watches::new(LARGE_LIMITS, 0);
-    let mut readers = ["", "a", "b"].map(|prefix| Reader::new(&watches, prefix, "0"));
-    readers
-        .iter_mut()
-        .for_each(|reader| assert_eq!(reader.read(9), None));
-    record(&watches, 1, &["a"]);
-    watches.stop();
+    node.write(&["ab"]);
     for reader in &mut readers {
-        assert_eq!(
-            (reader.counter.take(), reader.read(9)),
-            (1, Some(WatchOutcome::Stopped))
-        );
+        while reader.take_wakeups() == 0 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(reader.next_events().await, ["1 ab"]);
     }
-    assert_eq!(
-        Reader::new(&watches, "", "0").read(9),
-        Some(WatchOutcome::Stopped)
-    );
-    drop(readers);
-    assert_empty(&watches);
-}
-
-#[test]
-fn replacing_state_overflows_all_watchers() {
-    let watches = Watches::new(LARGE_LIMITS, 0);
-    let mut readers = ["", "a", "b"].map(|prefix| Reader::new(&watches, prefix, "0"));
-    readers[..2]
-        .iter_mut()
-        .for_each(|reader| assert_eq!(reader.read(9), None));
-    watches.restart(50).wake();
-    for reader in &mut readers {
-        assert_eq!(reader.read(9), Some(WatchOutcome::Overflow));
-    }
-    assert_eq!(watches.watch("", Some(EventId::end_of(49))).err(), Some(50));
-    let mut new_reader = Reader::new(&watches, "", "50");
-    record(&watches, 51, &["a"]);
-    assert_eq!(
-        (new_reader.read(9), &new_reader.received[..]),
-        (None, &["51 a".to_owned()][..])
-    );
 }
 
 /// Watchers under a prefix change slots when others are removed.
-#[test]
-fn dropping_watchers_in_any_order_leaks_nothing() {
-    let watches = Watches::new(LARGE_LIMITS, 0);
-    let mut readers: Vec<Reader> = (0..60)
-        .map(|number| Reader::new(&watches, ["", "a", "ab"][number % 3], "0"))
-        .collect();
-    readers
-        .iter_mut()
-        .for_each(|reader| assert_eq!(reader.read(9), None));
+#[tokio::test]
+async fn dropping_watchers_in_any_order_leaks_nothing() {
+    let (mut node, mut readers) = (Node::new(), Vec::new());
+    for number in 0..60 {
+        readers.push(node.waiting_reader(["", "a", "ab"][number % 3]).await);
+    }
     let mut index = 0;
     while !readers.is_empty() {
         index = (index * 7 + 3) % readers.len();
         readers.swap_remove(index);
         if readers.len().is_multiple_of(13) {
-            record(&watches, 1000 - readers.len() as u64, &["a"]);
-        }
-        if readers.len().is_multiple_of(5) {
-            readers
-                .iter_mut()
-                .for_each(|reader| assert_eq!(reader.read(1), None));
+            node.write(&["ab"]);
+            for reader in &mut readers {
+                assert_eq!((reader.take_wakeups(), reader.read(1).await), (1, None));
+            }
         }
     }
-    assert_empty(&watches);
+    node.assert_no_watchers();
 }
 
 #[tokio::test]
-async fn wakes_many_watchers_in_batches() {
-    let watches = Watches::new(LARGE_LIMITS, 0);
-    let mut readers: Vec<Reader> = (0..1000).map(|_| Reader::new(&watches, "a", "0")).collect();
-    readers
-        .iter_mut()
-        .for_each(|reader| assert_eq!(reader.read(9), None));
-    record(&watches, 1, &["ab"]);
-    while readers
-        .iter()
-        .any(|reader| reader.counter.0.load(Ordering::Relaxed) == 0)
-    {
-        tokio::task::yield_now().await;
-    }
-    for reader in &mut readers {
-        assert_eq!((reader.counter.take(), reader.read(9)), (1, None));
-        assert_eq!(reader.received, ["1 ab"]);
-    }
-}
-
-#[derive(Debug, Clone)]
-enum Step {
-    /// A batch of entries, each with the keys it changes.
-    Record(Vec<Vec<String>>),
-    /// One watcher reads all available events in batches of the given size.
-    Read(usize, usize),
-    /// One watcher disconnects and resumes from its position.
-    Resume(usize),
-}
-
-fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let entry = || vec("[ab]{1,2}", 0..4);
-    vec(
-        prop_oneof![
-            3 => vec(entry(), 1..4).prop_map(Step::Record),
-            4 => (0..4usize, 1..4usize).prop_map(|(reader, limit)| Step::Read(reader, limit)),
-            1 => (0..4usize).prop_map(Step::Resume),
-        ],
-        0..40,
-    )
-}
-
-proptest! {
-    /// For any sequence of reads and reconnects, a watcher receives a prefix of its matching
-    /// events, with no gaps or duplicates. It receives all of them unless it is notified of an
-    /// overflow.
-    #[test]
-    fn watchers_see_no_gaps(steps in steps(), events_max in prop_oneof![1..8usize, Just(10_000)]) {
-        let watches = Watches::new(HistoryLimits { events_max, ..LARGE_LIMITS }, 0);
-        let prefixes = ["", "a", "b", "ab"];
-        let mut readers: Vec<Option<Reader>> =
-            prefixes.iter().map(|prefix| Some(Reader::new(&watches, prefix, "0"))).collect();
-        let mut all: Vec<Vec<String>> = vec![vec![]; 4];
-        let mut revision = 0;
-        for step in steps.into_iter().chain((0..4).map(|reader| Step::Read(reader, 3))) {
-            match step {
-                Step::Record(entries) => {
-                    let mut changes = Changes::default();
-                    for keys in entries {
-                        revision += 1;
-                        changes.begin_revision(revision);
-                        for (prefix, all) in prefixes.iter().zip(&mut all) {
-                            let keys: Vec<&String> =
-                                keys.iter().filter(|key| key.starts_with(prefix)).collect();
-                            all.extend(keys.iter().map(|key| format!("{revision} {key}")));
-                        }
-                        for key in &keys {
-                            changes.record(key.as_str().into(), Change::Deleted);
-                        }
-                    }
-                    watches.record(revision, &mut changes).wake();
-                }
-                Step::Read(index, limit) => {
-                    let Some(reader) = &mut readers[index] else { continue };
-                    let ended = reader.read(limit);
-                    // Compare only revisions. The history tests cover event IDs.
-                    let actual: Vec<String> = reader.received.iter().map(|event| {
-                        let (id, key) = event.split_once(' ').unwrap();
-                        format!("{} {key}", id.split('.').next().unwrap())
-                    }).collect();
-                    match ended {
-                        None => prop_assert_eq!(&actual, &all[index]),
-                        Some(ended) => {
-                            prop_assert_eq!(ended, WatchOutcome::Overflow);
-                            prop_assert!(events_max < 10_000 && all[index].starts_with(&actual));
-                            readers[index] = None;
-                        }
-                    }
-                }
-                Step::Resume(index) => {
-                    let Some(reader) = &mut readers[index] else { continue };
-                    let after = reader.watcher.position();
-                    match watches.watch(prefixes[index], Some(after)) {
-                        Ok(watcher) => reader.watcher = watcher,
-                        // The position is older than the history, so the client gets an error and
-                        // starts over.
-                        Err(oldest) => {
-                            prop_assert!(after.last_complete_revision() < oldest);
-                            readers[index] = None;
-                        }
-                    }
-                }
-            }
+async fn resumes_after_any_event_from_memory_and_from_disk() {
+    let mut node = Node::new();
+    // Events stay in memory only while there is a watcher.
+    let _open = node.waiting_reader("other").await;
+    node.write(&["a1", "b", "a2", "b"]);
+    node.write(&["b"]);
+    node.write(&["b", "a3", "a4"]);
+    // The last matching event of a revision has the ID of the whole revision.
+    let all = ["1.1 a1", "1 a2", "3.2 a3", "3 a4"];
+    for _ in 0..2 {
+        for (after, first) in [
+            ("0", 0),
+            ("1.1", 1),
+            ("1.2", 1),
+            ("1.9", 2),
+            ("1", 2),
+            ("3.2", 3),
+        ] {
+            let mut reader = node.reader(KeyRange::prefix("a"), after);
+            assert_eq!(reader.next_events().await, all[first..], "after {after}");
         }
-        drop(readers);
-        assert_empty(&watches);
+        node.flood();
     }
 }
 
-/// Prints the cost of a put without history, with history, and with many idle watchers of other
-/// keys.
-#[test]
-#[ignore = "soak: applies 6.6 million puts; run it with --release"]
-fn soak_history_cost_per_put() {
-    use crate::command::Command;
-    use crate::state::contents::State;
-    use crate::state::tests::put;
-    use crate::types::raft::{Entry, LogId};
-
-    const PUTS: u64 = 1_000_000;
-    const KEYS: u64 = 100_000;
-    const BATCH: u64 = 64;
-    let limits = HistoryLimits {
-        events_max: 65_536,
-        bytes_max: 16 << 20,
-        backlog_bytes_max: 0,
-    };
-    let with_idle_watchers = Watches::new(limits, 0);
-    let mut readers: Vec<Reader> = (0..10_000)
-        .map(|number| Reader::new(&with_idle_watchers, &format!("idle/{number}/"), "0"))
-        .collect();
-    readers
-        .iter_mut()
-        .for_each(|reader| assert_eq!(reader.read(9), None));
-    let without_watchers = || Some(Watches::new(limits, 0));
-    // The first row warms up the heap.
-    let rows = [
-        ("(warm-up)", None),
-        ("no history", None),
-        ("history", without_watchers()),
-        ("no history", None),
-        ("history", without_watchers()),
-        ("history and 10,000 idle watchers", Some(with_idle_watchers)),
-    ];
-    for (name, watches) in rows {
-        let (mut state, mut changes) = (State::default(), Changes::default());
-        let mut started = std::time::Instant::now();
-        for index in 1..=KEYS + PUTS {
-            if index == KEYS + 1 {
-                started = std::time::Instant::now();
-            }
-            let key = format!("k{:08}", index.wrapping_mul(7919) % KEYS);
-            let command = Command::encode(&put(&key, &[7; 256]))
-                .unwrap()
-                .with_clock(index);
-            let log_id = LogId::new_term_index(1, index);
-            let payload = openraft::EntryPayload::Normal(command);
-            apply_entry(&mut state, Entry { log_id, payload }, &mut changes).unwrap();
-            if index.is_multiple_of(BATCH) {
-                match &watches {
-                    Some(watches) => watches.record(index, &mut changes).wake(),
-                    None => changes.list.clear(),
-                }
-            }
-        }
-        println!(
-            "{name}: {:.3} µs per put, including encoding",
-            started.elapsed().as_secs_f64() * 1e6 / PUTS as f64
-        );
-    }
-}
-
-#[test]
-fn retains_unread_events_up_to_backlog_limit() {
-    let watches = Watches::new(
-        HistoryLimits {
-            events_max: 2,
-            bytes_max: 1000,
-            backlog_bytes_max: 20_000,
-        },
-        0,
-    );
-    let [mut outside, mut inside, mut stalled] =
-        ["config", "bulk", ""].map(|prefix| Reader::new(&watches, prefix, "0"));
-    assert_eq!(outside.read(9), None);
-    for round in 0..10 {
-        record(&watches, 3 * round + 1, &["config"]);
-        record(&watches, 3 * round + 2, &["bulk"; 100]);
-        record(&watches, 3 * round + 3, &["other"]);
-        assert_eq!((outside.read(9), inside.read(9)), (None, None));
-        assert!(watches.history_stats().bytes <= 21_000);
-    }
-    assert_eq!((outside.received.len(), inside.received.len()), (10, 1000));
-    assert_eq!(stalled.read(9), Some(WatchOutcome::Overflow));
-    record(&watches, 99, &["other"]);
-    assert_eq!(watches.history_stats().events, 2, "the backlog is released");
-}
-
-#[test]
-fn interrupt_ends_only_open_watchers() {
-    let watches = Watches::new(LARGE_LIMITS, 0);
-    let mut open = Reader::new(&watches, "", "0");
-    assert_eq!(open.read(9), None);
-    watches.interrupt_as_stale();
+/// A watcher may start after a revision that is visible in a view but not yet recorded.
+#[tokio::test]
+async fn skips_late_events_before_start_position() {
+    let mut node = Node::new();
+    let mut reader = node.reader(KeyRange::all(), "2.1");
+    assert_eq!(reader.read(9).await, None);
+    node.write(&["a"]);
     assert_eq!(
-        (open.counter.take(), open.read(9)),
-        (1, Some(WatchOutcome::Stale))
+        (reader.read(9).await, reader.position()),
+        (None, "2.1".into())
     );
-    assert_eq!(Reader::new(&watches, "", "0").read(9), None);
+    node.write(&["b", "c"]);
+    assert_eq!(reader.next_events().await, ["2 c"]);
 }
 
-#[test]
-fn watcher_does_not_retain_large_values() {
-    use crate::state::tests::{put, state_after};
+#[tokio::test]
+async fn overflows_only_if_own_events_are_compacted() {
+    let mut node = Node::new();
+    let mut quiet = node.waiting_reader("quiet/").await;
+    node.flood();
+    node.compact(1);
+    assert_eq!((quiet.take_wakeups(), quiet.position()), (0, "1".into()));
+    // The watcher falls behind to the disk, and everything before its event is compacted.
+    node.flood();
+    node.write(&["busy", "quiet/1"]);
+    node.flood();
+    node.compact(2);
+    assert_eq!((quiet.take_wakeups(), quiet.position()), (1, "3.1".into()));
+    assert_eq!(quiet.next_events().await, ["3 quiet/1"]);
+    // A compacted event is delivered as long as it is in memory.
+    node.write(&["quiet/2"]);
+    node.compact(5);
+    assert_eq!(quiet.next_events().await, ["5 quiet/2"]);
+    node.write(&["quiet/3"]);
+    node.flood();
+    node.compact(6);
+    assert_eq!(quiet.read(9).await, Some(WatchOutcome::Overflow));
+    assert_eq!((quiet.position(), quiet.received.len()), ("5".into(), 0));
+    let resume = |after: &str| {
+        node.watches
+            .watch(KeyRange::all(), after.parse().ok())
+            .err()
+    };
+    assert_eq!(["5", "6.1", "6"].map(resume), [Some(6), Some(6), None]);
+}
 
-    let records =
-        [1, 2, 3].map(|byte| state_after([put("k", &vec![byte; 100_000])]).keys["k"].clone());
-    let watches = Watches::new(
-        HistoryLimits {
-            events_max: 1,
-            ..LARGE_LIMITS
-        },
-        0,
-    );
-    let mut watcher = watches.watch("", None).unwrap();
-    let mut changes = Changes::default();
-    changes.begin_revision(1);
-    for record in &records {
-        changes.record(
-            "k".into(),
-            Change::Put {
-                record: record.clone(),
-                created: false,
-            },
-        );
+#[tokio::test]
+async fn watchers_continue_after_a_snapshot_that_has_their_events() {
+    let mut node = Node::new();
+    let mut reader = node.waiting_reader("a").await;
+    node.write_unrecorded(&["a", "b"]);
+    node.watches.restart(&node.state).wake();
+    assert_eq!(reader.take_wakeups(), 1);
+    assert_eq!(reader.next_events().await, ["1 a"]);
+    node.write_unrecorded(&["a"]);
+    events_of(&mut node.state, &Op::Compact { revision: 2 });
+    node.watches.restart(&node.state).wake();
+    assert_eq!(reader.read(9).await, Some(WatchOutcome::Overflow));
+    assert_eq!(reader.position(), "1");
+}
+
+#[tokio::test]
+async fn stop_ends_all_watchers_at_a_position_without_gaps() {
+    let mut node = Node::new();
+    let mut readers = [
+        node.waiting_reader("").await,
+        node.waiting_reader("a").await,
+        node.waiting_reader("c").await,
+    ];
+    node.write(&["b"]);
+    node.write(&["a", "a", "a"]);
+    // This reader holds its second event back.
+    assert!(readers[1].poll(1).is_ready());
+    node.watches.stop();
+    node.write(&["c"]);
+    for (reader, position) in readers.iter_mut().zip(["0", "2.1", "2"]) {
+        let ended = (reader.take_wakeups(), reader.read(9).await);
+        assert_eq!(ended, (1, Some(WatchOutcome::Stopped)));
+        assert_eq!(reader.position(), position);
     }
-    watches.record(1, &mut changes).wake();
-    for expected in &records {
-        let mut events = VecDeque::new();
-        assert!(
-            watcher
-                .poll_events(&mut Context::from_waker(Waker::noop()), 9, &mut events)
-                .is_ready()
-        );
-        let id = events.pop_front().unwrap().id;
-        assert!(
-            records.iter().all(|record| record.ref_count() == 2),
-            "only this test and the history may reference the records"
-        );
-        assert!(watcher.large_record(id, "k").as_ref() == Some(expected));
+    assert_eq!(readers[1].received, ["2.1 a"]);
+    let ended = node.reader(KeyRange::all(), "0").read(9).await;
+    assert_eq!(ended, Some(WatchOutcome::Stopped));
+    drop(readers);
+    node.assert_no_watchers();
+}
+
+#[tokio::test]
+async fn interrupt_ends_only_open_watchers() {
+    let node = Node::new();
+    let mut open = node.waiting_reader("").await;
+    node.watches.interrupt_as_stale();
+    let ended = (open.take_wakeups(), open.read(9).await);
+    assert_eq!(ended, (1, Some(WatchOutcome::Stale)));
+    node.waiting_reader("").await;
+}
+
+#[tokio::test]
+async fn corrupt_history_stops_watcher() {
+    let (mut node, disk) = (Node::new(), Disk::new());
+    node.write(&["a"]);
+    disk.persist(&mut node.state);
+    overwrite(&node.state.history.log, 9, b"b");
+    let mut reader = node.reader(KeyRange::all(), "0");
+    assert_eq!(reader.read(9).await, Some(WatchOutcome::Stopped));
+    assert_eq!((reader.position(), reader.received.len()), ("0".into(), 0));
+    assert_eq!(disk.directory.corrupt_file(), Some(1));
+}
+
+#[tokio::test]
+async fn only_lock_watchers_see_internal_keys() {
+    let mut node = Node::new();
+    let _open = node.waiting_reader("other").await;
+    let (ttl_ms, metadata) = (1000, Bytes::new());
+    node.apply(&Op::OpenSession { ttl_ms, metadata });
+    node.apply(&Op::AcquireLock {
+        lock: "l".into(),
+        session: 1,
+        permits: 1,
+        value: Bytes::new(),
+        wait: true,
+    });
+    for _ in 0..2 {
+        for (prefix, count) in [("\0", 0), (&lock_prefix("l"), 1)] {
+            let mut reader = node.reader(KeyRange::prefix(prefix), "0");
+            assert_eq!(reader.next_events().await.len(), count);
+        }
+        node.flood();
     }
-    record(&watches, 2, &["k"]);
-    assert!(watcher.large_record(EventId::end_of(1), "k").is_none());
+}
+
+/// Returns what a watcher of `range` receives from a revision that writes `keys`.
+fn expected_events(range: &KeyRange, revision: u64, keys: &[&str]) -> Vec<String> {
+    let matches = |key: &&str| range.contains(key.as_bytes());
+    let matching = (1..).zip(keys).filter(|(_, key)| matches(key));
+    let format = |(position, key): (usize, _)| match keys[position..].iter().any(matches) {
+        true => format!("{revision}.{position} {key}"),
+        false => format!("{revision} {key}"),
+    };
+    matching.map(format).collect()
+}
+
+/// For any sequence of reads, reconnects, snapshots and compactions, a watcher receives a prefix of
+/// its matching events, with no gaps or duplicates. It receives all of them unless it is told that
+/// they were compacted.
+#[tokio::test]
+async fn watchers_see_no_gaps() {
+    let rng = &mut StdRng::seed_from_u64(seed());
+    let (mut node, disk) = (Node::new(), Disk::new());
+    let ranges = [
+        KeyRange::all(),
+        KeyRange::prefix("a"),
+        KeyRange::prefix("c"),
+        KeyRange::single("a"),
+        KeyRange::prefix("a").after("aa"),
+        KeyRange::all().after("aa").before("bb"),
+    ];
+    let mut readers = ranges.clone().map(|range| node.reader(range, "0"));
+    let mut expected = ranges.clone().map(|_| Vec::new());
+    for _ in 0..5000 {
+        // Readers with a higher index are slower.
+        let index = rng.random_range(0..36_usize).isqrt().abs_diff(5);
+        let (reader, events_max) = (&mut readers[index], rng.random_range(1..5));
+        let (compacted, mut ended, mut resume_after) =
+            (node.state.compacted_revision(), None, None);
+        match rng.random_range(0..200) {
+            action @ 0..80 => {
+                let mut events = Vec::new();
+                for _ in 0..rng.random_range(1..4) {
+                    let count = if rng.random_ratio(1, 60) {
+                        80
+                    } else {
+                        rng.random_range(0..4)
+                    };
+                    let all_keys = ["a", "aa", "ab", "b", "ba", "bb", "c"];
+                    let keys: Vec<_> = (0..count).map(|_| *all_keys.choose(rng).unwrap()).collect();
+                    events.extend(node.write_unrecorded(&keys));
+                    for (range, expected) in ranges.iter().zip(&mut expected) {
+                        expected.extend(expected_events(range, node.state.revision(), &keys));
+                    }
+                }
+                match action {
+                    0..2 => node.watches.restart(&node.state).wake(),
+                    _ => node.watches.record(&node.state, &mut events).wake(),
+                }
+            }
+            80..82 => node.compact(rng.random_range(compacted..=node.state.revision())),
+            82 => {
+                disk.persist(&mut node.state);
+                disk.collect(&mut node.state, compacted, false);
+                node.watches.restart(&node.state).wake();
+            }
+            83..130 => {
+                if let Poll::Ready(outcome) = reader.poll(events_max) {
+                    ended = Some(outcome).filter(|outcome| *outcome != WatchOutcome::Events);
+                }
+                tokio::task::yield_now().await;
+            }
+            130..170 => {
+                ended = reader.read(events_max).await;
+                assert!(ended.is_some() || reader.received == expected[index]);
+            }
+            170..185 => resume_after = Some(reader.watcher.position()),
+            // The connection broke, and lost the last few events.
+            _ => {
+                let kept = reader.received.len().saturating_sub(rng.random_range(0..5));
+                reader.received.truncate(kept);
+                let last_id = reader
+                    .received
+                    .last()
+                    .and_then(|last| last.split(' ').next());
+                resume_after = Some(last_id.unwrap_or("0").parse().unwrap());
+            }
+        }
+        let reader = &mut readers[index];
+        assert!(
+            expected[index].starts_with(&reader.received),
+            "{:?}",
+            ranges[index]
+        );
+        if let Some(ended) = ended {
+            assert_eq!(ended, WatchOutcome::Overflow);
+            assert!(reader.watcher.position().last_complete_revision() < compacted);
+            resume_after = Some(reader.watcher.position());
+        }
+        if let Some(after) = resume_after {
+            let watch = |after| node.watches.watch(ranges[index].clone(), after);
+            reader.watcher = watch(Some(after)).unwrap_or_else(|oldest| {
+                // The client reads the current state and starts over.
+                assert!(oldest == compacted && after.last_complete_revision() < oldest);
+                reader.received.clone_from(&expected[index]);
+                watch(None).unwrap()
+            });
+        }
+    }
+    drop(readers);
+    node.assert_no_watchers();
 }

@@ -71,7 +71,7 @@ impl NodeDir {
             election_timeout_min: Duration::from_secs(1),
             election_timeout_max: Duration::from_secs(2),
             data_bytes_max: 1 << 30,
-            checkpoint_entries: 1000,
+            checkpoint_commands: 1000,
             ..single_node_options(&self.path(), address.to_owned())
         }
     }
@@ -137,7 +137,7 @@ async fn has_key(store: &Store, key: &str) -> bool {
         .await
         .unwrap()
         .keys
-        .contains_key(key)
+        .contains_key(key.as_bytes())
 }
 
 /// Returns the names of the voters according to `store`.

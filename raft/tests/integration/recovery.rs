@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_raft::{
-    BackupReader, Member, Op, OpenError, RestoreCounts, Store, StoreOptions, SurvivingNode,
-    TokenPolicy, rejoin, restore,
+    BackupReader, Member, NewCluster, Op, OpenError, RestoreCounts, Store, StoreOptions,
+    SurvivingNode, TokenPolicy, rejoin, restore,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -115,11 +115,11 @@ async fn missing_file_is_reported_or_harmless() {
     // If the checkpoint thread falls behind, a checkpoint of many keys becomes a base. The last
     // phase changes only one key since the previous checkpoint, so it always leaves a journal.
     for keys in [30..120, 0..1, 0..1] {
-        let start_revision = store.revision();
+        let start_index = store.applied_index();
         for round in 0.. {
             write(&store, keys.clone()).await;
             store.refresh_metrics();
-            if purged_index(&registry) > start_revision {
+            if purged_index(&registry) > start_index {
                 break;
             }
             assert!(round < 6000, "the log was not purged");
@@ -272,8 +272,6 @@ async fn restores_backup_written_by_commit_5c7bca9() {
     let dir = TempDir::new().unwrap();
     let (backup, data_dir) = (dir.path().join("backup"), dir.path().join("data"));
     fs::write(&backup, include_bytes!("../fixtures/5c7bca9.backup")).unwrap();
-    // Fails unless the state hash of all items, the dropped ones included, equals the one in the
-    // backup.
     let backup = BackupReader::open(&backup).unwrap();
     assert_eq!(
         (
@@ -325,8 +323,8 @@ async fn restores_backup_written_by_commit_5c7bca9() {
         .iter()
         .map(|(key, record)| {
             (
-                key.as_str(),
-                record.value(),
+                str::from_utf8(key).unwrap(),
+                record.inline_value().unwrap(),
                 &*record.content_type,
                 record.created_revision,
                 record.revision,
@@ -356,6 +354,7 @@ async fn restores_backup_written_by_commit_5c7bca9() {
             ("greeting", b"hello", "text/plain", 2, 3, None),
         ]
     );
+    assert!(view.keys.values().all(|record| record.version == 1));
     let ages: Vec<(_, Vec<u8>)> = view
         .ages
         .iter()
@@ -363,6 +362,65 @@ async fn restores_backup_written_by_commit_5c7bca9() {
         .collect();
     assert_eq!(ages, [("Ada", vec![1]), ("Zoë", vec![36, 37])]);
     close(store).await;
+}
+
+/// Opens the new cluster in `dir` and checks that it has `value` under the key `large`.
+async fn check_new_cluster(dir: &Path, cluster: &NewCluster, value: &[u8]) {
+    let store = open(dir).await.unwrap();
+    let view = store.linearizable_view().await.unwrap();
+    assert_eq!(view.compacted_revision(), cluster.revision);
+    assert!(view.revision() >= cluster.revision && view.applied_index() >= cluster.revision);
+    let record = view.pin(view.get("large").unwrap());
+    assert_eq!(record.version, 2);
+    assert_eq!(store.read_value(&record).await.unwrap(), value);
+    close(store).await;
+}
+
+#[tokio::test]
+async fn restore_and_recovery_keep_large_values() {
+    let dir = TempDir::new().unwrap();
+    let [source, backup, restored] = ["source", "backup", "new"].map(|name| dir.path().join(name));
+    let store = open(&source).await.unwrap();
+    for byte in [1, 2] {
+        let op = Op::Put {
+            key: "large".into(),
+            value: vec![byte; 5000].into(),
+            content_type: String::new(),
+        };
+        store.write(&op).await.unwrap();
+    }
+    let view = store.linearizable_view().await.unwrap();
+    store.backup(view).save(backup.clone()).await.unwrap();
+    close(store).await;
+
+    let (backup, member) = (BackupReader::open(&backup), Member::new("n1", "h:1"));
+    let cluster = restore(backup.unwrap(), &restored, member, TokenPolicy::Drop).await;
+    check_new_cluster(&restored, &cluster.unwrap(), &[2; 5000]).await;
+
+    let survivor = SurvivingNode::inspect(&source).await.unwrap();
+    let cluster = survivor.recover(TokenPolicy::Drop).await.unwrap();
+    // The new cluster must not depend on the old files.
+    remove(cluster.previous_data.as_ref().unwrap());
+    check_new_cluster(&source, &cluster, &[2; 5000]).await;
+}
+
+#[tokio::test]
+async fn invalid_backup_leaves_directory_unchanged() {
+    let dir = TempDir::new().unwrap();
+    let [missing, empty, interrupted] = ["a/b", "c", "d"].map(|name| dir.path().join(name));
+    fs::create_dir(&empty).unwrap();
+    fs::create_dir_all(interrupted.join("new.part")).unwrap();
+    fs::write(interrupted.join("LOCK"), "").unwrap();
+    let paths = walk(dir.path());
+    let backup = include_bytes!("../fixtures/5c7bca9.backup");
+    for data_dir in [missing, empty, interrupted] {
+        let truncated = BackupReader::new(&backup[..backup.len() - 1], "b".to_owned()).unwrap();
+        let member = Member::new("n1", "h:1");
+        let result = restore(truncated, &data_dir, member, TokenPolicy::Drop).await;
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("is truncated"), "{error}");
+        assert_eq!(walk(dir.path()), paths);
+    }
 }
 
 #[tokio::test]

@@ -1,31 +1,60 @@
-//! In-process tests of a single-node store: durability across restarts, limits and watches.
+//! In-process tests of a store: durability across restarts, limits, history and watches.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hearth_raft::{
-    EventId, Op, OpenError, Reply, Store, StoreOptions, WatchError, WatchOutcome, WriteError,
+    EventId, KeyRange, Op, OpenError, RangeRequest, Reply, Role, Store, StoreOptions, WatchError,
+    WatchOutcome, Watcher, WriteError,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use crate::setup::{close, single_node_options};
 
-fn options(dir: &Path, peer: String) -> StoreOptions {
-    StoreOptions {
-        data_bytes_max: 1000,
-        ..single_node_options(&dir.join("data"), peer)
-    }
+/// Timeout that far exceeds the duration of any step on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Opens a single-node store with a data limit of 1000 bytes.
+async fn open(dir: &Path) -> Result<(Store, Registry), OpenError> {
+    open_with(dir, |options| options.data_bytes_max = 1000).await
 }
 
-async fn open(dir: &Path) -> Result<(Store, Registry), OpenError> {
+async fn open_with(
+    dir: &Path,
+    configure: impl FnOnce(&mut StoreOptions),
+) -> Result<(Store, Registry), OpenError> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let options = options(dir, listener.local_addr().unwrap().to_string());
+    let address = listener.local_addr().unwrap().to_string();
+    let mut options = single_node_options(&dir.join("data"), address);
+    configure(&mut options);
     let registry = Registry::new();
     Ok((Store::open(options, listener, &registry).await?, registry))
+}
+
+/// Returns the value of a gauge or counter.
+fn metric(store: &Store, registry: &Registry, name: &str) -> f64 {
+    store.refresh_metrics();
+    let families = registry.gather();
+    let family = families.iter().find(|family| family.name() == name);
+    let metric = &family.unwrap().get_metric()[0];
+    metric.get_gauge().get_value() + metric.get_counter().get_value()
+}
+
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let waiting = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let waited = tokio::time::timeout(TIMEOUT, waiting).await;
+    waited.expect(description);
 }
 
 fn put(key: &str, value_bytes: usize) -> Op {
@@ -104,17 +133,8 @@ async fn rejects_directory_in_use() {
 async fn purges_log_after_checkpoint() {
     let dir = TempDir::new().unwrap();
     let (store, registry) = open(dir.path()).await.unwrap();
-    let purged = |store: &Store| {
-        store.refresh_metrics();
-        let families = registry.gather();
-        let family = families
-            .iter()
-            .find(|family| family.name() == "hearth_raft_purged_index")
-            .unwrap();
-        family.get_metric()[0].get_gauge().get_value()
-    };
     let mut writes = 0;
-    while purged(&store) < 300.0 {
+    while metric(&store, &registry, "hearth_raft_purged_index") < 300.0 {
         store
             .write(&put(&format!("k{}", writes % 7), writes % 50))
             .await
@@ -127,6 +147,7 @@ async fn purges_log_after_checkpoint() {
     let (store, _) = open(dir.path()).await.unwrap();
     let after = store.linearizable_view().await.unwrap();
     assert!(before.keys.iter().eq(after.keys.iter()));
+    assert_eq!(before.revision(), after.revision());
     assert_eq!(before.data_bytes, after.data_bytes);
     close(store).await;
 }
@@ -138,7 +159,10 @@ async fn change_is_readable_when_its_event_arrives() {
     const PUTS: usize = 500;
     let dir = TempDir::new().unwrap();
     let store = Arc::new(open(dir.path()).await.unwrap().0);
-    let mut watcher = store.watch("k", Some(EventId::end_of(0))).await.unwrap();
+    let mut watcher = store
+        .watch(KeyRange::prefix("k"), Some(EventId::end_of(0)))
+        .await
+        .unwrap();
     let reader_store = Arc::clone(&store);
     let reader = tokio::spawn(async move {
         let mut received = 0;
@@ -178,7 +202,10 @@ async fn watch_waits_for_future_revision_and_rejects_compacted_one() {
     let written = store.write(&put("a", 10)).await.unwrap();
     let future_id = EventId::end_of(written.revision + 1);
     let second = put("b", 10);
-    let (watched, put_b) = tokio::join!(store.watch("", Some(future_id)), store.write(&second));
+    let (watched, put_b) = tokio::join!(
+        store.watch(KeyRange::all(), Some(future_id)),
+        store.write(&second)
+    );
     assert_eq!(put_b.unwrap().revision, written.revision + 1);
     let mut watcher = watched.unwrap();
     store.write(&put("c", 10)).await.unwrap();
@@ -187,26 +214,25 @@ async fn watch_waits_for_future_revision_and_rejects_compacted_one() {
     assert_eq!(
         events
             .iter()
-            .map(|event| event.key.as_str())
+            .map(|event| event.key.to_string())
             .collect::<Vec<_>>(),
         ["c"]
     );
     drop(watcher);
-    close(store).await;
 
-    // Shutdown wrote a checkpoint, and the history now starts there.
-    let (store, _) = open(dir.path()).await.unwrap();
+    let revision = store.revision();
+    store.write(&Op::Compact { revision }).await.unwrap();
     let error = store
-        .watch("", Some(EventId::end_of(written.revision)))
+        .watch(KeyRange::all(), Some(EventId::end_of(written.revision)))
         .await
         .err()
         .unwrap();
     let WatchError::Compacted { oldest, .. } = error else {
         panic!("{error}")
     };
-    assert!(oldest > written.revision, "{oldest}");
+    assert_eq!(oldest, revision);
     let mut watcher = store
-        .watch("", Some(EventId::end_of(oldest)))
+        .watch(KeyRange::all(), Some(EventId::end_of(oldest)))
         .await
         .unwrap();
     store.stop_watchers();
@@ -214,4 +240,181 @@ async fn watch_waits_for_future_revision_and_rejects_compacted_one() {
     assert_eq!(outcome, WatchOutcome::Stopped);
     drop(watcher);
     close(store).await;
+}
+
+/// Concurrent writes share log entries, but each has its own revision and result.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batched_writes_have_their_own_revisions() {
+    let dir = TempDir::new().unwrap();
+    let (store, _) = open_with(dir.path(), |_| {}).await.unwrap();
+    let first = store.write(&put("first", 1)).await.unwrap().revision;
+    let first_index = store.applied_index();
+    let ops: Vec<Op> = (0..50).map(|key| put(&format!("k{key}"), 1)).collect();
+    let written = futures_util::future::join_all(ops.iter().map(|op| store.write(op))).await;
+    let view = store.linearizable_view().await.unwrap();
+    for (key, written) in written.into_iter().enumerate() {
+        let record = view.get(format!("k{key}")).unwrap();
+        assert_eq!(written.unwrap().revision, record.revision);
+    }
+    assert_eq!(view.revision(), first + 50);
+    assert!(store.applied_index() < first_index + 50);
+    close(store).await;
+}
+
+/// The retained log is limited in bytes, however few entries it has.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retained_log_is_bounded_in_bytes() {
+    const MIB: u32 = 1 << 20;
+    let dir = TempDir::new().unwrap();
+    let opened = open_with(dir.path(), |options| {
+        options.data_bytes_max = 1 << 30;
+        options.log_keep_bytes = u64::from(4 * MIB);
+    });
+    let (store, registry) = opened.await.unwrap();
+    for _ in 0..72 {
+        store.write(&put("k", MIB as usize)).await.unwrap();
+    }
+    // Three of these entries fit. No further write is needed to purge the others.
+    let expected = f64::from(u32::try_from(store.applied_index() - 3).unwrap());
+    wait_until("the log is purged", || {
+        metric(&store, &registry, "hearth_raft_purged_index") >= expected
+            && metric(&store, &registry, "hearth_raft_log_bytes") < f64::from(16 * MIB)
+    })
+    .await;
+    assert!(metric(&store, &registry, "hearth_raft_purged_index") <= expected);
+    close(store).await;
+}
+
+/// The revision of each change of the key `k`, with the size of its value unless it was deleted.
+type KeyHistory = Vec<(u64, Option<usize>)>;
+
+/// Changes `k` 30 times: inline values, values in value files, and deletions.
+async fn write_history(store: &Store) -> KeyHistory {
+    let mut history = Vec::new();
+    for round in 0..10 {
+        for size in [Some(10 + round), Some(2000 + round), None] {
+            let op = size.map_or(Op::Delete { key: "k".into() }, |size| put("k", size));
+            history.push((store.write(&op).await.unwrap().revision, size));
+        }
+    }
+    history
+}
+
+/// Checks that `watcher` delivers `history`, and that a read at each of its revisions agrees.
+async fn assert_history(store: &Store, watcher: &mut Watcher, history: &KeyHistory) {
+    let mut events = VecDeque::new();
+    while events.len() < history.len() {
+        let mut more = VecDeque::new();
+        let watched = poll_fn(|cx| watcher.poll_events(cx, 10, &mut more));
+        let outcome = tokio::time::timeout(TIMEOUT, watched).await.unwrap();
+        assert_eq!(outcome, WatchOutcome::Events);
+        events.extend(more);
+    }
+    assert_eq!(events.len(), history.len());
+    let mut previous_size = None;
+    for (event, &(revision, size)) in events.iter().zip(history) {
+        assert_eq!(event.id.revision(), revision);
+        let previous = event.previous.as_ref();
+        assert_eq!(previous.map(|record| record.value_bytes()), previous_size);
+        previous_size = size;
+
+        let request = RangeRequest {
+            revision: Some(revision),
+            ..RangeRequest::new(KeyRange::single("k"))
+        };
+        let view = store.linearizable_view().await.unwrap();
+        let page = store.range(view, request).await.unwrap();
+        let records = page.records.into_iter().map(|(_, record)| record).collect();
+        let expected: Vec<_> = size.iter().map(|size| vec![b'x'; *size]).collect();
+        assert_eq!(store.read_values(records).await.unwrap(), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_survives_restart() {
+    let dir = TempDir::new().unwrap();
+    let mut history = Vec::new();
+    for _ in 0..3 {
+        let (store, _) = open_with(dir.path(), |_| {}).await.unwrap();
+        history.extend(write_history(&store).await);
+        let start = EventId::end_of(history[0].0 - 1);
+        let mut watcher = store.watch(KeyRange::all(), Some(start)).await.unwrap();
+        assert_history(&store, &mut watcher, &history).await;
+        drop(watcher);
+        close(store).await;
+    }
+}
+
+/// Forwards connections from `listener` to `target` while `is_connected` is true.
+async fn proxy(listener: TcpListener, target: String, mut is_connected: watch::Receiver<bool>) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            Ok(()) = is_connected.changed() => connections.abort_all(),
+            accepted = listener.accept() => if *is_connected.borrow() {
+                let (mut inbound, target) = (accepted.unwrap().0, target.clone());
+                connections.spawn(async move {
+                    let mut outbound = TcpStream::connect(target).await?;
+                    tokio::io::copy_bidirectional(&mut inbound, &mut outbound).await
+                });
+            },
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_and_open_watcher_survive_snapshot_install() {
+    let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
+    let mut leader_address = String::new();
+    let opened = open_with(dirs[0].path(), |options| {
+        leader_address.clone_from(&options.initial_cluster[0].peer);
+        options.peer_advertise.clone_from(&leader_address);
+        options.checkpoint_commands = 1;
+        (options.log_keep_bytes, options.log_catch_up_bytes) = (0, 0);
+    });
+    let (leader, leader_registry) = opened.await.unwrap();
+    let (is_connected, proxy_switch) = watch::channel(true);
+    let proxy_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let opened = open_with(dirs[1].path(), |options| {
+        options.name = "n2".into();
+        options.members.role = Role::Learner;
+        options.join = vec![leader_address];
+        options.peer_advertise = proxy_listener.local_addr().unwrap().to_string();
+        // A node ends its watches if it is cut off for several election timeouts.
+        options.election_timeout_max = TIMEOUT;
+        let address = options.initial_cluster.remove(0).peer;
+        tokio::spawn(proxy(proxy_listener, address, proxy_switch));
+    });
+    let (learner, learner_registry) = opened.await.unwrap();
+    let installs = || {
+        let name = "hearth_raft_snapshot_installs_total";
+        metric(&learner, &learner_registry, name)
+    };
+
+    let mut history = write_history(&leader).await;
+    let start = Some(EventId::end_of(history[0].0 - 1));
+    learner.linearizable_view().await.unwrap();
+    let mut watcher = learner.watch(KeyRange::all(), start).await.unwrap();
+    assert_history(&learner, &mut watcher, &history).await;
+
+    let installs_before = installs();
+    is_connected.send_replace(false);
+    let missed = write_history(&leader).await;
+    let last_index = f64::from(u32::try_from(leader.applied_index()).unwrap());
+    wait_until("the leader purges its log", || {
+        metric(&leader, &leader_registry, "hearth_raft_purged_index") >= last_index
+    })
+    .await;
+    is_connected.send_replace(true);
+    wait_until("a snapshot is installed", || installs() > installs_before).await;
+    assert_history(&learner, &mut watcher, &missed).await;
+    let later = write_history(&leader).await;
+    assert_history(&learner, &mut watcher, &later).await;
+
+    history.extend(missed.into_iter().chain(later));
+    let mut new_watcher = learner.watch(KeyRange::all(), start).await.unwrap();
+    assert_history(&learner, &mut new_watcher, &history).await;
+    drop((watcher, new_watcher));
+    close(learner).await;
+    close(leader).await;
 }

@@ -405,11 +405,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let SnapshotData::View(view) = snapshot.snapshot else {
-            // Outgoing snapshots come only from `get_current_snapshot`, which always returns a
-            // view.
+        let SnapshotData::Outgoing(checkpoint) = snapshot.snapshot else {
             return Err(StreamingError::Network(NetworkError::from_string(
-                "a received snapshot cannot be forwarded",
+                "a quarantined node does not send snapshots",
             )));
         };
         let mut connection =
@@ -419,10 +417,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                     RPCError::Unreachable(error) => StreamingError::Unreachable(error),
                     other => StreamingError::Network(NetworkError::from_string(other)),
                 })?;
-        let (term, last) = (vote.leader_id.term, view.last_applied.map(|id| id.index));
+        let term = vote.leader_id.term;
+        let last = snapshot.meta.last_log_id.map(|id| id.index);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = send_snapshot(&mut connection, vote, view, &self.peers.metrics) => {
+            sent = send_snapshot(&mut connection, vote, checkpoint, &self.peers.metrics) => {
                 match &sent {
                     Ok(_) => {
                         self.record_match(term, last);

@@ -1,10 +1,13 @@
 //! Metrics for the state and its checkpoints.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use prometheus::{Histogram, IntCounter, IntGauge, Registry};
 
 use crate::state::contents::State;
+use crate::state::history::History;
 use crate::telemetry::metrics::{counter, gauge, histogram};
-use crate::watch::history::HistoryStats;
+use crate::value_log::ValueDirectory;
 
 /// Metrics for the state machine and its checkpoints.
 #[derive(Clone)]
@@ -14,6 +17,7 @@ pub(crate) struct StateMetrics {
     pub(crate) checkpoint_duration_seconds: Histogram,
     pub(crate) checkpoint_written_unix_seconds: IntGauge,
     pub(crate) expired_keys: IntCounter,
+    revision: IntGauge,
     keys: IntGauge,
     age_lists: IntGauge,
     bytes: IntGauge,
@@ -52,6 +56,11 @@ impl StateMetrics {
                 "Number of keys removed because their TTL expired. Every node counts every \
                  expired key.",
             )?,
+            revision: gauge(
+                registry,
+                "hearth_revision",
+                "The revision that this node has applied. Each write that changes data adds 1.",
+            )?,
             keys: gauge(
                 registry,
                 "hearth_store_keys",
@@ -84,58 +93,102 @@ impl StateMetrics {
     }
 
     pub(crate) fn observe(&self, state: &State) {
-        self.keys
-            .set(i64::try_from(state.keys.len()).unwrap_or(i64::MAX));
-        self.age_lists
-            .set(i64::try_from(state.ages.len()).unwrap_or(i64::MAX));
-        self.bytes
-            .set(i64::try_from(state.data_bytes).unwrap_or(i64::MAX));
-        self.cached_responses
-            .set(i64::try_from(state.cached_responses.len()).unwrap_or(i64::MAX));
-        self.cached_response_bytes
-            .set(i64::try_from(state.cached_responses.memory_bytes()).unwrap_or(i64::MAX));
+        set(&self.revision, state.revision());
+        set(&self.keys, state.keys.len() as u64);
+        set(&self.age_lists, state.ages.len() as u64);
+        set(&self.bytes, state.data_bytes);
+        set(&self.cached_responses, state.cached_responses.len() as u64);
+        set(
+            &self.cached_response_bytes,
+            state.cached_responses.memory_bytes(),
+        );
     }
 }
 
-/// Gauges for the size and range of the watch history, updated on each scrape.
+/// Metrics for the history and the value files, updated on each scrape.
 #[derive(Clone)]
 pub(crate) struct HistoryGauges {
-    events: IntGauge,
+    compacted_revision: IntGauge,
     bytes: IntGauge,
-    oldest_revision: IntGauge,
+    files: IntGauge,
+    file_bytes: IntGauge,
+    cache_bytes: IntGauge,
+    cache_hits: IntCounter,
+    cache_misses: IntCounter,
+    collected_bytes: IntCounter,
+    scrubbed_bytes: IntCounter,
 }
 
 impl HistoryGauges {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         Ok(Self {
-            events: gauge(
+            compacted_revision: gauge(
                 registry,
-                "hearth_watch_history_events",
-                "Number of events retained in the watch history. Limited by watch.history_events.",
+                "hearth_history_compacted_revision",
+                "The oldest revision that can be read, and that a watch can resume after.",
             )?,
             bytes: gauge(
                 registry,
-                "hearth_watch_history_bytes",
-                "Size of the events retained in the watch history, in bytes. Limited by \
-                 watch.history_bytes.",
+                "hearth_history_bytes",
+                "Size of the changes after the compacted revision, in bytes. Limited by \
+                 history.bytes_max.",
             )?,
-            oldest_revision: gauge(
+            files: gauge(
                 registry,
-                "hearth_watch_history_oldest_revision",
-                "The oldest revision after which a watch can be resumed on this node.",
+                "hearth_value_files",
+                "Number of finished value files, which hold history and large values.",
+            )?,
+            file_bytes: gauge(
+                registry,
+                "hearth_value_file_bytes",
+                "Total size of the finished value files, in bytes.",
+            )?,
+            cache_bytes: gauge(
+                registry,
+                "hearth_value_cache_bytes",
+                "Memory used by the value cache, in bytes. Limited by storage.cache_bytes.",
+            )?,
+            cache_hits: counter(
+                registry,
+                "hearth_value_cache_hits_total",
+                "Number of values that were found in the value cache.",
+            )?,
+            cache_misses: counter(
+                registry,
+                "hearth_value_cache_misses_total",
+                "Number of values that were read from a value file into the cache.",
+            )?,
+            collected_bytes: counter(
+                registry,
+                "hearth_value_collected_bytes_total",
+                "Number of bytes that garbage collection has removed from the value files.",
+            )?,
+            scrubbed_bytes: counter(
+                registry,
+                "hearth_value_scrubbed_bytes_total",
+                "Number of bytes of value files that the background scrub has verified.",
             )?,
         })
     }
 
-    pub(crate) fn observe(&self, stats: HistoryStats) {
-        let HistoryStats {
-            events,
-            bytes,
-            oldest_resumable_revision: oldest,
-        } = stats;
-        self.events.set(i64::try_from(events).unwrap_or(i64::MAX));
-        self.bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        self.oldest_revision
-            .set(i64::try_from(oldest).unwrap_or(i64::MAX));
+    pub(crate) fn observe(&self, history: &History, directory: &ValueDirectory) {
+        let files = history.log.files();
+        let file_bytes = files.iter().map(|file| file.descriptor().bytes).sum();
+        set(&self.compacted_revision, history.compacted_revision);
+        set(&self.bytes, history.bytes());
+        set(&self.files, files.len() as u64);
+        set(&self.file_bytes, file_bytes);
+        set(&self.cache_bytes, directory.cache_bytes());
+        let drain = |counter: &IntCounter, recent: &AtomicU64| {
+            counter.inc_by(recent.swap(0, Ordering::Relaxed));
+        };
+        drain(&self.cache_hits, &directory.counters.cache_hits);
+        drain(&self.cache_misses, &directory.counters.cache_misses);
+        drain(&self.collected_bytes, &directory.counters.collected_bytes);
+        drain(&self.scrubbed_bytes, &directory.counters.scrubbed_bytes);
     }
+}
+
+fn set(gauge: &IntGauge, value: u64) {
+    gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }

@@ -12,6 +12,7 @@
 //! the following updates to copy again.
 
 pub(crate) mod metrics;
+mod snapshot;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,30 +22,37 @@ use std::time::Instant;
 use arc_swap::ArcSwapOption;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
-use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
-use crate::codec::CodecError;
-use crate::command::reply::{ApplyResult, Reply};
+use crate::command::reply::Reply;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::state_machine::metrics::StateMetrics;
+use crate::consensus::state_machine::snapshot::{CheckpointBuilder, Snapshot};
 use crate::state::contents::{State, View};
-use crate::state::event::Changes;
+use crate::state::history::Changes;
+use crate::state::record::PinnedRecord;
+use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::frozen_state::FrozenState;
-use crate::storage::checkpoint::{CheckpointPosition, Checkpoints};
 use crate::storage::hash_check::HashChecks;
-use crate::storage::quarantine::Quarantine;
+use crate::storage::quarantine::{Quarantine, QuarantineCause};
 use crate::telemetry::stages::StageTracker;
-use crate::threads::background;
 use crate::threads::blocking::blocking;
 use crate::types::raft::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::write_outcome::CommittedWrite;
+use crate::value_log::ValueLog;
+use crate::value_log::writer::BackgroundWriter;
 use crate::watch::Watches;
 
-/// Maximum number of entries applied in one batch before their replies are sent. This limits how
-/// long a read can be blocked.
-const BATCH_ENTRIES_MAX: usize = 4096;
-/// Initial capacity of a batch.
-const BATCH_INITIAL_CAPACITY: usize = 32;
+/// Number of commands after which a batch is applied and its replies are sent. This limits how long
+/// a read can be blocked.
+const BATCH_COMMANDS_MAX: usize = 4096;
+/// Size of the commands after which a batch is applied. This limits how far the value log's buffer
+/// can exceed its bound.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of the values that are prefetched for one batch. Others are read while it is
+/// applied.
+const PREFETCH_BYTES_MAX: usize = 16 << 20;
 
 /// A shared handle to the live state. Provides the latest view and a way to wait for a newer one.
 #[derive(Clone)]
@@ -62,6 +70,9 @@ struct Shared {
     applied: AtomicU64,
     /// The applied index as a channel, for tasks that wait on it.
     applied_index: watch::Sender<u64>,
+    revision: AtomicU64,
+    compacted_revision: AtomicU64,
+    applied_commands: AtomicU64,
     applied_bytes: AtomicU64,
     ordinary_writes: AtomicU64,
     data_bytes: AtomicU64,
@@ -70,16 +81,20 @@ struct Shared {
     clock_ms: AtomicU64,
     next_expiry_ms: AtomicU64,
     raft_started: AtomicBool,
+    /// Whether applying an entry failed, which may have left it partially applied.
+    has_failed: AtomicBool,
     hash_checks: HashChecks,
     quarantine: Quarantine,
 }
 
 impl StateHandle {
     pub(crate) fn new(view: View) -> Self {
-        let applied = view.revision();
+        let applied = view.applied_index();
         let (applied_index, _) = watch::channel(applied);
         Self(Arc::new(Shared {
             state: Mutex::new(State::from_checkpointed(&view)),
+            revision: AtomicU64::new(view.revision()),
+            compacted_revision: AtomicU64::new(view.compacted_revision()),
             data_bytes: AtomicU64::new(view.data_bytes),
             cached_responses: AtomicU64::new(view.cached_responses.len() as u64),
             cached_response_bytes: AtomicU64::new(view.cached_responses.memory_bytes()),
@@ -89,9 +104,11 @@ impl StateHandle {
             view_requested: AtomicBool::new(false),
             applied: AtomicU64::new(applied),
             applied_index,
+            applied_commands: AtomicU64::new(0),
             applied_bytes: AtomicU64::new(0),
             ordinary_writes: AtomicU64::new(0),
             raft_started: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
             hash_checks: HashChecks::default(),
             quarantine: Quarantine::new(),
         }))
@@ -110,6 +127,21 @@ impl StateHandle {
     /// Returns the log index of the last applied entry.
     pub(crate) fn applied_index(&self) -> u64 {
         self.0.applied.load(Ordering::Acquire)
+    }
+
+    /// Returns [`State::revision`] as of the last applied entry.
+    pub(crate) fn revision(&self) -> u64 {
+        self.0.revision.load(Ordering::Acquire)
+    }
+
+    /// Returns [`State::compacted_revision`] as of the last applied entry.
+    pub(crate) fn compacted_revision(&self) -> u64 {
+        self.0.compacted_revision.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of commands applied since startup. Any other entry counts as one.
+    pub(crate) fn applied_commands(&self) -> u64 {
+        self.0.applied_commands.load(Ordering::Relaxed)
     }
 
     /// Returns the total size in bytes of the commands applied since startup.
@@ -152,18 +184,25 @@ impl StateHandle {
         read(&self.0.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Calls `update` on the live state. It may change only what is local to this node, such as the
+    /// files of the value log. Unpublishes the view, which would keep the previous ones.
+    pub(crate) fn update_local_state<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        self.0.view.store(None);
+        update(&mut state)
+    }
+
     /// Freezes the state and its dirty set for a checkpoint. The view is not published, because
     /// readers would retain it.
     ///
     /// # Errors
-    /// Fails if applying an entry panicked, because a partially applied entry must not reach the
-    /// disk.
+    /// Fails if applying an entry failed or panicked, because a partially applied entry must not
+    /// reach the disk.
     pub(crate) fn freeze(&self) -> io::Result<FrozenState> {
         Ok(self.lock()?.freeze())
     }
 
-    /// Records that openraft has started. From now on, it requests a snapshot only in order to send
-    /// it.
+    /// Records that openraft has started. Entries applied from now on are new, not replayed.
     pub(crate) fn mark_started(&self) {
         self.0.raft_started.store(true, Ordering::Relaxed);
     }
@@ -177,7 +216,7 @@ impl StateHandle {
     pub(crate) fn view(&self) -> View {
         self.request_view();
         if let Some(view) = self.latest_view()
-            && view.revision() >= self.applied_index()
+            && view.applied_index() >= self.applied_index()
         {
             return view;
         }
@@ -186,7 +225,7 @@ impl StateHandle {
         let state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         match self.latest_view() {
             // Another reader published a view while this one waited for the lock.
-            Some(view) if view.revision() >= state.revision() => view,
+            Some(view) if view.applied_index() >= state.applied_index() => view,
             _ => self.publish(&state),
         }
     }
@@ -201,6 +240,19 @@ impl StateHandle {
         let mut applied = self.0.applied_index.subscribe();
         // The sender lives in `self`.
         drop(applied.wait_for(|applied| *applied >= index).await);
+        self.view()
+    }
+
+    /// Waits for the first view that includes `revision`. The caller is responsible for the
+    /// timeout.
+    pub(crate) async fn view_at_revision(&self, revision: u64) -> View {
+        self.request_view();
+        // The sender lives in `self`.
+        drop(
+            self.subscribe()
+                .wait_for(|_| self.revision() >= revision)
+                .await,
+        );
         self.view()
     }
 
@@ -240,20 +292,26 @@ impl StateHandle {
         // Store the index before publishing the view. Once a reader has seen the view, neither it
         // nor another node may observe a lower index, because a read would then wait only for that
         // lower index.
-        self.0.applied.store(state.revision(), Ordering::SeqCst);
+        self.0
+            .applied
+            .store(state.applied_index(), Ordering::SeqCst);
+        self.0.revision.store(state.revision(), Ordering::SeqCst);
+        self.0
+            .compacted_revision
+            .store(state.compacted_revision(), Ordering::Relaxed);
         if self.0.view_requested.swap(false, Ordering::SeqCst) {
             self.publish(state);
         } else {
             self.0.view.store(None);
         }
-        self.0.applied_index.send_replace(state.revision());
+        self.0.applied_index.send_replace(state.applied_index());
     }
 
     fn lock(&self) -> io::Result<std::sync::MutexGuard<'_, State>> {
-        self.0
-            .state
-            .lock()
-            .map_err(|_| io::Error::other("applying an entry panicked"))
+        match self.0.state.lock() {
+            Ok(state) if !self.0.has_failed.load(Ordering::Relaxed) => Ok(state),
+            Ok(_) | Err(_) => Err(io::Error::other("applying an entry failed")),
+        }
     }
 }
 
@@ -264,6 +322,7 @@ pub struct StateMachine {
     watches: Arc<Watches>,
     /// Key changes of the batch being applied.
     changes: Changes,
+    value_writer: BackgroundWriter,
     metrics: StateMetrics,
     /// Stage timings, if writes are traced.
     stages: Option<Arc<StageTracker>>,
@@ -280,6 +339,7 @@ impl StateMachine {
         metrics.observe(&handle.view());
         Self {
             handle,
+            value_writer: BackgroundWriter::new(Arc::clone(checkpoints.value_directory())),
             checkpoints,
             watches,
             changes: Changes::default(),
@@ -288,60 +348,125 @@ impl StateMachine {
         }
     }
 
-    fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+    /// Applies and drains `batch`, and does the disk I/O before and after it on other threads.
+    async fn apply_with_io(
+        &mut self,
+        batch: &mut Vec<EntryResponder<TypeConfig>>,
+    ) -> io::Result<()> {
+        let cold_records = self.handle.with_state(|state| cold_records(state, batch));
+        if !cold_records.is_empty() {
+            // Applying repeats a failed read and reports its error.
+            let prefetch = move || {
+                cold_records
+                    .iter()
+                    .for_each(|cold| drop(cold.read_blocking()))
+            };
+            blocking(prefetch).await.map_err(io::Error::other)?;
+        }
+        let log = self.apply_batch(batch)?;
+        self.value_writer.write(&log).await
+    }
+
+    /// Applies and drains `batch`, sends its replies, and returns the resulting value log.
+    fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<ValueLog> {
         let mut replies = Vec::with_capacity(batch.len());
         self.metrics.apply_batch_entries.observe(batch.len() as f64);
+        let shared = &*self.handle.0;
         // Entries replayed at startup have no waiting client and were already counted when first
         // applied.
-        let is_first_apply = self.handle.0.raft_started.load(Ordering::Relaxed);
+        let is_first_apply = shared.raft_started.load(Ordering::Relaxed);
         let traced = self.stages.as_ref().map(|stages| (stages, Instant::now()));
-        let wakeups = {
+        let (log, wakeups) = {
             let mut state = self.handle.lock()?;
             for (entry, responder) in batch.drain(..) {
+                let (commands, bytes) = entry_size(&entry);
+                let outcomes = apply_entry(&mut state, entry, &mut self.changes);
+                let outcomes = outcomes.map_err(|error| self.fail(error))?;
+                shared
+                    .applied_commands
+                    .fetch_add(commands as u64, Ordering::Relaxed);
+                shared
+                    .applied_bytes
+                    .fetch_add(bytes as u64, Ordering::Relaxed);
                 let mut is_hash_check = false;
-                if let EntryPayload::Normal(command) = &entry.payload {
-                    let bytes = command.bytes().len() as u64;
-                    self.handle
-                        .0
-                        .applied_bytes
-                        .fetch_add(bytes, Ordering::Relaxed);
-                    is_hash_check = command.is_hash_check() && is_first_apply;
-                }
-                let reply = apply_entry(&mut state, entry, &mut self.changes)?;
-                if let Reply::Expired { keys } = reply.reply
-                    && is_first_apply
-                {
-                    self.metrics.expired_keys.inc_by(keys);
+                for outcome in outcomes.iter().filter(|_| is_first_apply) {
+                    match outcome.reply {
+                        Reply::Expired { keys } => self.metrics.expired_keys.inc_by(keys),
+                        Reply::HashCheck { .. } => is_hash_check = true,
+                        _ => {}
+                    }
                 }
                 if is_hash_check {
-                    self.handle.0.hash_checks.start(Arc::new(state.clone()));
+                    shared.hash_checks.start(Arc::new(state.clone()));
                 }
-                if let Some(responder) = responder {
-                    replies.push((responder, reply));
-                }
+                replies.extend(responder.map(|responder| (responder, outcomes)));
             }
-            self.handle
-                .0
+            shared
                 .ordinary_writes
                 .store(self.changes.ordinary_writes, Ordering::Relaxed);
             self.handle.publish_progress(&state);
             self.metrics.observe(&state);
             if let Some((stages, started_at)) = traced {
-                stages.record_apply(state.revision(), started_at.elapsed());
+                stages.record_apply(state.applied_index(), started_at.elapsed());
             }
             // Record events after publishing, so that a watcher that receives an event finds the
             // change in every view.
-            self.watches.record(state.revision(), &mut self.changes)
+            let wakeups = self.watches.record(&state, &mut self.changes.events);
+            (state.history.log.clone(), wakeups)
         };
-        for (responder, reply) in replies {
-            responder.send(reply);
+        for (responder, outcomes) in replies {
+            responder.send(outcomes);
         }
         wakeups.wake();
-        Ok(())
+        Ok(log)
+    }
+
+    /// Records that an entry could not be applied, and returns the error that stops the node.
+    fn fail(&self, error: io::Error) -> io::Error {
+        self.handle.0.has_failed.store(true, Ordering::Relaxed);
+        let Some(number) = self.checkpoints.value_directory().corrupt_file() else {
+            return error;
+        };
+        let cause = QuarantineCause::CorruptFile { number };
+        self.handle.quarantine().enter(cause);
+        io::Error::new(error.kind(), format!("cannot apply a transaction: {cause}"))
     }
 }
 
-/// Applies one log entry to `state`, records its key changes in `changes`, and returns the reply.
+/// Returns the number of commands in `entry`, counting any other entry as one, and their size.
+fn entry_size(entry: &Entry) -> (usize, usize) {
+    match &entry.payload {
+        EntryPayload::Normal(batch) => (batch.len(), batch.bytes().len()),
+        EntryPayload::Blank | EntryPayload::Membership(_) => (1, 0),
+    }
+}
+
+/// Returns the records whose values the transactions in `batch` may have to read from disk.
+fn cold_records(state: &State, batch: &[EntryResponder<TypeConfig>]) -> Vec<PinnedRecord> {
+    if state.stored_bytes == 0 {
+        return Vec::new();
+    }
+    let commands = batch.iter().filter_map(|(entry, _)| match &entry.payload {
+        EntryPayload::Normal(batch) => Some(batch.commands()),
+        EntryPayload::Blank | EntryPayload::Membership(_) => None,
+    });
+    let mut bytes = 0;
+    commands
+        .flatten()
+        .flat_map(|command| command.keys_read())
+        .filter_map(|key| state.get(key))
+        .filter(|record| record.stored_value().is_some())
+        .take_while(|record| {
+            bytes += record.value_bytes();
+            bytes <= PREFETCH_BYTES_MAX
+        })
+        .map(|record| state.pin(record))
+        .filter(|record| record.try_read().is_none())
+        .collect()
+}
+
+/// Applies one log entry to `state`, adds its events to `changes`, and returns the outcome of each
+/// of its commands.
 ///
 /// # Errors
 /// See [`State::apply_command`].
@@ -349,15 +474,25 @@ pub(crate) fn apply_entry(
     state: &mut State,
     entry: Entry,
     changes: &mut Changes,
-) -> Result<ApplyResult, CodecError> {
-    match entry.payload {
-        EntryPayload::Normal(command) => {
-            return state.apply_command(entry.log_id, &command, changes);
+) -> io::Result<Vec<CommittedWrite>> {
+    let Entry { log_id, payload } = entry;
+    let mut outcomes = Vec::new();
+    match payload {
+        EntryPayload::Normal(batch) => {
+            outcomes.reserve_exact(batch.len());
+            for command in batch.commands() {
+                let mut outcome = state.apply_command(log_id, &command, changes)?;
+                if command.is_hash_check() {
+                    let log_index = log_id.index;
+                    outcome.reply = Reply::HashCheck { log_index };
+                }
+                outcomes.push(outcome);
+            }
         }
-        EntryPayload::Membership(membership) => state.apply_membership(entry.log_id, membership),
-        EntryPayload::Blank => state.apply_empty(entry.log_id),
+        EntryPayload::Membership(membership) => state.apply_membership(log_id, membership),
+        EntryPayload::Blank => state.apply_empty(log_id),
     }
-    Ok(Reply::Nothing.into())
+    Ok(outcomes)
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -373,24 +508,24 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut batch = Vec::with_capacity(BATCH_INITIAL_CAPACITY);
+        let (mut batch, mut commands, mut bytes) = (Vec::new(), 0, 0);
         while let Some(entry) = entries.try_next().await? {
+            let size = entry_size(&entry.0);
+            (commands, bytes) = (commands + size.0, bytes + size.1);
             batch.push(entry);
-            if batch.len() == BATCH_ENTRIES_MAX {
-                self.apply_batch(&mut batch)?;
+            if commands >= BATCH_COMMANDS_MAX || bytes >= BATCH_BYTES_MAX {
+                self.apply_with_io(&mut batch).await?;
+                (commands, bytes) = (0, 0);
             }
         }
         if !batch.is_empty() {
-            self.apply_batch(&mut batch)?;
+            self.apply_with_io(&mut batch).await?;
         }
         Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
-        CheckpointBuilder {
-            checkpoints: Arc::clone(&self.checkpoints),
-            frozen: Some(self.handle.freeze()),
-        }
+        self.checkpoint_builder()
     }
 
     async fn install_snapshot(
@@ -398,106 +533,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         data: SnapshotData,
     ) -> io::Result<()> {
-        let checkpoints = Arc::clone(&self.checkpoints);
-        let meta = meta.clone();
-        let state = blocking(move || {
-            let view = data.view().cloned().ok_or_else(|| {
-                io::Error::other("a checkpoint cannot be installed as a snapshot")
-            })?;
-            // On restart, openraft passes back the checkpoint that is already loaded.
-            if view.snapshot_meta() != meta {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    format!(
-                        "snapshot metadata mismatch: contents have {:?}, expected {meta:?}",
-                        view.snapshot_meta()
-                    ),
-                ));
-            }
-            match data {
-                // A snapshot from the leader is already on disk. This matters because Raft handles
-                // no requests while this runs.
-                SnapshotData::Incoming(incoming) => checkpoints.install(incoming)?,
-                SnapshotData::View(view) => checkpoints.write_full(view)?,
-                SnapshotData::OnDisk => {}
-            }
-            Ok(view)
-        })
-        .await
-        .map_err(io::Error::other)??;
-        let (old, wakeups) = {
-            let mut current = self.handle.lock()?;
-            // Also take the old view, so that it can be freed once it is unpublished.
-            let old = (
-                std::mem::replace(&mut *current, State::from_checkpointed(&state)),
-                self.handle.latest_view(),
-            );
-            self.handle.request_view();
-            self.handle.publish_progress(&current);
-            self.metrics.observe(&current);
-            (old, self.watches.restart(current.revision()))
-        };
-        wakeups.wake();
-        self.metrics.snapshot_installs.inc();
-        // Free the old state in the background without waiting.
-        drop(background::dispose(old));
-        Ok(())
+        self.install(meta, data).await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let last = self.checkpoints.last_position();
-        if last.last_applied.is_none() {
-            return Ok(None);
-        }
-        // The recipient of a snapshot needs the latest state, and the checkpointed state is not
-        // kept in memory. During startup, however, openraft treats the result as the on-disk
-        // checkpoint and would purge the log up to it.
-        let view = Arc::new(self.handle.lock()?.clone());
-        // Only a leader is asked for a snapshot, and a quarantined leader transfers leadership. A
-        // checkpoint is never sent.
-        if self.handle.quarantine().cause().is_some() {
-            return Ok(Some(checkpoint_snapshot(&last)));
-        }
-        Ok(Some(
-            match self.handle.0.raft_started.load(Ordering::Relaxed)
-                || view.snapshot_meta() == last.meta()
-            {
-                true => Snapshot {
-                    meta: view.snapshot_meta(),
-                    snapshot: SnapshotData::View(view),
-                },
-                false => checkpoint_snapshot(&last),
-            },
-        ))
-    }
-}
-
-type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
-
-fn checkpoint_snapshot(position: &CheckpointPosition) -> Snapshot {
-    Snapshot {
-        meta: position.meta(),
-        snapshot: SnapshotData::OnDisk,
-    }
-}
-
-/// Makes a frozen state durable, then reports it to openraft as a snapshot, which lets the log be
-/// purged.
-pub struct CheckpointBuilder {
-    checkpoints: Arc<Checkpoints>,
-    /// `None` once writing has started.
-    frozen: Option<io::Result<FrozenState>>,
-}
-
-impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
-    type SnapshotData = SnapshotData;
-
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let frozen = self
-            .frozen
-            .take()
-            .ok_or_else(|| io::Error::other("this checkpoint has already been written"))??;
-        Ok(checkpoint_snapshot(&*self.checkpoints.write(frozen).await?))
+        Ok(self.last_checkpoint())
     }
 }
 

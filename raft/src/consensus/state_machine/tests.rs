@@ -1,11 +1,13 @@
 use std::path::Path;
 
+use openraft::RaftSnapshotBuilder;
+
 use super::*;
 use crate::command::Command;
 use crate::command::op::Op;
 use crate::state::tests::{apply, put};
+use crate::storage::quarantine::QuarantineCause;
 use crate::types::raft::Entry;
-use crate::watch::history::HistoryLimits;
 
 /// Updates the state the same way as an applied batch.
 fn apply_put(handle: &StateHandle, index: u64) {
@@ -24,7 +26,7 @@ fn batch_publishes_view(handle: &StateHandle, index: u64) -> bool {
 fn publishes_views_only_for_readers() {
     let handle = StateHandle::new(Arc::new(State::default()));
     assert!(!batch_publishes_view(&handle, 1));
-    assert_eq!(handle.view().revision(), 1);
+    assert_eq!(handle.view().applied_index(), 1);
     assert!(batch_publishes_view(&handle, 2));
     assert!(!batch_publishes_view(&handle, 3));
     // The store's own periodic queries must not request a view.
@@ -32,9 +34,9 @@ fn publishes_views_only_for_readers() {
     assert_eq!(handle.next_expiry_ms(), u64::MAX);
     assert_eq!(handle.clock_ms(), 1003);
     assert!(handle.data_bytes() > 0);
-    assert_eq!(handle.with_state(State::revision), 3);
+    assert_eq!(handle.with_state(State::applied_index), 3);
     assert!(!batch_publishes_view(&handle, 4));
-    assert_eq!(handle.view().revision(), 4);
+    assert_eq!(handle.view().applied_index(), 4);
 }
 
 /// The read index is the leader's applied index, and any client that has seen a view may request
@@ -50,15 +52,15 @@ fn applied_index_and_views_stay_consistent() {
         while index < ENTRIES {
             let view = handle.view();
             assert!(
-                view.revision() >= index,
-                "view revision {} lags applied index {index}",
-                view.revision()
+                view.applied_index() >= index,
+                "the view at index {} lags applied index {index}",
+                view.applied_index()
             );
             index = handle.applied_index();
             assert!(
-                index >= view.revision(),
-                "applied index {index} lags view revision {}",
-                view.revision()
+                index >= view.applied_index(),
+                "applied index {index} lags the view at index {}",
+                view.applied_index()
             );
         }
     });
@@ -69,17 +71,13 @@ fn open_state_machine(dir: &Path) -> StateMachine {
     Checkpoints::create(dir).unwrap();
     let (checkpoints, view) = Checkpoints::open(
         dir,
+        1 << 20,
         metrics.checkpoint_duration_seconds.clone(),
         metrics.checkpoint_written_unix_seconds.clone(),
     )
     .unwrap();
+    let watches = Watches::new(&view);
     let handle = StateHandle::new(view);
-    let limits = HistoryLimits {
-        events_max: 1,
-        bytes_max: 1000,
-        backlog_bytes_max: 0,
-    };
-    let watches = Watches::new(limits, handle.applied_index());
     StateMachine::new(handle, Arc::new(checkpoints), watches, metrics, None)
 }
 
@@ -92,7 +90,7 @@ async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclu
         Ok((
             Entry {
                 log_id,
-                payload: EntryPayload::Normal(command),
+                payload: EntryPayload::Normal(command.into()),
             },
             None,
         ))
@@ -103,11 +101,10 @@ async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclu
         .unwrap();
 }
 
-/// openraft purges the log up to the snapshot that it is given, so during startup the snapshot must
-/// exclude entries that were replayed but not checkpointed. After startup, the snapshot is the
-/// latest state.
+/// openraft purges the log up to the snapshot that it is given during startup, so the snapshot must
+/// exclude entries that were replayed but not checkpointed.
 #[tokio::test]
-async fn snapshot_during_startup_is_last_checkpoint() {
+async fn snapshot_is_last_checkpoint() {
     let dir = tempfile::TempDir::new().unwrap();
     let mut first = open_state_machine(dir.path());
     assert!(first.get_current_snapshot().await.unwrap().is_none());
@@ -126,8 +123,7 @@ async fn snapshot_during_startup_is_last_checkpoint() {
     apply_entries(&mut second, 3..=4).await;
     let checkpoint = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(checkpoint.meta, built.meta);
-    // The checkpoint snapshot has no contents, so it can be neither sent nor installed.
-    assert!(checkpoint.snapshot.view().is_none());
+    assert!(matches!(checkpoint.snapshot, SnapshotData::Outgoing(_)));
     assert!(
         second
             .install_snapshot(&checkpoint.meta, checkpoint.snapshot)
@@ -136,10 +132,11 @@ async fn snapshot_during_startup_is_last_checkpoint() {
     );
     assert_eq!(second.handle.applied_index(), 4);
 
-    second.handle.mark_started();
-    let newest = second.get_current_snapshot().await.unwrap().unwrap();
-    let view = Arc::clone(newest.snapshot.view().unwrap());
-    assert_eq!((view.revision(), view.snapshot_meta()), (4, newest.meta));
+    let cause = QuarantineCause::CorruptFile { number: 1 };
+    second.handle.quarantine().enter(cause);
+    let quarantined = second.get_current_snapshot().await.unwrap().unwrap();
+    assert_eq!(quarantined.meta, built.meta);
+    assert!(matches!(quarantined.snapshot, SnapshotData::OnDisk));
 }
 
 /// A panic while applying leaves a partially applied entry, which must be neither written to disk
@@ -171,8 +168,9 @@ async fn partially_applied_state_is_not_persisted_or_sent() {
             .await
             .is_err()
     );
-    assert!(machine.get_current_snapshot().await.is_err());
-    assert_eq!(machine.checkpoints.last_position().revision(), 2);
+    let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
+    assert_eq!(snapshot.meta.last_log_id, Some(LogId::new_term_index(1, 2)));
+    assert_eq!(machine.checkpoints.last_position().index(), 2);
 }
 
 /// An overwritten value must not stay in memory just because it was once read or checkpointed.
@@ -181,7 +179,7 @@ async fn frees_overwritten_values() {
     let dir = tempfile::TempDir::new().unwrap();
     let mut machine = open_state_machine(dir.path());
     apply_entries(&mut machine, 1..=2).await;
-    let record = machine.handle.view().keys.get("k1").unwrap().clone();
+    let record = machine.handle.view().get("k1").unwrap().clone();
     machine
         .get_snapshot_builder()
         .await
@@ -195,7 +193,7 @@ async fn frees_overwritten_values() {
         let log_id = LogId::new_term_index(1, index);
         let entry = Entry {
             log_id,
-            payload: EntryPayload::Normal(command.clone()),
+            payload: EntryPayload::Normal(command.clone().into()),
         };
         machine
             .apply(futures_util::stream::iter([Ok((entry, None))]))
@@ -225,7 +223,7 @@ async fn counts_expired_keys_once() {
     let mut counted = Vec::new();
     for (index, command) in (1..=4).zip(ops.iter().cycle()) {
         let log_id = LogId::new_term_index(1, index);
-        let payload = EntryPayload::Normal(command.clone().with_clock(index * 1000));
+        let payload = EntryPayload::Normal(command.clone().with_clock(index * 1000).into());
         let entry = Ok((Entry { log_id, payload }, None));
         machine
             .apply(futures_util::stream::iter([entry]))

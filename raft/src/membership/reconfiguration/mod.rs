@@ -10,11 +10,8 @@ use openraft::metrics::RaftMetrics;
 use openraft::{ChangeMembers, Instant as _, Precondition, ServerState};
 use tokio::time::Instant;
 
-use crate::command::Command;
 use crate::command::level::LEVEL_LATEST;
-use crate::command::op::{Op, Txn};
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
-use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::Raft;
 use crate::membership::autopilot::Autopilot;
 use crate::membership::plan::{AddressConflict, ChangePlan, Members, MembershipView};
@@ -44,7 +41,8 @@ pub struct MembershipOptions {
     pub role: Role,
     /// Whether the leader automatically promotes learners that have the voter role.
     pub auto_promote: bool,
-    /// Maximum number of log entries by which a learner may lag and still be promoted.
+    /// Maximum number of log entries by which a learner may lag and still be promoted. Each entry
+    /// holds a batch of commands.
     pub promote_lag_entries: u64,
     /// Time after which an unresponsive voter is removed. `None` disables removal.
     pub remove_dead_after: Option<Duration>,
@@ -54,7 +52,6 @@ pub struct MembershipOptions {
 pub(crate) struct MembershipManager {
     raft: Raft,
     peers: Arc<Peers>,
-    proposer: Arc<Proposer>,
     election_gate: Arc<ElectionGate>,
     options: MembershipOptions,
     election_timeout_min: Duration,
@@ -73,7 +70,6 @@ impl MembershipManager {
     pub(crate) fn new(
         raft: Raft,
         peers: Arc<Peers>,
-        proposer: Arc<Proposer>,
         elections: Arc<ElectionGate>,
         options: MembershipOptions,
         election_timeouts: (Duration, Duration),
@@ -82,7 +78,6 @@ impl MembershipManager {
         Arc::new(Self {
             raft,
             peers,
-            proposer,
             election_gate: elections,
             options,
             election_timeout_min,
@@ -119,7 +114,7 @@ impl MembershipManager {
             after: view.member_summaries(&view.members),
             leader_before: leader.clone(),
             leader_after: leader,
-            revision: None,
+            log_index: None,
         };
         if request.mode == ChangeMode::Apply && matches!(request.change, Change::Add { .. }) {
             let new_id = self.allocate_member_id(deadline).await?;
@@ -133,7 +128,7 @@ impl MembershipManager {
         }
         match plan {
             ChangePlan::Reconfigure(next) => {
-                outcome.revision = Some(
+                outcome.log_index = Some(
                     self.replicate_membership(change_guard, &view, next, deadline)
                         .await?,
                 );
@@ -281,14 +276,12 @@ impl MembershipManager {
         }
     }
 
-    /// Allocates a member ID that has never been used, derived from the log index of a no-op entry.
+    /// Allocates a member ID that has never been used, derived from the log index of a blank entry.
     pub(crate) async fn allocate_member_id(&self, deadline: Instant) -> Result<u64, ChangeError> {
-        let noop = Command::encode(&Op::Txn(Txn::default()))
-            .map_err(|error| ChangeError::Impossible(error.to_string()))?;
-        match self.proposer.propose_until(noop, deadline).await {
-            Ok(written) => Ok(ADDED_MEMBER_ID_MIN + written.revision),
+        match tokio::time::timeout_at(deadline, self.raft.write_blank()).await {
+            Ok(Ok(written)) => Ok(ADDED_MEMBER_ID_MIN + written.log_id.index),
             // Whether or not the entry was committed, no member has this ID.
-            Err(_) => Err(ChangeError::NotLeader(None)),
+            Ok(Err(_)) | Err(_) => Err(ChangeError::NotLeader(None)),
         }
     }
 

@@ -1,23 +1,23 @@
 //! Applies log entries and their operations to the state.
 
 use std::collections::{BTreeSet, HashSet};
+use std::io;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use smol_str::SmolStr;
-
-use crate::codec::CodecError;
 use crate::command::context::WriteContext;
+use crate::command::key::Key;
 use crate::command::op::{CACHED_READ_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition, Txn, TxnOp};
-use crate::command::reply::{ApplyResult, Rejection, Reply, SessionError};
+use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::command::{Command, DecodedCommand};
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
-use crate::state::event::{Change, Changes};
+use crate::state::history::{Changes, Removal};
 use crate::state::locks::LockRequest;
-use crate::state::record::{Metadata, Record};
+use crate::state::record::{Metadata, Record, reuse_content_type};
 use crate::state::{hash, sessions};
 use crate::types::raft::{LogId, Membership, StoredMembership};
+use crate::types::write_outcome::CommittedWrite;
 
 /// Maximum number of expired cached responses that one `Expire` operation removes.
 const EXPIRED_RESPONSES_MAX: usize = 1024;
@@ -32,23 +32,24 @@ const GROWTH_SLACK_BYTES: u64 = 8 * 1024;
 const RESPONSE_EXPIRY_GRACE_MS: u64 = 10_000;
 
 impl State {
-    /// Applies the command at `log_id`, records the resulting key changes in `changes`, and returns
-    /// the reply.
+    /// Applies a command of the entry at `log_id`, adds the resulting events to `changes`, and
+    /// returns the outcome.
     ///
     /// # Errors
-    /// Fails if the command cannot be decoded. The node must then stop, because skipping the
-    /// command would make the replicas diverge.
+    /// Fails if the command cannot be decoded, or needs a value that cannot be read. The state is
+    /// then unusable and the node must stop, because skipping the command would make the replicas
+    /// diverge.
     pub(crate) fn apply_command(
         &mut self,
         log_id: LogId,
         command: &Command,
         changes: &mut Changes,
-    ) -> Result<ApplyResult, CodecError> {
-        changes.begin_revision(log_id.index);
+    ) -> io::Result<CommittedWrite> {
+        changes.begin_revision(self.revision + 1);
         let clock_before_ms = self.clock_ms;
         let result = self.execute(changes, command)?;
         debug_assert!(self.clock_ms >= clock_before_ms, "the clock went backwards");
-        debug_assert_eq!(changes.revision(), log_id.index);
+        debug_assert!(self.compacted_revision() <= self.revision);
         self.mark_applied(log_id);
         Ok(result)
     }
@@ -56,10 +57,12 @@ impl State {
     /// Applies the membership entry at `log_id`.
     pub(crate) fn apply_membership(&mut self, log_id: LogId, membership: Membership) {
         self.membership = Arc::new(StoredMembership::new(Some(log_id), membership));
+        // As in etcd, an empty cluster is at revision 1, so that 0 can mean "none".
+        self.revision = self.revision.max(1);
         self.mark_applied(log_id);
     }
 
-    /// Applies the empty entry at `log_id`, which only advances the revision.
+    /// Applies the empty entry at `log_id`, which only advances the log index.
     pub(crate) fn apply_empty(&mut self, log_id: LogId) {
         self.mark_applied(log_id);
     }
@@ -72,24 +75,20 @@ impl State {
 
     /// Checks a command's principal, idempotency key, fences and quota, in this order, and applies
     /// it.
-    fn execute(
-        &mut self,
-        changes: &mut Changes,
-        command: &Command,
-    ) -> Result<ApplyResult, CodecError> {
+    fn execute(&mut self, changes: &mut Changes, command: &Command) -> io::Result<CommittedWrite> {
         let DecodedCommand {
             clock_ms,
             data_bytes_max,
             mut context,
             idempotency,
-            op,
+            mut op,
         } = command.decode()?;
         self.clock_ms = self.clock_ms.max(clock_ms);
         changes.ordinary_writes += u64::from(!context.bulk);
         if let Some(principal) = &context.principal
             && let Err(rejection) = self.authorize(principal, &op)
         {
-            return Ok(Reply::Rejected(rejection).into());
+            return Ok(self.outcome(Reply::Rejected(rejection)));
         }
         if let Some(idempotency) = &idempotency {
             if let Some(replayed) = self.replay_cached_reply(idempotency)? {
@@ -97,8 +96,11 @@ impl State {
             }
             context.read_bytes_max = context.read_bytes_max.min(CACHED_READ_BYTES_MAX);
         }
+        if let Op::Txn(txn) = &mut op {
+            self.confirm_value_conditions(txn)?;
+        }
         let growth_bytes_max = command.bytes().len() as u64 + GROWTH_SLACK_BYTES;
-        let reply = if context
+        let mut reply = if context
             .fences
             .iter()
             .any(|fence| self.holds_lock(&fence.lock, fence.token) != Some(true))
@@ -109,11 +111,23 @@ impl State {
         } else {
             self.apply_op(changes, op, &context)
         };
-        match &idempotency {
-            Some(idempotency) if !matches!(reply, Reply::Rejected(_)) => {
-                self.cache_reply(idempotency, changes.revision(), reply)
-            }
-            _ => Ok(reply.into()),
+        self.revision += u64::from(changes.is_modified);
+        self.history.commit(changes, self.clock_ms)?;
+        self.complete_reads(changes, &mut reply)?;
+        if let Some(idempotency) = &idempotency
+            && !matches!(reply, Reply::Rejected(_))
+        {
+            reply = self.cache_reply(idempotency, reply)?;
+        }
+        Ok(self.outcome(reply))
+    }
+
+    /// Returns the outcome of the command that was just applied.
+    pub(super) fn outcome(&self, reply: Reply) -> CommittedWrite {
+        CommittedWrite {
+            revision: self.revision,
+            reply,
+            replayed: false,
         }
     }
 
@@ -136,14 +150,15 @@ impl State {
         })
     }
 
-    /// Runs `apply`, and rolls its changes back if it fails.
+    /// Runs `apply`, and rolls its changes back if it fails. They must be the command's first changes.
     pub(super) fn atomically(
         &mut self,
         changes: &mut Changes,
         apply: impl FnOnce(&mut Self, &mut Changes) -> Result<Reply, Reply>,
     ) -> Reply {
         // The maps are persistent data structures, so only the tree nodes that change are copied.
-        let (before, changes_before) = (self.clone(), changes.list.len());
+        let before = self.clone();
+        debug_assert!(!changes.is_modified);
         match apply(self, changes) {
             Ok(reply) => reply,
             Err(reply) => {
@@ -152,8 +167,7 @@ impl State {
                     dirty: std::mem::take(&mut self.dirty),
                     ..before
                 };
-                debug_assert!(changes.list.len() >= changes_before);
-                changes.list.truncate(changes_before);
+                changes.roll_back();
                 reply
             }
         }
@@ -191,7 +205,7 @@ impl State {
                 }
             }
             Op::Delete { key } => Reply::Deleted {
-                existed: self.remove(changes, &key, Change::Deleted),
+                existed: self.remove(changes, &key, Removal::Deleted),
             },
             Op::DeleteIf { key, only_if } => {
                 if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if)
@@ -199,16 +213,16 @@ impl State {
                     return failed;
                 }
                 Reply::Deleted {
-                    existed: self.remove(changes, &key, Change::Deleted),
+                    existed: self.remove(changes, &key, Removal::Deleted),
                 }
             }
             Op::DeletePrefix { prefix } => self.delete_prefix(changes, &prefix),
-            Op::AgeAppend { name, age } => self.append_age(changes.revision(), name, age),
-            Op::AgeDelete { name } => self.delete_age_list(&name),
+            Op::AgeAppend { name, age } => self.append_age(changes, name, age),
+            Op::AgeDelete { name } => self.delete_age_list(changes, &name),
             Op::AgeDeleteIf { name, only_if } => {
                 let current = self.ages.get(name.as_str()).map(AgeList::revision);
                 match self.check_preconditions(current, &only_if) {
-                    Ok(()) => self.delete_age_list(&name),
+                    Ok(()) => self.delete_age_list(changes, &name),
                     Err(failed) => failed,
                 }
             }
@@ -278,15 +292,30 @@ impl State {
                 data,
             } => self.create_token(changes, &id, &name, ttl_ms, &data),
             Op::RevokeToken { name_or_id } => self.revoke_token(changes, &name_or_id),
+            Op::Compact { revision } => self.compact(revision),
         }
     }
 
-    fn revision_of_key(&self, key: &str) -> Option<u64> {
+    /// Raises the compacted revision. Each node frees the memory and disk space in the background.
+    fn compact(&mut self, revision: u64) -> Reply {
+        if revision > self.revision {
+            return Reply::Rejected(Rejection::FutureRevision {
+                requested: revision,
+                current: self.revision,
+            });
+        }
+        let revision = revision.max(self.compacted_revision());
+        self.history.compacted_revision = revision;
+        Reply::Compacted { revision }
+    }
+
+    fn revision_of_key(&self, key: &[u8]) -> Option<u64> {
         self.keys.get(key).map(|record| record.revision)
     }
 
-    fn delete_age_list(&mut self, name: &str) -> Reply {
+    fn delete_age_list(&mut self, changes: &mut Changes, name: &str) -> Reply {
         let existed = self.ages.contains_key(name);
+        changes.is_modified |= existed;
         self.remove_age_list(name);
         Reply::Deleted { existed }
     }
@@ -306,7 +335,7 @@ impl State {
     pub(crate) fn put(
         &mut self,
         changes: &mut Changes,
-        key: SmolStr,
+        key: Key,
         value: &[u8],
         content_type: &str,
         ttl_ms: Option<NonZeroU64>,
@@ -322,37 +351,39 @@ impl State {
     pub(super) fn put_with_expiry(
         &mut self,
         changes: &mut Changes,
-        key: SmolStr,
+        key: Key,
         value: &[u8],
         content_type: &str,
         expires_at_ms: Option<NonZeroU64>,
     ) -> bool {
-        let revision = changes.revision();
-        self.upsert(changes, key, value, |old| Metadata {
-            content_type: crate::state::record::reuse_content_type(
-                content_type,
-                old.map(|old| &old.content_type),
-            ),
-            revision,
-            created_revision: old.map_or(revision, |old| old.created_revision),
-            expires_at_ms,
-            hash: 0,
+        self.upsert(changes, key, value, |old| {
+            let old_content_type = old.map(|old| &old.content_type);
+            (
+                reuse_content_type(content_type, old_content_type),
+                expires_at_ms,
+            )
         })
     }
 
-    /// Stores `value` under `key` and returns whether the key was created. `new` builds the
-    /// metadata from the previous record, if any.
-    pub(crate) fn upsert(
+    /// Stores `value` under `key` and returns whether the key was created. `attributes` derives the
+    /// content type and the expiry from the previous record, if any.
+    pub(super) fn upsert(
         &mut self,
         changes: &mut Changes,
-        key: SmolStr,
+        key: Key,
         value: &[u8],
-        new: impl FnOnce(Option<&Record>) -> Metadata,
+        attributes: impl FnOnce(Option<&Record>) -> (Arc<str>, Option<NonZeroU64>),
     ) -> bool {
-        let new = |old: Option<&Record>| Record::new(&key, new(old), value);
+        let new = |old: Option<&Record>| {
+            let ((content_type, expiry), revision) = (attributes(old), changes.revision());
+            let (created, version) =
+                old.map_or((revision, 1), |old| (old.created_revision, old.version + 1));
+            let metadata = Metadata::new(content_type, revision, created, version, expiry);
+            changes.put(&self.history.log, &key, metadata, value, old)
+        };
         // Traverse the tree only once if the key exists, because the tree nodes are unlikely to be
         // in the CPU cache.
-        let (record, old) = match self.keys.get_mut(key.as_str()) {
+        let (record, old) = match self.keys.get_mut(&key) {
             Some(slot) => {
                 let record = new(Some(slot));
                 let old = std::mem::replace(slot, record.clone());
@@ -371,25 +402,24 @@ impl State {
         }
         self.track_record(&key, &record);
         self.dirty.mark_key(&key, old.as_ref());
-        let created = old.is_none();
-        changes.record(key, Change::Put { record, created });
-        created
+        old.is_none()
     }
 
-    /// Removes `key`, records `change` as the reason, and returns whether the key existed.
-    pub(crate) fn remove(&mut self, changes: &mut Changes, key: &str, change: Change) -> bool {
+    /// Removes `key`, and returns whether it existed.
+    pub(crate) fn remove(&mut self, changes: &mut Changes, key: &[u8], removal: Removal) -> bool {
         let Some((key, old)) = self.keys.remove_with_key(key) else {
             return false;
         };
         self.untrack_record(&key, &old);
         self.dirty.mark_key(&key, Some(&old));
-        changes.record(key, change);
+        changes.remove(&self.history.log, key, old, removal);
         true
     }
 
     /// Adds a record to the data size, state hash, session usage and expiry index.
-    pub(crate) fn track_record(&mut self, key: &str, record: &Record) {
+    pub(crate) fn track_record(&mut self, key: &[u8], record: &Record) {
         self.data_bytes += record_bytes(key, record);
+        self.stored_bytes += stored_bytes(record);
         self.hash = self.hash.wrapping_add(record.hash);
         if let Some(owner) = sessions::session_owner(key, record) {
             self.session_usage.add(owner, 1);
@@ -400,39 +430,42 @@ impl State {
     }
 
     /// Reverses [`State::track_record`].
-    pub(crate) fn untrack_record(&mut self, key: &str, record: &Record) {
+    pub(crate) fn untrack_record(&mut self, key: &[u8], record: &Record) {
         let bytes = record_bytes(key, record);
         assert!(self.data_bytes >= bytes, "the record was not counted");
         self.data_bytes -= bytes;
+        self.stored_bytes -= stored_bytes(record);
         self.hash = self.hash.wrapping_sub(record.hash);
         if let Some(owner) = sessions::session_owner(key, record) {
             self.session_usage.subtract(owner, 1);
         }
         if let Some(expires_at_ms) = record.expires_at_ms {
-            let removed = self.expiries.remove(&(expires_at_ms, SmolStr::from(key)));
+            let removed = self.expiries.remove(&(expires_at_ms, Key::from(key)));
             debug_assert!(removed.is_some(), "{key:?} is not in the expiry index");
         }
     }
 
-    fn delete_prefix(&mut self, changes: &mut Changes, prefix: &str) -> Reply {
+    fn delete_prefix(&mut self, changes: &mut Changes, prefix: &[u8]) -> Reply {
         if self.count_prefix(prefix, PREFIX_KEYS_MAX + 1) > PREFIX_KEYS_MAX {
             return Reply::PrefixTooLarge {
                 keys_max: PREFIX_KEYS_MAX as u64,
             };
         }
-        let keys: Vec<SmolStr> = self
+        let keys: Vec<Key> = self
             .scan_prefix(prefix)
             .map(|(key, _)| key.clone())
             .collect();
         for key in &keys {
-            self.remove(changes, key, Change::Deleted);
+            self.remove(changes, key, Removal::Deleted);
         }
         Reply::PrefixDeleted {
             keys: keys.len() as u64,
         }
     }
 
-    fn append_age(&mut self, revision: u64, name: String, age: u8) -> Reply {
+    fn append_age(&mut self, changes: &mut Changes, name: String, age: u8) -> Reply {
+        let revision = changes.revision();
+        changes.is_modified = true;
         self.data_bytes += 1;
         if let Some(list) = self.ages.get_mut(name.as_str()) {
             let name_hash = hash::list_seed(&name, list.created_revision());
@@ -463,9 +496,9 @@ impl State {
             .rev()
             .take(keys_max as usize / 2);
         let expired: BTreeSet<_> = oldest.chain(newest).collect();
-        let keys: Vec<SmolStr> = expired.into_iter().map(|(_, key)| key.clone()).collect();
+        let keys: Vec<Key> = expired.into_iter().map(|(_, key)| key.clone()).collect();
         for key in &keys {
-            self.remove(changes, key, Change::Expired);
+            self.remove(changes, key, Removal::Expired);
         }
         debug_assert!(keys.len() <= keys_max as usize);
         self.evict_expired_responses(EXPIRED_RESPONSES_MAX);
@@ -478,9 +511,9 @@ impl State {
     pub(crate) fn expired_keys(
         &self,
         clock_ms: u64,
-    ) -> impl DoubleEndedIterator<Item = &(NonZeroU64, SmolStr)> {
+    ) -> impl DoubleEndedIterator<Item = &(NonZeroU64, Key)> {
         self.expiries
-            .range(..(NonZeroU64::MIN.saturating_add(clock_ms), SmolStr::default()))
+            .range(..(NonZeroU64::MIN.saturating_add(clock_ms), Key::default()))
     }
 
     /// Returns the next time at which [`Op::Expire`] has work to do, measured by
@@ -548,6 +581,7 @@ impl State {
             | Op::ReleaseLock { .. }
             | Op::CancelWait { .. }
             | Op::RevokeToken { .. }
+            | Op::Compact { .. }
             | Op::Expire { .. } => 0,
         }
     }
@@ -576,11 +610,12 @@ impl State {
             | Op::ReleaseLock { .. }
             | Op::CancelWait { .. }
             | Op::RevokeToken { .. }
+            | Op::Compact { .. }
             | Op::Expire { .. } => false,
         }
     }
 
-    pub(crate) fn put_size_delta(&self, key: &str, value_bytes: usize, content_type: &str) -> i64 {
+    pub(crate) fn put_size_delta(&self, key: &[u8], value_bytes: usize, content_type: &str) -> i64 {
         let old = self.keys.get(key).map_or(0, |old| record_bytes(key, old));
         saturating_i64(key.len() + value_bytes + content_type.len())
             - i64::try_from(old).unwrap_or(i64::MAX)
@@ -595,7 +630,7 @@ impl State {
             .iter()
             .rev()
             .filter(|op| match *op {
-                TxnOp::Put { key, .. } => keys.insert(key.as_str()),
+                TxnOp::Put { key, .. } => keys.insert(key),
                 TxnOp::Delete { .. } | TxnOp::Get { .. } | TxnOp::Add { .. } => true,
             });
         ops.map(|op| self.txn_op_size_delta(op)).sum()
@@ -639,8 +674,12 @@ impl State {
 }
 
 /// Returns the number of bytes that a key counts towards the data quota.
-fn record_bytes(key: &str, record: &Record) -> u64 {
-    (key.len() + record.value().len() + record.content_type.len()) as u64
+fn record_bytes(key: &[u8], record: &Record) -> u64 {
+    (key.len() + record.value_bytes() + record.content_type.len()) as u64
+}
+
+fn stored_bytes(record: &Record) -> u64 {
+    record.stored_value().map_or(0, |value| value.bytes.into())
 }
 
 fn saturating_i64(bytes: usize) -> i64 {

@@ -1,15 +1,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::EntryPayload;
 
 use super::*;
 use crate::command::Command;
 use crate::command::op::{Condition, Predicate, Txn, TxnOp};
-use crate::command::reply::{ApplyResult, TxnError, TxnReply, TxnResult};
-use crate::consensus::state_machine::apply_entry;
-use crate::state::tests::{age, apply, apply_at, put, state_after};
-use crate::types::raft::{Entry, LogId};
+use crate::command::reply::{TxnError, TxnReply, TxnResult};
+use crate::state::event::{Change, EventId};
+use crate::state::tests::{age, apply, apply_at, put, state_after, try_apply, txn_put};
 
 fn plain_command(op: &Op) -> Command {
     Command::encode(op).unwrap()
@@ -165,16 +163,6 @@ fn add(key: &str, by: i64) -> TxnOp {
     }
 }
 
-fn txn_put(key: &str, value: &'static str) -> TxnOp {
-    TxnOp::Put {
-        key: key.into(),
-        value: value.into(),
-        content_type: String::new(),
-        ttl_ms: None,
-        session: None,
-    }
-}
-
 fn get(key: &str) -> TxnOp {
     TxnOp::Get { key: key.into() }
 }
@@ -261,7 +249,7 @@ fn later_operations_see_earlier_ones() {
         (&b"-2"[..], 3, 3)
     );
     assert_eq!(
-        state.keys.get("gone").unwrap().created_revision,
+        state.get("gone").unwrap().created_revision,
         3,
         "the key should have been recreated"
     );
@@ -318,7 +306,7 @@ fn failed_operation_rolls_back_transaction() {
             (before.hash, before.data_bytes)
         );
         assert!(state.keys.iter().eq(before.keys.iter()));
-        assert_eq!(state.revision(), 3);
+        assert_eq!(state.revision(), before.revision());
     }
     for (number, by, sum) in [
         ("-5", 5, 0),
@@ -429,7 +417,7 @@ fn keys_expire_by_command_timestamp() {
         plain_command(&txn(vec![], vec![counter, add("n", 1)], vec![])),
     );
     assert_eq!(
-        state.keys.get("n").unwrap().expires_at_ms,
+        state.get("n").unwrap().expires_at_ms,
         NonZeroU64::new(10_051)
     );
     assert_eq!(state.expiries.len(), 1);
@@ -440,20 +428,25 @@ fn idempotent_write_is_applied_once() {
     let mut state = State::default();
     let (first, other) = (age("n", 1), age("n", 2));
     let applied = apply_at(&mut state, 1, 1000, idempotent_command(&first, "key"));
-    assert_eq!(applied, Reply::Written { created: true }.into());
+    let original = CommittedWrite {
+        revision: 1,
+        reply: Reply::Written { created: true },
+        replayed: false,
+    };
+    assert_eq!(applied, original);
     // A retry returns the original response, even though the revision and `created` would now
     // differ.
     let retried = apply_at(&mut state, 2, 1500, idempotent_command(&first, "key"));
     assert_eq!(
         retried,
-        ApplyResult {
-            reply: Reply::Written { created: true },
-            replay_of: Some(1)
+        CommittedWrite {
+            replayed: true,
+            ..original
         }
     );
     assert_eq!(
-        apply_at(&mut state, 3, 1500, idempotent_command(&other, "key")),
-        Reply::KeyReused.into()
+        apply_at(&mut state, 3, 1500, idempotent_command(&other, "key")).reply,
+        Reply::KeyReused
     );
     assert_eq!(state.ages.get("n").unwrap().iter().collect::<Vec<_>>(), [1]);
     // A cached rejection is replayed, even though the write would now succeed.
@@ -481,10 +474,7 @@ fn idempotent_write_is_applied_once() {
         rejected
     );
     // The idempotency window has elapsed.
-    assert_eq!(
-        apply_at(&mut state, 7, 2500, idempotent_command(&first, "key")).replay_of,
-        None
-    );
+    assert!(!apply_at(&mut state, 7, 2500, idempotent_command(&first, "key")).replayed);
     assert_eq!(state.ages.get("n").unwrap().len(), 2);
 }
 
@@ -496,16 +486,11 @@ fn responses_stay_cached_for_full_window() {
     let write = |number: u64| idempotent_command(&age("n", 1), &format!("key-{number}"));
     // All timestamps fall within the one-second window of the first write.
     for number in 1..=2000 {
-        assert_eq!(
-            apply_at(&mut state, number, 1000 + number / 3, write(number)).replay_of,
-            None
-        );
+        assert!(!apply_at(&mut state, number, 1000 + number / 3, write(number)).replayed);
     }
     for number in 1..=2000 {
-        assert_eq!(
-            apply_at(&mut state, 2000 + number, 1999, write(number)).replay_of,
-            Some(number)
-        );
+        let retried = apply_at(&mut state, 2000 + number, 1999, write(number));
+        assert_eq!((retried.replayed, retried.revision), (true, number));
     }
     assert_eq!(
         (
@@ -572,6 +557,18 @@ fn cached_responses_expire_in_insertion_order() {
     assert_eq!(state.hash, 0, "the state should be empty");
 }
 
+/// Writes that change nothing share a revision, and their keys are in no particular order.
+#[test]
+fn cached_responses_of_one_revision_expire_in_insertion_order() {
+    let mut state = State::default();
+    let delete = Op::Delete { key: "k".into() };
+    for index in 1..=100 {
+        let command = idempotent_command(&delete, &(999 - index).to_string());
+        apply_at(&mut state, index, 100 * index, command);
+    }
+    assert_eq!((state.revision(), state.cached_responses.len()), (0, 10));
+}
+
 #[test]
 fn oversized_idempotency_table_shrinks_gradually() {
     let mut state = State::default();
@@ -606,34 +603,23 @@ fn oversized_idempotency_table_shrinks_gradually() {
 #[test]
 fn records_each_key_change_once() {
     let mut state = State::default();
-    let mut index = 0;
     let mut changes_of = |clock_ms: u64, command: Command| {
-        index += 1;
-        let payload = EntryPayload::Normal(command.with_clock(clock_ms));
-        let mut changes = Changes::default();
-        apply_entry(
-            &mut state,
-            Entry {
-                log_id: LogId::new_term_index(1, index),
-                payload,
-            },
-            &mut changes,
-        )
-        .unwrap();
-        let descriptions = changes.list.into_iter().map(|changed| {
-            assert_eq!(changed.revision, index);
-            let description = match changed.change {
-                Change::Put { record, created } => {
-                    assert_eq!(record.revision, index);
+        let revision = state.revision() + 1;
+        let events = try_apply(&mut state, &command.with_clock(clock_ms)).unwrap();
+        let descriptions = (1..).zip(events).map(|(position, event)| {
+            assert_eq!(event.id, EventId::within_revision(revision, position));
+            let description = match event.change {
+                Change::Put(record) => {
+                    assert_eq!(record.revision, revision);
                     format!(
                         "{}{}",
-                        String::from_utf8_lossy(record.value()),
-                        if created { " new" } else { "" }
+                        String::from_utf8_lossy(record.inline_value().unwrap()),
+                        if event.previous.is_none() { " new" } else { "" }
                     )
                 }
                 other => format!("{other:?}"),
             };
-            format!("{}: {description}", changed.key)
+            format!("{}: {description}", event.key)
         });
         descriptions.collect::<Vec<String>>()
     };
@@ -780,11 +766,7 @@ fn expiry_backlog_does_not_delay_later_key() {
         2000,
         plain_command(&Op::Expire { keys_max: 10 }),
     );
-    assert!(
-        state.keys.len() == 91
-            && !state.keys.contains_key("later")
-            && !state.keys.contains_key("0")
-    );
+    assert!(state.keys.len() == 91 && state.get("later").is_none() && state.get("0").is_none());
 }
 
 #[test]

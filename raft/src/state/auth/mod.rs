@@ -7,10 +7,11 @@
 use std::num::NonZeroU64;
 
 use crate::command::context::Principal;
+use crate::command::key::Key;
 use crate::command::op::{Op, TOKENS_MAX};
 use crate::command::reply::{Rejection, Reply};
 use crate::state::contents::State;
-use crate::state::event::{Change, Changes};
+use crate::state::history::{Changes, Removal};
 use crate::state::record::Record;
 use crate::state::row::Row;
 
@@ -53,23 +54,22 @@ impl<'a> StoredToken<'a> {
     }
 }
 
-fn token_key(id: &str) -> String {
-    [TOKEN_PREFIX, id].concat()
+fn token_key(id: &str) -> Key {
+    [TOKEN_PREFIX, id].concat().into()
 }
 
 impl State {
     /// Returns the token with this ID, which may have expired.
     pub fn token<'a>(&'a self, id: &'a str) -> Option<StoredToken<'a>> {
-        Some(StoredToken::decode(
-            id,
-            self.keys.get(token_key(id).as_str())?,
-        ))
+        Some(StoredToken::decode(id, self.get(token_key(id))?))
     }
 
     /// Returns all tokens, including recently expired ones.
     pub fn tokens(&self) -> impl Iterator<Item = StoredToken<'_>> {
-        self.scan_prefix(TOKEN_PREFIX)
-            .map(|(key, record)| StoredToken::decode(&key[TOKEN_PREFIX.len()..], record))
+        self.scan_prefix(TOKEN_PREFIX).filter_map(|(key, record)| {
+            let id = str::from_utf8(&key[TOKEN_PREFIX.len()..]).ok()?;
+            Some(StoredToken::decode(id, record))
+        })
     }
 
     /// Checks that the token with this ID is valid at `clock_ms`.
@@ -120,7 +120,7 @@ impl State {
             let Some(oldest) = expired.min_by_key(|token| token.expires_at_ms) else {
                 return Reply::Rejected(Rejection::TooManyTokens(TOKENS_MAX as u64));
             };
-            self.remove(changes, &token_key(oldest.id), Change::Expired);
+            self.remove(changes, &token_key(oldest.id), Removal::Expired);
         }
         let expires_at_ms = ttl_ms.map(|ttl_ms| ttl_ms.saturating_add(self.clock_ms));
         let row = Row {
@@ -129,13 +129,8 @@ impl State {
             data,
         };
         let retain_until_ms = expires_at_ms.map(|at_ms| at_ms.saturating_add(EXPIRED_RETENTION_MS));
-        let created = self.put_with_expiry(
-            changes,
-            token_key(id).into(),
-            &row.encode(),
-            "",
-            retain_until_ms,
-        );
+        let created =
+            self.put_with_expiry(changes, token_key(id), &row.encode(), "", retain_until_ms);
         Reply::Written { created }
     }
 
@@ -144,9 +139,9 @@ impl State {
         let matching = self
             .tokens()
             .filter(|token| token.name == name_or_id || token.id == name_or_id);
-        let keys: Vec<String> = matching.map(|token| token_key(token.id)).collect();
+        let keys: Vec<Key> = matching.map(|token| token_key(token.id)).collect();
         for key in &keys {
-            self.remove(changes, key, Change::Deleted);
+            self.remove(changes, key, Removal::Deleted);
         }
         Reply::Deleted {
             existed: !keys.is_empty(),

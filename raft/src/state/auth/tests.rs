@@ -15,7 +15,7 @@ const OPEN_SESSION: Op = Op::OpenSession {
 fn apply_as(state: &mut State, name: &str, op: &Op) -> Reply {
     apply_at(
         state,
-        state.revision() + 1,
+        state.applied_index() + 1,
         0,
         Command::encode_with_context(&principal_context(name), op).unwrap(),
     )
@@ -51,7 +51,7 @@ fn invalidate_tokens(state: &mut State) {
     );
     apply_at(
         state,
-        state.revision() + 1,
+        state.applied_index() + 1,
         10_000,
         Command::encode(&Op::Expire { keys_max: 9 }).unwrap(),
     );
@@ -65,7 +65,7 @@ fn invalid_token_cannot_write_or_replay() {
         let command =
             Command::encode_idempotent(&principal_context(name), &put(name, b""), &key, window)
                 .unwrap();
-        apply_at(state, state.revision() + 1, 0, command).reply
+        apply_at(state, state.applied_index() + 1, 0, command).reply
     };
     for name in ["a", "b", "short"] {
         assert_eq!(

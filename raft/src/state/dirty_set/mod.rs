@@ -15,6 +15,7 @@
 
 use smol_str::SmolStr;
 
+use crate::command::key::Key;
 use crate::state::ages::AgeList;
 use crate::state::idempotency_table::IdempotencyEntry;
 use crate::state::record::Record;
@@ -30,7 +31,9 @@ const DIRTY_RECORDS_MAX: usize = 1 << 20;
 pub(crate) struct DirtySet {
     /// The last entry covered by the latest checkpoint, which may still be in progress.
     pub(crate) since: Option<LogId>,
-    pub(crate) keys: Vec<SmolStr>,
+    /// The revision at `since`.
+    since_revision: u64,
+    pub(crate) keys: Vec<Key>,
     pub(crate) age_lists: Vec<(SmolStr, Option<CheckpointedList>)>,
     pub(crate) cached_responses: Vec<IdempotencyEntry>,
     /// Whether tracking was abandoned, either because the set overflowed or because it belongs to a
@@ -57,10 +60,12 @@ impl Clone for DirtySet {
 }
 
 impl DirtySet {
-    /// Creates an empty set that tracks changes after the entry `since`.
-    pub(crate) fn tracking_since(since: Option<LogId>) -> Self {
+    /// Creates an empty set that tracks changes after the entry `since`, which ended at
+    /// `since_revision`.
+    pub(crate) fn tracking_since(since: Option<LogId>, since_revision: u64) -> Self {
         Self {
             since,
+            since_revision,
             ..Self::default()
         }
     }
@@ -68,11 +73,11 @@ impl DirtySet {
     /// Returns whether an item last written at `revision` is already dirty, or tracking was
     /// abandoned.
     fn can_skip_marking(&self, revision: u64) -> bool {
-        self.abandoned || revision > self.since.map_or(0, |id| id.index)
+        self.abandoned || revision > self.since_revision
     }
 
     /// Marks `key` as changed. `old` is its previous record.
-    pub(crate) fn mark_key(&mut self, key: &SmolStr, old: Option<&Record>) {
+    pub(crate) fn mark_key(&mut self, key: &Key, old: Option<&Record>) {
         match old {
             Some(old) if self.can_skip_marking(old.revision) => {}
             None if self.abandoned => {}

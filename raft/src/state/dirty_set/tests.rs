@@ -1,4 +1,3 @@
-use std::path::Path;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -8,27 +7,19 @@ use tempfile::TempDir;
 use super::*;
 use crate::command::Command;
 use crate::command::op::Op;
-use crate::consensus::state_machine::apply_entry;
-use crate::state::contents::{State, View};
-use crate::state::event::Changes;
-use crate::state::tests::{age, apply, dump_state, put, sample_state, state_after};
+use crate::state::contents::State;
+use crate::state::tests::{
+    age, apply, apply_at, dump_state, open_checkpoints, put, sample_state, state_after,
+};
 use crate::storage::checkpoint::Checkpoints;
 use crate::testing::seed::seed;
-use crate::types::raft::Entry;
-
-fn open(dir: &Path) -> (Checkpoints, View) {
-    let duration =
-        prometheus::Histogram::with_opts(prometheus::HistogramOpts::new("d", "d")).unwrap();
-    Checkpoints::create(dir).unwrap();
-    Checkpoints::open(dir, duration, prometheus::IntGauge::new("w", "w").unwrap()).unwrap()
-}
 
 /// Every change is persisted, even if an item changes several times between two checkpoints.
 #[test]
 fn checkpoint_captures_all_changes() {
     let mut rng = StdRng::seed_from_u64(seed());
     let dir = TempDir::new().unwrap();
-    let (mut checkpoints, _) = open(dir.path());
+    let (mut checkpoints, _) = open_checkpoints(dir.path());
     let mut state = State::default();
     let mut index = 0;
     for round in 0..40 {
@@ -38,7 +29,7 @@ fn checkpoint_captures_all_changes() {
                 format!("k{}", rng.random_range(0..20)),
                 format!("n{}", index % 3),
             );
-            let value = vec![7; [0, 10, 4096, 4097, 9000, 20_000][rng.random_range(0..6)]];
+            let value = vec![7; [0, 10, 512, 513, 9000, 20_000][rng.random_range(0..6)]];
             let op = match rng.random_range(0..20) {
                 0..8 => put(&key, &value),
                 8..12 => Op::Delete { key: key.into() },
@@ -65,12 +56,7 @@ fn checkpoint_captures_all_changes() {
                 }
                 _ => Command::encode(&op).unwrap(),
             };
-            let payload = openraft::EntryPayload::Normal(command.with_clock(1000 + index));
-            let entry = Entry {
-                log_id: LogId::new_term_index(1, index),
-                payload,
-            };
-            apply_entry(&mut state, entry, &mut Changes::default()).unwrap();
+            apply_at(&mut state, index, 1000 + index, command);
         }
         let frozen = state.freeze();
         assert!(
@@ -82,7 +68,7 @@ fn checkpoint_captures_all_changes() {
             checkpoints.compact_all(&state);
         }
         drop(checkpoints);
-        let (reopened, loaded) = open(dir.path());
+        let (reopened, loaded) = open_checkpoints(dir.path());
         assert_eq!(dump_state(&loaded), dump_state(&state), "round {round}");
         checkpoints = reopened;
         if round % 4 == 0 {
@@ -115,9 +101,9 @@ fn writes_full_state_without_valid_dirty_set() {
     let dir = TempDir::new().unwrap();
     let reopen = |checkpoints: Checkpoints| {
         drop(checkpoints);
-        open(dir.path())
+        open_checkpoints(dir.path())
     };
-    let (checkpoints, _) = open(dir.path());
+    let (checkpoints, _) = open_checkpoints(dir.path());
     let mut state = sample_state();
     checkpoints.write_blocking(state.freeze()).unwrap();
 
@@ -146,7 +132,7 @@ fn writes_full_state_without_valid_dirty_set() {
 
 #[test]
 fn abandons_tracking_on_overflow() {
-    let mut dirty = DirtySet::tracking_since(None);
+    let mut dirty = DirtySet::tracking_since(None, 0);
     for number in 0..=DIRTY_RECORDS_MAX {
         dirty.mark_key(&format!("{number}").into(), None);
         dirty.enforce_limit(0);
@@ -157,7 +143,7 @@ fn abandons_tracking_on_overflow() {
     dirty.mark_age_list("n", None);
     assert_eq!(dirty.len(), 0);
     // A larger state has a higher limit.
-    let mut dirty = DirtySet::tracking_since(None);
+    let mut dirty = DirtySet::tracking_since(None, 0);
     (0..=DIRTY_RECORDS_MAX).for_each(|number| dirty.mark_key(&format!("{number}").into(), None));
     dirty.enforce_limit(2 * DIRTY_RECORDS_MAX);
     assert!(!dirty.abandoned);

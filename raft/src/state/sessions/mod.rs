@@ -8,21 +8,19 @@
 //! each session.
 //!
 //! **Invariants.**
-//! - A key can be attached only to an existing session, and is removed by the same entry that
+//! - A key can be attached only to an existing session, and is removed by the same command that
 //!   removes the session.
 //!
 //! This module does not decide when sessions expire. The leader tracks keepalives and expires
 //! sessions independently of the cluster clock ([`crate::store::sessions`]).
 
 use std::num::NonZeroU64;
-use std::ops::Bound;
 
-use smol_str::{SmolStr, format_smolstr};
-
+use crate::command::key::{Key, KeyRange};
 use crate::command::op::{SESSION_KEYS_MAX, SESSIONS_MAX};
 use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::state::contents::State;
-use crate::state::event::{Change, Changes};
+use crate::state::history::{Changes, Removal};
 use crate::state::record::{Metadata, Record};
 use crate::state::row::Row;
 
@@ -34,7 +32,7 @@ const SESSION_FLAG: NonZeroU64 = NonZeroU64::MIN.saturating_add((1 << 63) - 1);
 /// A session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Session<'a> {
-    /// The log index at which the session was opened.
+    /// The revision at which the session was opened.
     pub id: u64,
     /// The TTL: maximum time between keepalives, in milliseconds.
     pub ttl_ms: u64,
@@ -72,8 +70,8 @@ impl Metadata {
     }
 }
 
-fn session_key(id: u64) -> SmolStr {
-    format_smolstr!("{SESSION_PREFIX}{id:016x}")
+fn session_key(id: u64) -> Key {
+    format!("{SESSION_PREFIX}{id:016x}").into()
 }
 
 fn decode_session(record: &Record) -> Session<'_> {
@@ -91,8 +89,8 @@ fn decode_session(record: &Record) -> Session<'_> {
 }
 
 /// Returns the session's owner if `key` is the internal key of a session.
-pub(super) fn session_owner<'a>(key: &str, record: &'a Record) -> Option<&'a str> {
-    key.starts_with(SESSION_PREFIX)
+pub(super) fn session_owner<'a>(key: &[u8], record: &'a Record) -> Option<&'a str> {
+    key.starts_with(SESSION_PREFIX.as_bytes())
         .then(|| decode_session(record).owner)
 }
 
@@ -102,14 +100,9 @@ impl State {
         self.keys.get(&session_key(id)).map(decode_session)
     }
 
-    /// Returns the sessions opened after log index `after`, oldest first.
+    /// Returns the sessions opened after revision `after`, oldest first.
     pub fn sessions_after(&self, after: u64) -> impl Iterator<Item = Session<'_>> {
-        let start = session_key(after);
-        let range = self
-            .keys
-            .range::<_, str>((Bound::Excluded(start.as_str()), Bound::Unbounded));
-        range
-            .take_while(|(key, _)| key.starts_with(SESSION_PREFIX))
+        self.range(&KeyRange::prefix(SESSION_PREFIX).after(session_key(after)))
             .map(|(_, record)| decode_session(record))
     }
 
@@ -119,7 +112,7 @@ impl State {
     }
 
     /// Returns the keys attached to a session, including its lock entries.
-    pub fn attached_keys(&self, session: u64) -> impl Iterator<Item = &SmolStr> {
+    pub fn attached_keys(&self, session: u64) -> impl Iterator<Item = &Key> {
         self.attached_keys_from(session, "")
     }
 
@@ -128,10 +121,10 @@ impl State {
         &'a self,
         session: u64,
         start: &str,
-    ) -> impl Iterator<Item = &'a SmolStr> + use<'a> {
+    ) -> impl Iterator<Item = &'a Key> + use<'a> {
         let range = self
             .expiries
-            .range((session_expiry(session), SmolStr::from(start))..);
+            .range((session_expiry(session), Key::from(start))..);
         range
             .take_while(move |(expiry, _)| *expiry == session_expiry(session))
             .map(|(_, key)| key)
@@ -141,7 +134,7 @@ impl State {
     pub(super) fn put_in_session(
         &mut self,
         changes: &mut Changes,
-        key: SmolStr,
+        key: Key,
         value: &[u8],
         content_type: &str,
         session: u64,
@@ -208,17 +201,17 @@ impl State {
         session: u64,
         expired: bool,
     ) -> Reply {
-        let change = || {
+        let removal = || {
             if expired {
-                Change::Expired
+                Removal::Expired
             } else {
-                Change::Deleted
+                Removal::Deleted
             }
         };
-        let existed = self.remove(changes, &session_key(session), change());
-        let keys: Vec<SmolStr> = self.attached_keys(session).cloned().collect();
+        let existed = self.remove(changes, &session_key(session), removal());
+        let keys: Vec<Key> = self.attached_keys(session).cloned().collect();
         for key in &keys {
-            self.remove_attached_key(changes, key, change());
+            self.remove_attached_key(changes, key, removal());
         }
         debug_assert!(self.session(session).is_none());
         Reply::Deleted { existed }

@@ -2,15 +2,14 @@ use bytes::Bytes;
 
 use super::*;
 use crate::command::op::{Condition, Op, Precondition, Predicate, Txn, TxnOp};
-use crate::state::event::KeyChange;
-use crate::state::tests::{apply, put};
+use crate::state::event::Change;
+use crate::state::tests::{apply_next, events_of, put};
 
-fn open_session(state: &mut State, index: u64) -> u64 {
+fn open_session(state: &mut State) -> u64 {
     let metadata = Bytes::from_static(b"{}");
     assert_eq!(
-        apply(
+        apply_next(
             state,
-            index,
             Op::OpenSession {
                 ttl_ms: 5000,
                 metadata
@@ -18,14 +17,14 @@ fn open_session(state: &mut State, index: u64) -> u64 {
         ),
         Reply::Written { created: true }
     );
-    index
+    state.revision()
 }
 
 /// Returns a state with sessions 1 to `last`.
 fn state_with_sessions(last: u64) -> State {
     let mut state = State::default();
-    for index in 1..=last {
-        open_session(&mut state, index);
+    for _ in 0..last {
+        open_session(&mut state);
     }
     state
 }
@@ -66,24 +65,19 @@ fn rejected(rejection: SessionError) -> Reply {
 fn attached_keys_are_removed_with_session() {
     let mut state = State::default();
     assert_eq!(
-        apply(&mut state, 1, attach("a", 1)),
+        apply_next(&mut state, attach("a", 1)),
         rejected(SessionError::NoSession)
     );
-    let (first, second) = (open_session(&mut state, 2), open_session(&mut state, 3));
-    for (index, key, session) in [
-        (4, "a", first),
-        (5, "b", first),
-        (6, "c", second),
-        (7, "d", first),
-    ] {
+    let (first, second) = (open_session(&mut state), open_session(&mut state));
+    for (key, session) in [("a", first), ("b", first), ("c", second), ("d", first)] {
         assert_eq!(
-            apply(&mut state, index, attach(key, session)),
+            apply_next(&mut state, attach(key, session)),
             Reply::Written { created: true }
         );
     }
     // A put without a session detaches the key.
-    apply(&mut state, 8, put("d", b"stays"));
-    let record = &state.keys["a"];
+    apply_next(&mut state, put("d", b"stays"));
+    let record = state.get("a").unwrap();
     assert_eq!(
         (
             record.session(),
@@ -107,22 +101,13 @@ fn attached_keys_are_removed_with_session() {
         })
     );
 
-    let mut changes = Changes::default();
-    changes.begin_revision(9);
-    state.apply_op(&mut changes, expire_session(first), &Default::default());
-    let removed: Vec<&str> = changes
-        .list
-        .iter()
-        .map(|KeyChange { key, .. }| key.as_str())
-        .collect();
+    let events = events_of(&mut state, &expire_session(first));
+    let removed: Vec<_> = events.iter().map(|event| &event.key).collect();
     assert_eq!(removed, ["a", "b"]);
-    assert!(
-        changes
-            .list
-            .iter()
-            .all(|changed| changed.revision == 9 && changed.change == Change::Expired)
-    );
-    assert!(state.keys.contains_key("c") && state.keys.contains_key("d"));
+    for event in &events {
+        assert_eq!((event.id.revision(), &event.change), (8, &Change::Expired));
+    }
+    assert!(state.get("c").is_some() && state.get("d").is_some());
     assert_eq!(
         state
             .sessions_after(0)
@@ -131,11 +116,11 @@ fn attached_keys_are_removed_with_session() {
         [second]
     );
     assert_eq!(
-        apply(&mut state, 10, expire_session(first)),
+        apply_next(&mut state, expire_session(first)),
         Reply::Deleted { existed: false }
     );
-    apply(&mut state, 11, expire_session(second));
-    apply(&mut state, 12, Op::Delete { key: "d".into() });
+    apply_next(&mut state, expire_session(second));
+    apply_next(&mut state, Op::Delete { key: "d".into() });
     assert_eq!(
         (
             state.keys.len(),
@@ -150,47 +135,44 @@ fn attached_keys_are_removed_with_session() {
 #[test]
 fn limits_keys_per_session() {
     let mut state = State::default();
-    let session = open_session(&mut state, 1);
+    let session = open_session(&mut state);
     for number in 0..SESSION_KEYS_MAX as u64 {
         assert_eq!(
-            apply(&mut state, number + 2, attach(&number.to_string(), session)),
+            apply_next(&mut state, attach(&number.to_string(), session)),
             Reply::Written { created: true }
         );
     }
     let full = rejected(SessionError::SessionFull { keys_max: 1000 });
-    assert_eq!(apply(&mut state, 2000, attach("one more", session)), full);
-    assert_eq!(apply(&mut state, 2001, acquire("l", session, 1)), full);
+    assert_eq!(apply_next(&mut state, attach("one more", session)), full);
+    assert_eq!(apply_next(&mut state, acquire("l", session, 1)), full);
     assert_eq!(
-        apply(&mut state, 2002, attach("7", session)),
+        apply_next(&mut state, attach("7", session)),
         Reply::Written { created: false }
     );
 }
 
 #[test]
 fn grants_lock_in_fifo_order() {
-    let mut state = State::default();
-    let sessions: Vec<u64> = (1..=4)
-        .map(|index| open_session(&mut state, index))
-        .collect();
+    let mut state = state_with_sessions(4);
     let queued = |token, ahead| Reply::Lock {
         token,
         granted: ahead == 0,
     };
-    for (ahead, session) in (0..).zip(&sessions) {
+    for (ahead, session) in (0..).zip(1..=4) {
         assert_eq!(
-            apply(&mut state, 10 + ahead, acquire("l", *session, 1)),
-            queued(10 + ahead, ahead)
+            apply_next(&mut state, acquire("l", session, 1)),
+            queued(5 + ahead, ahead)
         );
     }
     // A different lock whose name has the same prefix.
-    assert_eq!(apply(&mut state, 20, acquire("l2", 1, 1)), queued(20, 0));
+    assert_eq!(apply_next(&mut state, acquire("l2", 1, 1)), queued(9, 0));
     assert_eq!(
-        apply(&mut state, 21, acquire("l", 3, 1)),
-        queued(12, 2),
+        apply_next(&mut state, acquire("l", 3, 1)),
+        queued(7, 2),
         "a repeated request keeps its queue position"
     );
     assert_eq!(
-        [10, 11, 12, 13].map(|token| state.holds_lock("l", token) == Some(true)),
+        [5, 6, 7, 8].map(|token| state.holds_lock("l", token) == Some(true)),
         [true, false, false, false]
     );
     let cancel = |revision| Op::CancelWait {
@@ -198,28 +180,28 @@ fn grants_lock_in_fifo_order() {
         session: 2,
         revision,
     };
-    assert_eq!(apply(&mut state, 22, acquire("l", 2, 1)), queued(11, 1));
+    assert_eq!(apply_next(&mut state, acquire("l", 2, 1)), queued(6, 1));
     assert_eq!(
-        apply(&mut state, 23, cancel(11)),
-        queued(11, 1),
+        apply_next(&mut state, cancel(6)),
+        queued(6, 1),
         "a newer request supersedes the cancellation"
     );
     assert_eq!(
-        apply(&mut state, 24, cancel(22)),
+        apply_next(&mut state, cancel(11)),
         Reply::Deleted { existed: true }
     );
     assert_eq!(
-        apply(&mut state, 25, cancel(22)),
+        apply_next(&mut state, cancel(11)),
         Reply::Deleted { existed: false }
     );
-    apply(&mut state, 26, expire_session(1));
+    apply_next(&mut state, expire_session(1));
     assert_eq!(
-        [10, 11, 12, 13].map(|token| state.holds_lock("l", token) == Some(true)),
+        [5, 6, 7, 8].map(|token| state.holds_lock("l", token) == Some(true)),
         [false, false, true, false]
     );
     assert_eq!(
-        apply(&mut state, 27, acquire("l", 2, 1)),
-        queued(27, 2),
+        apply_next(&mut state, acquire("l", 2, 1)),
+        queued(14, 2),
         "a waiter that cancelled rejoins at the back"
     );
     assert_eq!(
@@ -236,14 +218,14 @@ fn grants_lock_in_fifo_order() {
 fn semaphore_allows_several_holders() {
     let mut state = state_with_sessions(4);
     for session in 1..=3 {
-        apply(&mut state, 10 + session, acquire("s", session, 2));
+        apply_next(&mut state, acquire("s", session, 2));
     }
     assert_eq!(
-        [11, 12, 13, 14].map(|token| state.holds_lock("s", token) == Some(true)),
+        [5, 6, 7, 8].map(|token| state.holds_lock("s", token) == Some(true)),
         [true, true, false, false]
     );
     let permits_mismatch = rejected(SessionError::PermitsMismatch { permits: 2 });
-    assert_eq!(apply(&mut state, 20, acquire("s", 4, 3)), permits_mismatch);
+    assert_eq!(apply_next(&mut state, acquire("s", 4, 3)), permits_mismatch);
     let try_acquire = |lock: &str, permits| Op::AcquireLock {
         lock: lock.into(),
         session: 4,
@@ -252,24 +234,24 @@ fn semaphore_allows_several_holders() {
         wait: false,
     };
     assert_eq!(
-        apply(&mut state, 21, try_acquire("s", 2)),
+        apply_next(&mut state, try_acquire("s", 2)),
         rejected(SessionError::LockTaken)
     );
     assert_eq!(
-        apply(&mut state, 22, try_acquire("free", 1)),
+        apply_next(&mut state, try_acquire("free", 1)),
         Reply::Lock {
-            token: 22,
+            token: 8,
             granted: true
         }
     );
-    apply(&mut state, 23, expire_session(1));
-    assert_eq!(state.holds_lock("s", 13), Some(true));
+    apply_next(&mut state, expire_session(1));
+    assert_eq!(state.holds_lock("s", 7), Some(true));
 }
 
 #[test]
 fn holder_can_update_value() {
     let mut state = State::default();
-    let session = open_session(&mut state, 1);
+    let session = open_session(&mut state);
     let announce = |value: &'static [u8]| Op::AcquireLock {
         lock: "leader".into(),
         session,
@@ -278,14 +260,14 @@ fn holder_can_update_value() {
         wait: true,
     };
     assert_eq!(
-        apply(&mut state, 2, announce(b"n1")),
+        apply_next(&mut state, announce(b"n1")),
         Reply::Lock {
             token: 2,
             granted: true
         }
     );
     assert_eq!(
-        apply(&mut state, 3, announce(b"n1:8080")),
+        apply_next(&mut state, announce(b"n1:8080")),
         Reply::Lock {
             token: 2,
             granted: true
@@ -303,8 +285,8 @@ fn holder_can_update_value() {
 #[test]
 fn rejects_write_with_stale_fencing_token() {
     let mut state = state_with_sessions(2);
-    apply(&mut state, 3, acquire("l", 1, 1));
-    apply(&mut state, 4, acquire("l", 2, 1));
+    apply_next(&mut state, acquire("l", 1, 1));
+    apply_next(&mut state, acquire("l", 2, 1));
     let held = |token| Precondition::LockHeld {
         lock: "l".into(),
         token,
@@ -317,21 +299,21 @@ fn rejects_write_with_stale_fencing_token() {
         only_if: vec![held(token)],
     };
     assert_eq!(
-        apply(&mut state, 5, fenced(3)),
+        apply_next(&mut state, fenced(3)),
         Reply::Written { created: true }
     );
     assert_eq!(
-        apply(&mut state, 6, fenced(4)),
+        apply_next(&mut state, fenced(4)),
         rejected(SessionError::NotHeld),
         "the session is still waiting for the lock"
     );
-    apply(&mut state, 7, expire_session(1));
+    apply_next(&mut state, expire_session(1));
     assert_eq!(
-        apply(&mut state, 8, fenced(3)),
+        apply_next(&mut state, fenced(3)),
         rejected(SessionError::NotHeld)
     );
     assert_eq!(
-        apply(&mut state, 9, fenced(4)),
+        apply_next(&mut state, fenced(4)),
         Reply::Written { created: false }
     );
     let txn = |token| {
@@ -346,16 +328,17 @@ fn rejects_write_with_stale_fencing_token() {
         })
     };
     let succeeded = |reply| matches!(reply, Reply::Txn(txn) if txn.succeeded);
-    assert!(!succeeded(apply(&mut state, 10, txn(3))) && succeeded(apply(&mut state, 11, txn(4))));
+    assert!(
+        !succeeded(apply_next(&mut state, txn(3))) && succeeded(apply_next(&mut state, txn(4)))
+    );
 }
 
 #[test]
 fn locks_are_listed_by_name() {
     let mut state = state_with_sessions(3);
     let names = ["a", "a/1", "a/2", "a\u{1}", "b"];
-    for (index, (lock, session)) in (10..).zip(names.iter().flat_map(|lock| [(lock, 1), (lock, 2)]))
-    {
-        apply(&mut state, index, acquire(lock, session, 1));
+    for (lock, session) in names.iter().flat_map(|lock| [(lock, 1), (lock, 2)]) {
+        apply_next(&mut state, acquire(lock, session, 1));
     }
     let listed = |prefix: &str, after: Option<&str>| -> Vec<String> {
         state.lock_names(prefix, after).map(str::to_owned).collect()
@@ -371,18 +354,17 @@ fn locks_are_listed_by_name() {
 #[test]
 fn cancellation_never_releases_granted_lock() {
     let mut state = state_with_sessions(2);
-    apply(&mut state, 3, acquire("l", 1, 1));
-    apply(&mut state, 4, acquire("l", 2, 1));
-    apply(
+    apply_next(&mut state, acquire("l", 1, 1));
+    apply_next(&mut state, acquire("l", 2, 1));
+    apply_next(
         &mut state,
-        5,
         Op::ReleaseLock {
             lock: "l".into(),
             session: 1,
         },
     );
     // A duplicate of the request arrives after the grant.
-    apply(&mut state, 6, acquire("l", 2, 1));
+    apply_next(&mut state, acquire("l", 2, 1));
     for revision in 4..=6 {
         let cancel = Op::CancelWait {
             lock: "l".into(),
@@ -390,7 +372,7 @@ fn cancellation_never_releases_granted_lock() {
             revision,
         };
         assert_eq!(
-            apply(&mut state, revision + 3, cancel),
+            apply_next(&mut state, cancel),
             Reply::Lock {
                 token: 4,
                 granted: true

@@ -1,24 +1,33 @@
+pub(crate) mod disk;
+mod golden;
 mod model;
+mod stored_values;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::num::NonZeroU64;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::EntryPayload;
+use prometheus::{Histogram, HistogramOpts, IntGauge};
 
+use crate::codec::{decode_v2, encode_v2};
 use crate::command::Command;
-use crate::command::context::{Fence, Principal, WriteContext};
-use crate::command::op::{Condition, Op, Precondition, Predicate, Txn, TxnOp};
-use crate::command::reply::{ApplyResult, Reply};
-use crate::consensus::state_machine::apply_entry;
+use crate::command::context::{Principal, WriteContext};
+use crate::command::key::Key;
+use crate::command::op::{Op, Txn, TxnOp};
+use crate::command::reply::{Rejection, Reply};
 use crate::state::contents::{State, View};
-use crate::state::event::Changes;
+use crate::state::event::Event;
+use crate::state::history::Changes;
 use crate::state::record::Metadata;
-use crate::storage::snapshot::{items, transfer};
+use crate::storage::checkpoint::Checkpoints;
+use crate::storage::snapshot::items::{self, ItemSink, ItemV2};
+use crate::storage::snapshot::restore::StateBuilder;
 use crate::types::member::{Member, Role};
-use crate::types::raft::{Entry, LogId, Membership, StoredMembership};
+use crate::types::raft::{LogId, Membership};
+use crate::types::write_outcome::CommittedWrite;
 
 /// Applies `ops` as entries of term 1, starting at log index 1.
 pub(crate) fn state_after(ops: impl IntoIterator<Item = Op>) -> State {
@@ -33,19 +42,49 @@ pub(crate) fn apply(state: &mut State, index: u64, op: Op) -> Reply {
     apply_at(state, index, 1000 + index, Command::encode(&op).unwrap()).reply
 }
 
+/// Applies `op` at the next log index.
+pub(crate) fn apply_next(state: &mut State, op: Op) -> Reply {
+    apply(state, state.applied_index() + 1, op)
+}
+
 /// Applies `command` at `index` with the leader's clock at `clock_ms`.
 pub(crate) fn apply_at(
     state: &mut State,
     index: u64,
     clock_ms: u64,
     command: Command,
-) -> ApplyResult {
-    let payload = EntryPayload::Normal(command.with_clock(clock_ms));
-    let entry = Entry {
-        log_id: LogId::new_term_index(1, index),
-        payload,
-    };
-    apply_entry(state, entry, &mut Changes::default()).unwrap()
+) -> CommittedWrite {
+    let (log_id, command) = (
+        LogId::new_term_index(1, index),
+        command.with_clock(clock_ms),
+    );
+    let outcome = state.apply_command(log_id, &command, &mut Changes::default());
+    outcome.unwrap()
+}
+
+/// Applies `command` at the next log index and returns its events.
+pub(crate) fn try_apply(state: &mut State, command: &Command) -> io::Result<Vec<Event>> {
+    let log_id = LogId::new_term_index(1, state.applied_index() + 1);
+    let mut changes = Changes::default();
+    state.apply_command(log_id, command, &mut changes)?;
+    Ok(changes.events)
+}
+
+/// Applies `op` at the next log index and returns its events.
+pub(crate) fn events_of(state: &mut State, op: &Op) -> Vec<Event> {
+    try_apply(state, &Command::encode(op).unwrap()).unwrap()
+}
+
+/// Returns the current value of `key`, without using the cache.
+pub(crate) fn value_of(state: &State, key: impl AsRef<[u8]>) -> Bytes {
+    state.pin(state.get(key).unwrap()).read_uncached().unwrap()
+}
+
+/// Opens the checkpoints in `dir`, creating them if necessary.
+pub(crate) fn open_checkpoints(dir: &Path) -> (Checkpoints, View) {
+    let duration = Histogram::with_opts(HistogramOpts::new("d", "d")).unwrap();
+    Checkpoints::create(dir).unwrap();
+    Checkpoints::open(dir, 1 << 20, duration, IntGauge::new("w", "w").unwrap()).unwrap()
 }
 
 /// Returns the context of a restricted principal whose token has `name` as both its name and its
@@ -81,6 +120,24 @@ pub(crate) fn put(key: &str, value: &[u8]) -> Op {
     }
 }
 
+pub(crate) fn txn_put(key: impl Into<Key>, value: impl AsRef<[u8]>) -> TxnOp {
+    TxnOp::Put {
+        key: key.into(),
+        value: Bytes::copy_from_slice(value.as_ref()),
+        content_type: String::new(),
+        ttl_ms: None,
+        session: None,
+    }
+}
+
+/// Returns a transaction without conditions.
+pub(crate) fn txn_of(then: impl IntoIterator<Item = TxnOp>) -> Op {
+    Op::Txn(Txn {
+        then: then.into_iter().collect(),
+        ..Txn::default()
+    })
+}
+
 pub(crate) fn age(name: &str, age: u8) -> Op {
     Op::AgeAppend {
         name: name.into(),
@@ -88,7 +145,8 @@ pub(crate) fn age(name: &str, age: u8) -> Op {
     }
 }
 
-/// Returns a small state with every kind of content.
+/// Returns a small state with every kind of content, at log index 7 and revision 6. The value of
+/// `large` is in the value log.
 pub(crate) fn sample_state() -> State {
     let mut state = state_after([
         put("a", b"1"),
@@ -99,26 +157,21 @@ pub(crate) fn sample_state() -> State {
         age("Zoë 🔥", 0),
     ]);
     let members = [(1, Member::new("n1", "localhost:1"))];
-    let membership = crate::types::raft::Membership::new(
-        vec![[1].into()],
-        std::collections::BTreeMap::from(members),
-    )
-    .unwrap();
-    let entry = Entry {
-        log_id: LogId::new_term_index(1, 7),
-        payload: EntryPayload::Membership(membership),
-    };
-    apply_entry(&mut state, entry, &mut Changes::default()).unwrap();
+    let membership = Membership::new(vec![[1].into()], BTreeMap::from(members)).unwrap();
+    state.apply_membership(LogId::new_term_index(1, 7), membership);
     state
 }
 
 /// Dumps `state` for comparison, one line per item. Values are represented by length and checksum.
 pub(crate) fn dump_state(state: &State) -> Vec<String> {
     let mut lines = vec![format!(
-        "{:?} clock {} bytes {} hash {:x}",
+        "{:?} revisions {}..={} clock {} bytes {} stored {} hash {:x}",
         state.snapshot_meta(),
+        state.compacted_revision(),
+        state.revision(),
         state.clock_ms,
         state.data_bytes,
+        state.stored_bytes,
         state.hash
     )];
     for (key, record) in &state.keys {
@@ -126,13 +179,15 @@ pub(crate) fn dump_state(state: &State) -> Vec<String> {
             content_type,
             revision,
             created_revision,
+            version,
             expires_at_ms,
-            hash: _,
+            ..
         } = &**record;
-        let (len, checksum) = (record.value().len(), crc32fast::hash(record.value()));
+        let value = value_of(state, key);
+        let (len, checksum) = (value.len(), crc32fast::hash(&value));
         lines.push(format!(
-            "{key}: {len} bytes {checksum:08x} {content_type} {revision} {created_revision} \
-             {expires_at_ms:?}"
+            "{key:?}: {len} bytes {checksum:08x} {content_type} {revision} {created_revision} \
+             {version} {expires_at_ms:?}"
         ));
     }
     for (name, list) in &state.ages {
@@ -170,8 +225,11 @@ fn puts_and_deletes() {
         apply(&mut state, 2, put("k", b"three")),
         Reply::Written { created: false }
     );
-    let record = state.keys.get("k").unwrap();
-    assert_eq!((record.revision, record.created_revision), (2, 1));
+    let record = state.get("k").unwrap();
+    assert_eq!(
+        (record.revision, record.created_revision, record.version),
+        (2, 1, 2)
+    );
     assert_eq!(state.data_bytes, 1 + 5 + 10);
     assert_eq!(
         apply(&mut state, 3, Op::Delete { key: "k".into() }),
@@ -181,7 +239,31 @@ fn puts_and_deletes() {
         apply(&mut state, 4, Op::Delete { key: "k".into() }),
         Reply::Deleted { existed: false }
     );
-    assert_eq!((state.data_bytes, state.revision()), (0, 4));
+    assert_eq!((state.data_bytes, state.revision()), (0, 3));
+    assert_eq!(state.applied_index(), 4);
+}
+
+#[test]
+fn empty_cluster_is_at_revision_1() {
+    let mut state = State::default();
+    for index in [0, 1] {
+        state.apply_membership(LogId::new_term_index(1, index), full_membership());
+        assert_eq!(state.revision(), 1);
+    }
+    apply_next(&mut state, put("k", b""));
+    assert_eq!(state.get("k").unwrap().revision, 2);
+}
+
+#[test]
+fn compacted_revision_only_advances() {
+    let mut state = state_after([put("k", b"1"), put("k", b"2"), put("k", b"3")]);
+    let mut compact = |revision| apply_next(&mut state, Op::Compact { revision });
+    assert_eq!(compact(2), Reply::Compacted { revision: 2 });
+    assert_eq!(compact(1), Reply::Compacted { revision: 2 });
+    let (requested, current) = (4, 3);
+    let future = Rejection::FutureRevision { requested, current };
+    assert_eq!(compact(4), Reply::Rejected(future));
+    assert_eq!((state.compacted_revision(), state.revision()), (2, 3));
 }
 
 #[test]
@@ -210,7 +292,7 @@ fn view_is_unaffected_by_later_writes() {
     let view: View = Arc::new(state.clone());
     apply(&mut state, 3, put("k", b"new"));
     apply(&mut state, 4, age("n", 2));
-    assert_eq!(view.keys.get("k").unwrap().value(), b"old");
+    assert_eq!(value_of(&view, "k"), "old");
     assert_eq!(view.ages.get("n").unwrap().len(), 1);
     assert_eq!(view.revision(), 2);
 }
@@ -219,12 +301,8 @@ fn view_is_unaffected_by_later_writes() {
 fn cluster_clock_is_monotonic() {
     let mut state = State::default();
     for (index, clock_ms, expected) in [(1, 50, 50), (2, 20, 50), (3, 51, 51)] {
-        let command = Command::encode(&age("n", 1)).unwrap().with_clock(clock_ms);
-        let entry = Entry {
-            log_id: LogId::new_term_index(1, index),
-            payload: EntryPayload::Normal(command),
-        };
-        apply_entry(&mut state, entry, &mut Changes::default()).unwrap();
+        let command = Command::encode(&age("n", 1)).unwrap();
+        apply_at(&mut state, index, clock_ms, command);
         assert_eq!(state.clock_ms, expected);
     }
 }
@@ -235,9 +313,7 @@ fn cluster_clock_is_monotonic() {
 fn hash_depends_only_on_contents() {
     let mut state = sample_state();
     let recomputed = |state: &State| {
-        let mut bytes = Vec::new();
-        transfer::write(state, &mut bytes).unwrap();
-        let (fresh, _) = transfer::read(&bytes[..], |_| NullSink).unwrap();
+        let fresh = rebuild(state);
         (fresh.hash, fresh.data_bytes)
     };
     let mut seen = vec![state.hash];
@@ -270,54 +346,6 @@ fn hash_depends_only_on_contents() {
     assert_eq!((state.hash, state.data_bytes), (0, 0));
 }
 
-/// An item sink that discards everything.
-pub(crate) struct NullSink;
-
-impl items::ItemSink for NullSink {
-    fn put(&mut self, _: &items::ItemV1<'_>) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Returns one precondition of each kind.
-fn all_preconditions() -> Vec<Precondition> {
-    vec![
-        Precondition::Exists,
-        Precondition::Absent,
-        Precondition::Revisions(vec![258]),
-        Precondition::NotRevisions(vec![1, 2]),
-    ]
-}
-
-/// Returns a transaction with every kind of condition and operation.
-fn full_txn() -> Txn {
-    let (key, value) = ("a".to_owned(), Bytes::from_static(b"v"));
-    let test = |test| Condition {
-        key: "a".into(),
-        predicate: test,
-    };
-    Txn {
-        conditions: vec![
-            test(Predicate::Precondition(Precondition::Exists)),
-            test(Predicate::Value(value.clone())),
-        ],
-        then: vec![
-            TxnOp::Put {
-                key: key.clone(),
-                value,
-                content_type: "t".into(),
-                ttl_ms: NonZeroU64::new(258),
-                session: None,
-            },
-            TxnOp::Delete { key: key.clone() },
-        ],
-        or_else: vec![
-            TxnOp::Get { key: key.clone() },
-            TxnOp::Add { key, by: -258 },
-        ],
-    }
-}
-
 /// Returns a membership in which every field is set.
 fn full_membership() -> Membership {
     let member = Member {
@@ -331,187 +359,18 @@ fn full_membership() -> Membership {
     Membership::new(vec![[1].into()], BTreeMap::from([(1, member)])).unwrap()
 }
 
-/// Covers every on-disk format of this crate, except those that have golden bytes next to their own
-/// code.
-#[test]
-fn golden_bytes_on_disk() {
-    use crate::codec::encode_v2;
-    use crate::state::idempotency_table::CachedResponse;
-    use crate::storage::snapshot::items::{CachedResponseV1, MetaV2};
-    use crate::testing::golden;
-    use crate::types::membership_codec;
+/// Rebuilds `state` from its encoded items. The result shares the value log.
+fn rebuild(state: &State) -> State {
+    struct Rebuilder(StateBuilder);
 
-    let state = sample_state();
-    let mut written: Vec<(String, Vec<u8>)> = Vec::new();
-    let mut add_case = |name: &str, bytes: Vec<u8>| written.push((name.to_owned(), bytes));
-    let ops = [
-        ("put", put("a/b", b"\0\xff")),
-        ("delete", Op::Delete { key: "a".into() }),
-        ("age append", age("n", 9)),
-        ("age delete", Op::AgeDelete { name: "n".into() }),
-        (
-            "put with",
-            Op::PutWithOptions {
-                key: "a".into(),
-                value: Bytes::from_static(b"v"),
-                content_type: "t".into(),
-                ttl_ms: NonZeroU64::new(258),
-                only_if: all_preconditions(),
-            },
-        ),
-        (
-            "delete if",
-            Op::DeleteIf {
-                key: "a".into(),
-                only_if: all_preconditions(),
-            },
-        ),
-        ("delete prefix", Op::DeletePrefix { prefix: "a".into() }),
-        ("txn", Op::Txn(full_txn())),
-        ("expire", Op::Expire { keys_max: 258 }),
-        (
-            "age delete if",
-            Op::AgeDeleteIf {
-                name: "n".into(),
-                only_if: all_preconditions(),
-            },
-        ),
-        (
-            "put in session",
-            Op::PutInSession {
-                key: "a".into(),
-                value: Bytes::from_static(b"v"),
-                content_type: "t".into(),
-                session: 258,
-                only_if: vec![Precondition::LockHeld {
-                    lock: "l".into(),
-                    token: 258,
-                }],
-            },
-        ),
-        (
-            "open session",
-            Op::OpenSession {
-                ttl_ms: 1000,
-                metadata: Bytes::from_static(b"{}"),
-            },
-        ),
-        (
-            "end session",
-            Op::EndSession {
-                session: 258,
-                expired: true,
-            },
-        ),
-        (
-            "acquire lock",
-            Op::AcquireLock {
-                lock: "l".into(),
-                session: 258,
-                permits: 1,
-                value: Bytes::from_static(b"v"),
-                wait: true,
-            },
-        ),
-        (
-            "release lock",
-            Op::ReleaseLock {
-                lock: "l".into(),
-                session: 258,
-            },
-        ),
-        (
-            "cancel wait",
-            Op::CancelWait {
-                lock: "l".into(),
-                session: 258,
-                revision: 259,
-            },
-        ),
-        (
-            "add",
-            Op::Add {
-                key: "a".into(),
-                by: -258,
-                only_if: all_preconditions(),
-            },
-        ),
-        ("create token", create_token("t", 258)),
-        (
-            "revoke token",
-            Op::RevokeToken {
-                name_or_id: "t".into(),
-            },
-        ),
-    ];
-    let key = "k".parse().unwrap();
-    let context = WriteContext {
-        fences: vec![Fence {
-            lock: "l".into(),
-            token: 258,
-        }],
-        ..principal_context("t")
-    };
-    let idempotent =
-        Command::encode_idempotent(&context, &put("a", b"v"), &key, Duration::from_millis(258))
-            .unwrap();
-    add_case(
-        "command idempotent",
-        idempotent.with_clock(258).bytes().to_vec(),
-    );
-    for (name, op) in ops {
-        // No wildcard arm: a new operation fails to compile here, as a reminder to add it to the
-        // list above.
-        match op {
-            Op::Put { .. } | Op::Delete { .. } | Op::AgeAppend { .. } | Op::AgeDelete { .. } => {}
-            Op::PutWithOptions { .. } | Op::DeleteIf { .. } | Op::DeletePrefix { .. } => {}
-            Op::Txn(_) | Op::Expire { .. } | Op::AgeDeleteIf { .. } => {}
-            Op::PutInSession { .. } | Op::OpenSession { .. } | Op::EndSession { .. } => {}
-            Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
-            Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
+    impl ItemSink for Rebuilder {
+        fn put(&mut self, item: &ItemV2<'_>) -> io::Result<()> {
+            let bytes = encode_v2("item", item)?;
+            self.0.apply_change(decode_v2("item", &bytes)?)
         }
-        add_case(
-            &format!("command {name}"),
-            Command::encode(&op)
-                .unwrap()
-                .with_clock(258)
-                .bytes()
-                .to_vec(),
-        );
     }
-    let mut later = state.clone();
-    later.membership = Arc::new(StoredMembership::new(state.last_applied, full_membership()));
-    add_case(
-        "membership",
-        membership_codec::encode(later.membership.membership()).unwrap(),
-    );
-    add_case(
-        "meta row",
-        encode_v2("meta row", &MetaV2::from(&later)).unwrap(),
-    );
-    let reply = Reply::Written { created: true };
-    let response = CachedResponse {
-        fingerprint: 1,
-        revision: 2,
-        expires_at_ms: 3,
-        reply,
-    };
-    add_case(
-        "cached response row",
-        encode_v2("cached response row", &CachedResponseV1::from(&response)).unwrap(),
-    );
-    let mut stream = Vec::new();
-    let small = state_after([put("a", b"1"), age("n", 9)]);
-    transfer::write(&small, &mut stream).unwrap();
-    add_case("snapshot", stream);
-    golden::check(golden::ON_DISK, "", &written);
-    let golden_snapshot = golden::expected_bytes(golden::ON_DISK, "snapshot").unwrap();
-    assert_eq!(
-        dump_state(
-            &transfer::read(&golden_snapshot[..], |_| NullSink)
-                .unwrap()
-                .0
-        ),
-        dump_state(&small)
-    );
+
+    let mut sink = Rebuilder(StateBuilder::default());
+    items::entries(state, items::START).for_each(|entry| entry.write_to(&mut sink).unwrap());
+    sink.0.finish(&state.into(), state.history.clone()).unwrap()
 }

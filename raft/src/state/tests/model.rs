@@ -1,28 +1,17 @@
 //! Model-based test: random operation sequences must produce the same replies, revisions and
-//! contents as a simple model, including across snapshots and checkpoints.
+//! contents as a simple model, including across restores and checkpoints.
 
-use std::collections::BTreeMap;
-use std::num::NonZeroU64;
-use std::path::Path;
 use std::time::Duration;
 
-use openraft::EntryPayload;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::command::op::{Condition, INTERNAL_KEY_PREFIX, Precondition, Predicate, Txn, TxnOp};
-use crate::command::reply::{
-    ApplyResult, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
-};
-use crate::consensus::state_machine::apply_entry;
-use crate::state::contents::{State, View};
-use crate::state::event::Changes;
+use crate::command::op::{Condition, Precondition, Predicate};
+use crate::command::reply::{SessionError, TxnError, TxnReply, TxnResult, TxnValue};
 use crate::state::locks::{LockEntry, LockRequest};
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::snapshot::transfer;
-use crate::types::raft::{Entry, LogId};
+use crate::state::record::INLINE_VALUE_BYTES_MAX;
 
 const WINDOW_MS: u64 = 1000;
 
@@ -32,6 +21,7 @@ struct Value {
     content_type: String,
     revision: u64,
     created_revision: u64,
+    version: u64,
     expires_at_ms: Option<u64>,
     /// The session that the key is attached to.
     session: Option<u64>,
@@ -58,8 +48,12 @@ struct CachedReply {
 /// A naive reference implementation of the store.
 #[derive(Debug, Clone, Default)]
 struct Model {
+    revision: u64,
+    compacted_revision: u64,
+    /// Number of puts, including those that the same transaction undid with a delete.
+    puts: u64,
     clock_ms: u64,
-    keys: BTreeMap<String, Value>,
+    keys: BTreeMap<Key, Value>,
     ages: BTreeMap<String, Vec<u8>>,
     /// The revision of the last append to each list.
     age_revisions: BTreeMap<String, u64>,
@@ -72,41 +66,53 @@ struct Model {
 }
 
 impl Model {
-    fn apply(
-        &mut self,
-        revision: u64,
-        clock: u64,
-        idempotency_key: Option<&str>,
-        op: &Op,
-    ) -> ApplyResult {
+    fn apply(&mut self, clock: u64, idempotency_key: Option<&str>, op: &Op) -> CommittedWrite {
         self.clock_ms = self.clock_ms.max(clock);
-        let Some(idempotency_key) = idempotency_key else {
-            return self.apply_op(revision, op, 4 << 20).into();
-        };
-        if let Some(cached) = self.cached_replies.iter().find(|cached| {
-            cached.idempotency_key == idempotency_key && cached.expires_at_ms > self.clock_ms
-        }) {
-            return match cached.op == *op {
-                true => ApplyResult {
-                    reply: cached.reply.clone(),
-                    replay_of: Some(cached.revision),
-                },
-                false => Reply::KeyReused.into(),
-            };
-        }
-        let reply = self.apply_op(revision, op, 16 << 10);
-        self.cached_replies
-            .retain(|entry| entry.idempotency_key != idempotency_key);
-        let expires = self.clock_ms + WINDOW_MS;
-        self.cached_replies.push(CachedReply {
-            idempotency_key: idempotency_key.into(),
-            op: op.clone(),
-            revision,
-            expires_at_ms: expires,
-            reply: reply.clone(),
+        let cached = self.cached_replies.iter().find(|cached| {
+            Some(&*cached.idempotency_key) == idempotency_key
+                && cached.expires_at_ms > self.clock_ms
         });
-        self.evict_expired();
-        reply.into()
+        let reply = match (cached, idempotency_key) {
+            (Some(cached), _) if cached.op == *op => {
+                return CommittedWrite {
+                    revision: cached.revision,
+                    reply: cached.reply.clone(),
+                    replayed: true,
+                };
+            }
+            (Some(_), _) => Reply::KeyReused,
+            (None, None) => self.apply_and_count(op, 4 << 20),
+            (None, Some(idempotency_key)) => {
+                let reply = self.apply_and_count(op, 16 << 10);
+                if !matches!(reply, Reply::Rejected(_)) {
+                    self.evict_expired();
+                    self.cached_replies.push(CachedReply {
+                        idempotency_key: idempotency_key.into(),
+                        op: op.clone(),
+                        revision: self.revision,
+                        expires_at_ms: self.clock_ms + WINDOW_MS,
+                        reply: reply.clone(),
+                    });
+                }
+                reply
+            }
+        };
+        CommittedWrite {
+            revision: self.revision,
+            reply,
+            replayed: false,
+        }
+    }
+
+    /// Applies `op`, and advances the revision if it changed any data.
+    fn apply_and_count(&mut self, op: &Op, bytes_max: u64) -> Reply {
+        let before = self.clone();
+        let reply = self.apply_op(self.revision + 1, op, bytes_max);
+        let is_unchanged = (self.puts, &self.keys, &self.ages, &self.sessions)
+            == (before.puts, &before.keys, &before.ages, &before.sessions)
+            && (self.locks.values().flatten()).eq(before.locks.values().flatten());
+        self.revision += u64::from(!is_unchanged);
+        reply
     }
 
     fn evict_expired(&mut self) {
@@ -130,7 +136,7 @@ impl Model {
                 ttl_ms,
                 only_if,
             } => {
-                let current = self.keys.get(key.as_str()).map(|v| v.revision);
+                let current = self.keys.get(key).map(|v| v.revision);
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
                 }
@@ -139,15 +145,15 @@ impl Model {
                 }
             }
             Op::Delete { key } => Reply::Deleted {
-                existed: self.keys.remove(key.as_str()).is_some(),
+                existed: self.keys.remove(key).is_some(),
             },
             Op::DeleteIf { key, only_if } => {
-                let current = self.keys.get(key.as_str()).map(|v| v.revision);
+                let current = self.keys.get(key).map(|v| v.revision);
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
                 }
                 Reply::Deleted {
-                    existed: self.keys.remove(key.as_str()).is_some(),
+                    existed: self.keys.remove(key).is_some(),
                 }
             }
             Op::DeletePrefix { prefix } => {
@@ -179,7 +185,7 @@ impl Model {
             }
             Op::Txn(txn) => self.apply_txn(revision, txn, bytes_max),
             Op::Expire { keys_max } => {
-                let mut expired: Vec<(u64, String)> = self
+                let mut expired: Vec<(u64, Key)> = self
                     .keys
                     .iter()
                     .filter_map(|(key, v)| {
@@ -207,7 +213,7 @@ impl Model {
                 session,
                 only_if,
             } => {
-                let current = self.keys.get(key.as_str()).map(|v| v.revision);
+                let current = self.keys.get(key).map(|v| v.revision);
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
                 }
@@ -215,7 +221,7 @@ impl Model {
                     return Reply::SessionFailed(SessionError::NoSession);
                 }
                 let created = self.put(revision, key, value, content_type, None);
-                self.keys.get_mut(key.as_str()).unwrap().session = Some(*session);
+                self.keys.get_mut(key).unwrap().session = Some(*session);
                 Reply::Written { created }
             }
             Op::OpenSession { ttl_ms, .. } => {
@@ -280,6 +286,18 @@ impl Model {
                             .unwrap(),
                     ),
                     rejection => rejection,
+                }
+            }
+            &Op::Compact {
+                revision: requested,
+            } if requested > self.revision => {
+                let current = self.revision;
+                Reply::Rejected(Rejection::FutureRevision { requested, current })
+            }
+            Op::Compact { revision } => {
+                self.compacted_revision = self.compacted_revision.max(*revision);
+                Reply::Compacted {
+                    revision: self.compacted_revision,
                 }
             }
             Op::CreateToken { .. } | Op::RevokeToken { .. } => unreachable!("not generated"),
@@ -367,21 +385,23 @@ impl Model {
     fn put(
         &mut self,
         revision: u64,
-        key: &str,
+        key: &Key,
         value: &[u8],
         content_type: &str,
         ttl: Option<NonZeroU64>,
     ) -> bool {
-        let created = self.keys.get(key).map_or(revision, |v| v.created_revision);
+        self.puts += 1;
+        let old = self.keys.get(key);
         let value = Value {
             bytes: value.to_vec(),
             content_type: content_type.to_owned(),
             revision,
-            created_revision: created,
+            created_revision: old.map_or(revision, |v| v.created_revision),
+            version: old.map_or(1, |v| v.version + 1),
             expires_at_ms: ttl.map(|ttl| self.clock_ms + ttl.get() + 1),
             session: None,
         };
-        self.keys.insert(key.to_owned(), value).is_none()
+        self.keys.insert(key.clone(), value).is_none()
     }
 
     fn apply_txn(&mut self, revision: u64, txn: &Txn, bytes_max: u64) -> Reply {
@@ -396,6 +416,7 @@ impl Model {
                         self.precondition_holds(precondition, value.map(|v| v.revision))
                     }
                     Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
+                    Predicate::Version(expected) => value.map_or(0, |v| v.version) == *expected,
                 }
             },
         );
@@ -434,6 +455,7 @@ impl Model {
                         content_type: v.content_type.clone(),
                         revision: v.revision,
                         created_revision: v.created_revision,
+                        version: v.version,
                         expires_in_ms: v
                             .expires_at_ms
                             .map(|expires_at| expires_at.saturating_sub(self.clock_ms)),
@@ -493,20 +515,21 @@ impl Model {
     }
 
     fn assert_matches(&self, state: &State) {
-        let keys: BTreeMap<String, Value> = state
+        let keys: BTreeMap<Key, Value> = state
             .keys
             .iter()
-            .filter(|(key, _)| !key.starts_with(INTERNAL_KEY_PREFIX))
+            .filter(|(key, _)| !key.is_internal())
             .map(|(key, r)| {
                 let value = Value {
-                    bytes: r.value().to_vec(),
+                    bytes: value_of(state, key).to_vec(),
                     content_type: r.content_type.to_string(),
                     revision: r.revision,
                     created_revision: r.created_revision,
+                    version: r.version,
                     expires_at_ms: r.expires_at_ms(),
                     session: r.session(),
                 };
-                (key.to_string(), value)
+                (key.clone(), value)
             })
             .collect();
         assert_eq!(keys, self.keys);
@@ -553,13 +576,17 @@ impl Model {
             assert_eq!(&queue.collect::<Vec<_>>(), expected, "{lock}");
         }
         assert_eq!(state.clock_ms, self.clock_ms);
-        let mut cached: Vec<(&str, u64)> = state
+        assert_eq!(state.revision(), self.revision);
+        assert_eq!(state.compacted_revision(), self.compacted_revision);
+        let sizes = self.keys.values().map(|value| value.bytes.len());
+        let stored_bytes: usize = sizes.filter(|bytes| *bytes > INLINE_VALUE_BYTES_MAX).sum();
+        assert_eq!(state.stored_bytes, stored_bytes as u64);
+        let cached: BTreeMap<&str, u64> = state
             .cached_responses
             .iter()
             .map(|cached_entry| (cached_entry.key(), cached_entry.revision()))
             .collect();
-        cached.sort_by_key(|(_, revision)| *revision);
-        let expected: Vec<(&str, u64)> = self
+        let expected: BTreeMap<&str, u64> = self
             .cached_replies
             .iter()
             .map(|reply| (reply.idempotency_key.as_str(), reply.revision))
@@ -633,7 +660,7 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
 }
 
 /// One test step: either an operation with an offset to the leader's clock, or a round trip of the
-/// state through a snapshot or a checkpoint.
+/// state through its items or a checkpoint.
 #[derive(Debug, Clone)]
 enum Step {
     Apply {
@@ -641,18 +668,28 @@ enum Step {
         idempotency_key: Option<String>,
         clock_ms: i64,
     },
-    Snapshot,
+    Rebuild,
     Checkpoint,
 }
 
-fn key() -> impl Strategy<Value = String> {
-    prop::sample::select(vec!["a", "a/1", "a/2", "b", "n"]).prop_map(String::from)
+fn key() -> impl Strategy<Value = Key> {
+    prop::sample::select(vec![&b"a"[..], b"a/1", b"a/\xff", b"b", b"n"]).prop_map(Key::from)
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
     let small_values =
         ["", "1", "-7", "9223372036854775807", "x"].map(|text| Bytes::from_static(text.as_bytes()));
-    prop_oneof![8 => prop::sample::select(small_values.to_vec()), 1 => Just(Bytes::from(vec![b'y'; 5000]))]
+    let large_values = [
+        (b'y', INLINE_VALUE_BYTES_MAX),
+        (b'y', INLINE_VALUE_BYTES_MAX + 1),
+        (b'y', 9000),
+        (b'z', 9000),
+    ];
+    let large_values = large_values.map(|(byte, bytes)| Bytes::from(vec![byte; bytes]));
+    prop_oneof![
+        3 => prop::sample::select(small_values.to_vec()),
+        2 => prop::sample::select(large_values.to_vec()),
+    ]
 }
 
 fn content_type() -> impl Strategy<Value = String> {
@@ -703,7 +740,8 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
 fn condition() -> impl Strategy<Value = Condition> {
     let test = prop_oneof![
         precondition().prop_map(Predicate::Precondition),
-        value().prop_map(Predicate::Value)
+        value().prop_map(Predicate::Value),
+        (0..3u64).prop_map(Predicate::Version),
     ];
     (key(), test).prop_map(|(key, test)| Condition {
         key,
@@ -716,15 +754,15 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         4 => (key(), value(), content_type())
             .prop_map(|(key, value, content_type)|
-                Op::Put { key: key.into(), value, content_type }),
+                Op::Put { key, value, content_type }),
         4 => (key(), value(), content_type(), ttl(), vec(precondition(), 0..2)).prop_map(
             |(key, value, content_type, ttl_ms, only_if)| Op::PutWithOptions {
-                key: key.into(), value, content_type, ttl_ms, only_if
+                key, value, content_type, ttl_ms, only_if
             }
         ),
-        2 => key().prop_map(|key| Op::Delete { key: key.into() }),
+        2 => key().prop_map(|key| Op::Delete { key }),
         2 => (key(), vec(precondition(), 1..3))
-            .prop_map(|(key, only_if)| Op::DeleteIf { key: key.into(), only_if }),
+            .prop_map(|(key, only_if)| Op::DeleteIf { key, only_if }),
         1 => prop::sample::select(vec!["a", "a/", "b", "zz"])
             .prop_map(|prefix| Op::DeletePrefix { prefix: prefix.into() }),
         2 => (name(), 0..=150u8).prop_map(|(name, age)| Op::AgeAppend { name, age }),
@@ -736,6 +774,7 @@ fn op() -> impl Strategy<Value = Op> {
         2 => (1..3u32).prop_map(|keys_max| Op::Expire { keys_max }),
         1 => (key(), -9..9i64, vec(precondition(), 0..2))
             .prop_map(|(key, by, only_if)| Op::Add { key, by, only_if }),
+        1 => (0..20u64).prop_map(|revision| Op::Compact { revision }),
         8 => session_op(),
     ]
 }
@@ -749,7 +788,7 @@ fn session_op() -> impl Strategy<Value = Op> {
             .prop_map(|(session, expired)| Op::EndSession { session, expired }),
         3 => (key(), value(), content_type(), session(), vec(precondition(), 0..2)).prop_map(
             |(key, value, content_type, session, only_if)| Op::PutInSession {
-                key: key.into(), value, content_type, session, only_if
+                key, value, content_type, session, only_if
             }
         ),
         5 => (lock(), session(), 1..3u32, any::<bool>()).prop_map(|(lock, session, permits, wait)| {
@@ -774,13 +813,13 @@ fn apply_step() -> impl Strategy<Value = Step> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    prop_oneof![20 => apply_step(), 1 => Just(Step::Snapshot), 2 => Just(Step::Checkpoint)]
+    prop_oneof![20 => apply_step(), 1 => Just(Step::Rebuild), 2 => Just(Step::Checkpoint)]
 }
 
 /// Runs `steps`. `checkpoint` writes a checkpoint and returns the state to continue with.
 fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
     let (mut model, mut state) = (Model::default(), State::default());
-    let (mut revision, mut clock_ms) = (0, 1_000_000_u64);
+    let (mut index, mut clock_ms) = (0, 1_000_000_u64);
     // Operations by idempotency key, so that some later steps retry the same request.
     let mut sent: BTreeMap<String, Op> = BTreeMap::new();
     for step in steps {
@@ -790,7 +829,7 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                 idempotency_key: key,
                 clock_ms: clock_offset_ms,
             } => {
-                revision += 1;
+                index += 1;
                 clock_ms = u64::try_from(clock_ms.cast_signed() + clock_offset_ms).unwrap();
                 let op = with_valid_ids(op, &model);
                 let op = match &key {
@@ -807,25 +846,15 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                         Command::encode_idempotent(&Default::default(), &op, &key, window).unwrap()
                     }
                 };
-                let payload = EntryPayload::Normal(command.with_clock(clock_ms));
-                let entry = Entry {
-                    log_id: LogId::new_term_index(1, revision),
-                    payload,
-                };
-                let expected = model.apply(revision, clock_ms, key.as_deref(), &op);
                 assert_eq!(
-                    apply_entry(&mut state, entry, &mut Changes::default()).unwrap(),
-                    expected,
+                    apply_at(&mut state, index, clock_ms, command),
+                    model.apply(clock_ms, key.as_deref(), &op),
                     "{op:?} with idempotency key {key:?}"
                 );
                 model.assert_matches(&state);
             }
-            Step::Snapshot => {
-                let mut bytes = Vec::new();
-                transfer::write(&state, &mut bytes).unwrap();
-                let restored = transfer::read(&bytes[..], |_| crate::state::tests::NullSink)
-                    .unwrap()
-                    .0;
+            Step::Rebuild => {
+                let restored = rebuild(&state);
                 assert_eq!(dump_state(&restored), dump_state(&state));
                 // The checkpoint is unchanged, so keep the dirty set.
                 state = State {
@@ -854,13 +883,6 @@ fn config(cases: u32) -> ProptestConfig {
     }
 }
 
-fn open(dir: &Path) -> (Checkpoints, View) {
-    let duration =
-        prometheus::Histogram::with_opts(prometheus::HistogramOpts::new("d", "d")).unwrap();
-    Checkpoints::create(dir).unwrap();
-    Checkpoints::open(dir, duration, prometheus::IntGauge::new("w", "w").unwrap()).unwrap()
-}
-
 proptest! {
     #![proptest_config(config(300))]
     #[test]
@@ -874,7 +896,7 @@ proptest! {
     #[test]
     fn checkpoints_preserve_state(steps in vec(step(), 20..60)) {
         let dir = TempDir::new().unwrap();
-        let mut checkpoints = Some(open(dir.path()).0);
+        let mut checkpoints = Some(open_checkpoints(dir.path()).0);
         let mut number = 0;
         run_steps(steps, |mut state| {
             let Some(current) = checkpoints.take() else {
@@ -899,7 +921,7 @@ proptest! {
                 return state;
             }
             drop(current);
-            let (reopened, loaded) = open(dir.path());
+            let (reopened, loaded) = open_checkpoints(dir.path());
             checkpoints = Some(reopened);
             State::from_checkpointed(&loaded)
         });

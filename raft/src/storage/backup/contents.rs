@@ -1,11 +1,16 @@
-//! The body of a backup: the items of a complete state, without the cluster membership.
+//! The body of a backup: the items of a complete state with all values inline, and without the
+//! cluster membership or the history.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use crate::state::contents::State;
-use crate::storage::snapshot::items;
-use crate::storage::snapshot::items::{ItemReader, ItemSink, ItemV1, ItemWriter, StreamKind};
+use crate::state::history::History;
+use crate::state::record::{Metadata, Record, reuse_content_type};
+use crate::storage::backup::{FORMAT_1, format_1};
+use crate::storage::snapshot::items::{
+    self, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, StateEntry, StreamKind,
+};
 use crate::storage::snapshot::restore::StateBuilder;
 use crate::threads::throttle::{Throttle, ThrottleControl};
 
@@ -15,8 +20,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Writes `state` to `out`, throttled to a 50 % duty cycle.
 ///
 /// # Errors
-/// Returns any error from `out`.
-pub(crate) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
+/// Returns any error from `out`, and fails if a value cannot be read or is corrupt.
+pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
     let throttle_control = ThrottleControl::default();
     let buffered = io::BufWriter::with_capacity(
         CHUNK_BYTES,
@@ -26,41 +31,100 @@ pub(crate) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
         },
     );
     let mut writer = ItemWriter::new(buffered, StreamKind::Backup)?;
-    let state = State {
+    writer.put(&ItemV2::meta(&State {
         membership: Arc::default(),
+        history: History::default(),
         ..state.clone()
-    };
-    writer.put(&ItemV1::meta(&state))?;
-    for entry in items::entries(&state, items::START) {
-        entry.write_to(&mut writer)?;
+    }))?;
+    for entry in items::entries(state, items::START) {
+        let StateEntry::Key(key, record) = entry else {
+            entry.write_to(&mut writer)?;
+            continue;
+        };
+        let stored;
+        let value = match record.inline_value() {
+            Some(value) => value,
+            None => {
+                stored = state.pin(record).read_uncached()?;
+                &stored[..]
+            }
+        };
+        writer.put(&ItemV2::KeyWithValue {
+            key,
+            revision: record.revision,
+            created_revision: record.created_revision,
+            version: record.version,
+            expires_at_ms: record.expires_at_ms,
+            content_type: &record.content_type,
+            value,
+        })?;
     }
     writer.finish()?.flush()
 }
 
-/// Verifies the entire output of [`write()`], holding one item in memory at a time.
+/// Passes each item of a body in `format` to `visit`, holding one in memory at a time. Returns the
+/// metadata.
 ///
 /// # Errors
 /// Returns `InvalidData` with the offset if the data is corrupt or truncated, or any error from
-/// `input`.
-pub(crate) fn check(input: impl Read) -> io::Result<()> {
-    let mut reader = ItemReader::new(input, StreamKind::Backup)?;
-    reader.read_meta()?;
-    while reader.next_item()?.is_some() {}
-    Ok(())
-}
-
-/// Reads the state from the output of [`write()`].
-///
-/// # Errors
-/// See [`check`].
-pub(crate) fn read(input: impl Read) -> io::Result<State> {
+/// `input` or `visit`.
+pub(super) fn read_items(
+    input: impl Read,
+    format: u32,
+    mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+) -> io::Result<MetaV3> {
+    if format == FORMAT_1 {
+        return format_1::read_items(input, visit);
+    }
     let mut reader = ItemReader::new(input, StreamKind::Backup)?;
     let meta = reader.read_meta()?;
-    let mut builder = StateBuilder::default();
     while let Some(item) = reader.next_item()? {
-        builder.add(item)?;
+        visit(item)?;
     }
-    builder.finish(&meta)
+    Ok(meta)
+}
+
+/// Reads the state from a body in `format`. `import` creates each record, usually with
+/// [`Record::import`]. The state has no history, so it cannot read large values until it receives
+/// the log that holds them.
+///
+/// # Errors
+/// See [`read_items`]. Also returns `InvalidData` if the state does not match its metadata.
+pub(super) fn read_state(
+    input: impl Read,
+    format: u32,
+    mut import: impl FnMut(&[u8], Metadata, &[u8]) -> io::Result<Record>,
+) -> io::Result<State> {
+    let (mut builder, mut last_content_type) = (StateBuilder::default(), Arc::default());
+    let mut meta = read_items(input, format, |item| {
+        let ItemV2::KeyWithValue {
+            key,
+            revision,
+            created_revision,
+            version,
+            expires_at_ms,
+            content_type,
+            value,
+        } = item
+        else {
+            return builder.add_list_or_response(item);
+        };
+        last_content_type = reuse_content_type(content_type, Some(&last_content_type));
+        let metadata = Metadata::new(
+            Arc::clone(&last_content_type),
+            revision,
+            created_revision,
+            version,
+            expires_at_ms,
+        );
+        builder.add_key(key, import(key, metadata, value)?);
+        Ok(())
+    })?;
+    if format == FORMAT_1 {
+        // Records were hashed differently then. The checksums and the other totals still apply.
+        meta.hash = builder.hash();
+    }
+    builder.finish(&meta, History::default())
 }
 
 /// A writer that applies throttling after each write.

@@ -1,14 +1,15 @@
 //! Backups: a copy of the entire store in one file.
 //!
 //! **Design.** A backup takes a view of the state, which copies nothing, and writes it item by item
-//! on a low-priority thread that is throttled to a 50 % duty cycle. It needs extra memory only for
-//! data that is overwritten in the meantime, and it blocks no request.
+//! on a low-priority thread that is throttled to a 50 % duty cycle. Large values are read from
+//! their files, bypassing the cache. It needs extra memory and disk space only for data that is
+//! overwritten in the meantime, and it blocks no request.
 //!
 //! **Layout.** Two lines of text, so that `head -2` identifies the file, followed by the items of
 //! the state (see `contents`) and a checksum line.
 //!
 //! ```text
-//! hearth-backup 1                             format version
+//! hearth-backup 2                             format version
 //! {"hearth":"0.1.0","cluster_id":"…",…}       see [`BackupHeader`]
 //! …                                           items
 //! xxh3 2d06800538d394c20000000000000000       128-bit XXH3 of the data before the preceding LF
@@ -17,10 +18,12 @@
 //! The first and last lines have the same form in every format version, so any release can check
 //! that a file is intact. `hearth` does so without this crate (`client-cli/client/src/backup.rs`).
 //!
-//! **Contents.** Keys with their revisions and TTLs, age lists, and the cached responses for
-//! idempotency keys. The membership is not included, because a restored cluster is a new cluster.
+//! **Contents.** Keys with their values, revisions, versions and TTLs, age lists, and the cached
+//! responses for idempotency keys. The membership and the history are not included, because a
+//! restored cluster is a new cluster.
 
 mod contents;
+mod format_1;
 
 use std::fs::{self, File};
 use std::future::Future;
@@ -31,13 +34,17 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::state::contents::{State, View};
+use crate::state::record::Record;
 use crate::threads::background;
 use crate::types::id_codec::LogIdV1;
+use crate::value_log::ValueImporter;
 
 /// Prefix of the first line, which is followed by the format version.
 const MAGIC: &str = "hearth-backup ";
 /// Format version that this release writes, and the newest that it reads.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
+/// The oldest format version, which this release only reads.
+const FORMAT_1: u32 = 1;
 /// Maximum length of each of the first two lines.
 const LINE_BYTES_MAX: u64 = 4096;
 /// Prefix of the last line, including the preceding newline.
@@ -54,9 +61,9 @@ pub struct BackupHeader {
     pub cluster_id: String,
     /// Name of the node that wrote the backup.
     pub node: String,
-    /// Log index of the last entry included.
+    /// Revision of the state.
     pub revision: u64,
-    /// Term of the last entry included.
+    /// Term of the last log entry included.
     pub term: u64,
     /// Cluster clock at the start of the backup, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
@@ -68,7 +75,7 @@ pub struct BackupHeader {
     pub answers: u64,
     /// Total size of keys, values, content types and age lists, in bytes.
     pub data_bytes: u64,
-    /// State hash in hexadecimal. It is the same on every node at this revision.
+    /// State hash in hexadecimal. It is the same on every node at the same log index.
     pub state_hash: String,
 }
 
@@ -107,6 +114,14 @@ pub enum BackupError {
     Truncated {
         /// Path of the file.
         path: String,
+    },
+    /// The values of the backup cannot be written to the data directory.
+    #[error("cannot write the values of {path} to data_dir: {source}")]
+    Import {
+        /// Path of the file.
+        path: String,
+        /// Underlying error.
+        source: io::Error,
     },
     /// The backup is corrupt.
     #[error("{path} is damaged: {reason}. Use another copy or an older backup")]
@@ -150,7 +165,7 @@ impl Backup {
     /// written.
     ///
     /// # Errors
-    /// Returns the first error from `out`.
+    /// Returns the first error from `out`, and fails if a value cannot be read or is corrupt.
     pub fn write(
         self,
         mut out: impl Write + Send + 'static,
@@ -210,6 +225,7 @@ pub struct BackupReader<R> {
     source: String,
     /// Metadata of the backup. It is not verified until the rest has been read.
     pub header: BackupHeader,
+    format: u32,
     input: ChecksumStream<BufReader<R>>,
 }
 
@@ -239,8 +255,8 @@ impl<R: Read> BackupReader<R> {
         let format = str::from_utf8(&first_line)
             .ok()
             .and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
-        match format {
-            Some(FORMAT) => {}
+        let format = match format {
+            Some(format @ FORMAT_1..=FORMAT) => format,
             Some(found) => {
                 return Err(BackupError::UnsupportedFormat {
                     path: source,
@@ -248,7 +264,7 @@ impl<R: Read> BackupReader<R> {
                 });
             }
             None => return Err(BackupError::NotABackup { path: source }),
-        }
+        };
         let header = input
             .read_line()
             .and_then(|line| Ok(serde_json::from_slice(&line)?));
@@ -256,6 +272,7 @@ impl<R: Read> BackupReader<R> {
         Ok(Self {
             source,
             header,
+            format,
             input,
         })
     }
@@ -265,13 +282,28 @@ impl<R: Read> BackupReader<R> {
     /// # Errors
     /// Fails if the input cannot be read, or if the backup is truncated or corrupt.
     pub fn verify(self) -> Result<(), BackupError> {
-        self.read_with(|input| contents::check(input))
+        let format = self.format;
+        self.read_with(|input| contents::read_items(input, format, |_| Ok(())).map(drop))
     }
 
-    /// Reads the state, which has an empty membership. Fails in the same cases as
-    /// [`BackupReader::verify`].
-    pub(crate) fn read_state(self) -> Result<State, BackupError> {
-        self.read_with(|input| contents::read(input))
+    /// Reads the state and passes its large values to `importer`. The state has an empty membership
+    /// and no history.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`BackupReader::verify`], and if `importer` fails.
+    pub(crate) fn read_state(self, importer: &mut ValueImporter) -> Result<State, BackupError> {
+        let (format, path, mut import_error) = (self.format, self.source.clone(), None);
+        let state = self.read_with(|input| {
+            contents::read_state(input, format, |key, metadata, value| {
+                // Keep the error aside, so that it is not attributed to the backup.
+                Record::import(key, metadata, value, importer)
+                    .map_err(|error| import_error.insert(error).kind().into())
+            })
+        });
+        match import_error {
+            Some(source) => Err(BackupError::Import { path, source }),
+            None => state,
+        }
     }
 
     fn read_with<T>(
@@ -387,7 +419,20 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::state::tests::sample_state;
+    use crate::command::key::Key;
+    use crate::state::history::History;
+    use crate::state::tests::{apply, put};
+    use crate::value_log::ValueDirectory;
+
+    /// Returns a state with every kind of item, and a value that is not inline.
+    fn sample_state() -> State {
+        let mut state = crate::state::tests::sample_state();
+        for value in [[1; 600], [2; 600]] {
+            let index = state.applied_index() + 1;
+            apply(&mut state, index, put("stored", &value));
+        }
+        state
+    }
 
     fn sample() -> Backup {
         Backup::new(Arc::new(sample_state()), 0xabc, "n1", 1_700_000_000_000)
@@ -403,7 +448,12 @@ mod tests {
         fs::write(path, bytes).unwrap();
         let reader = BackupReader::open(path)?;
         let header = reader.header.clone();
-        Ok((reader.read_state()?, header))
+        let values = path.with_file_name("values");
+        fs::create_dir_all(&values).unwrap();
+        let mut importer = ValueImporter::new(&ValueDirectory::new(&values, 1 << 20).unwrap());
+        let mut state = reader.read_state(&mut importer)?;
+        state.history = History::open(importer.finish().unwrap(), state.revision, Vec::new());
+        Ok((state, header))
     }
 
     #[test]
@@ -417,7 +467,15 @@ mod tests {
             (state.hash, state.last_applied),
             (original.hash, original.last_applied)
         );
-        assert_eq!(state.keys, original.keys);
+        assert_eq!(state.revision(), original.revision());
+        let records = |state: &State| -> Vec<_> {
+            let describe = |(key, record): (&Key, &Record)| {
+                let value = state.pin(record).read_uncached().unwrap();
+                (key.clone(), record.revision, record.version, value)
+            };
+            state.keys.iter().map(describe).collect()
+        };
+        assert_eq!(records(&state), records(&original));
         assert_eq!(
             state.cached_responses.len(),
             original.cached_responses.len()
@@ -466,7 +524,7 @@ mod tests {
             (b"\xff\x00\x12", "is not a Hearth backup"),
             (
                 &newer,
-                "has backup format 7, but this release supports only formats up to 1",
+                "has backup format 7, but this release supports only formats up to 2",
             ),
             (&good[..good.len() - 1], "is truncated"),
             (&good[..good.len() / 2], "is truncated"),
@@ -487,10 +545,9 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("b");
         sample().save(path.clone()).await.unwrap();
-        assert_eq!(
-            read(&path, &fs::read(&path).unwrap()).unwrap().1,
-            sample().header
-        );
+        let reader = BackupReader::open(&path).unwrap();
+        assert_eq!(reader.header, sample().header);
+        reader.verify().unwrap();
         let invalid_path = dir.path().join("b").join("c");
         assert!(
             sample()

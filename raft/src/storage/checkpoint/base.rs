@@ -1,9 +1,18 @@
-//! A base: a write-once sled directory that holds the items of one key range, packed into rows.
+//! A base: a write-once sled directory that holds the items of one key range.
 //!
-//! The item stream (see [`items`](crate::storage::snapshot::items)) is split into rows of
-//! [`ROW_BYTES`], keyed by row number. No key or value, however long, can therefore produce an
-//! oversized sled page. This matters because sled stores pages larger than a quarter of a segment
-//! in separate files, which it never syncs.
+//! **Layout.** Each kind of item has a tree: `keys`, `ages` and `responses`. Neighbouring items
+//! share a row (see [`RowV1`]), because sled needs 16 µs to write one, however small. A row is
+//! stored under the key of its first item, so the row that holds a key is
+//! `tree.range(..=key).next_back()`. `raft/examples/lookup.rs` does this with plain sled and
+//! bincode. The default tree holds only the format identifier.
+//!
+//! **Page size.** sled stores pages larger than a quarter of a segment in separate files, which it
+//! never syncs. Two limits prevent such pages:
+//!
+//! - A row's key is truncated to [`ROW_KEY_BYTES_MAX`], which bounds index pages. The truncated key
+//!   must still sort after every earlier item, so keys that agree in that many bytes share a row.
+//! - A row larger than [`ROW_BYTES_MAX`] is split into numbered parts in the `overflow` tree, which
+//!   bounds leaves.
 //!
 //! **Write-once.** sled writes to a directory in place whenever it opens it, even just for reading.
 //! The contents stabilize after three opens: once a directory has been filled in ascending order
@@ -16,32 +25,50 @@
 //! the bytes written. Rows are therefore inserted empty before they are filled, so that leaves
 //! split while they hold no data and each row is written only once.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use xxhash_rust::xxh3::Xxh3;
+use serde::Deserialize;
+use sled::IVec;
 
-use crate::storage::checkpoint::files::{RemoveOnDrop, corrupt_file_error, missing_file_error};
+use crate::codec;
+use crate::storage::checkpoint::files::{
+    RemoveOnDrop, corrupt_file_error, hash_file, missing_file_error,
+};
 use crate::storage::checkpoint::manifest::FileV1;
 use crate::storage::disk::lock::retry_while_locked;
-use crate::storage::snapshot::frames;
-use crate::storage::snapshot::items::{ItemReader, ItemSink, ItemV1, ItemWriter, StreamKind};
+use crate::storage::snapshot::items::{ItemKindV1, ItemSink, ItemV2};
 use crate::threads::background;
 use crate::threads::throttle::{Throttle, ThrottleControl};
 
-/// Size of a row. A leaf holds up to 17 rows, which is less than an eighth of a segment.
-const ROW_BYTES: usize = 3584;
+/// The only entry of the default tree.
+const FORMAT_KEY: &str = "format";
+const MAGIC: &[u8; 8] = b"HEARTHB\x02";
+/// The tree of each [`ItemKindV1`], in the same order.
+const ITEM_TREES: [&str; 3] = ["keys", "ages", "responses"];
+const OVERFLOW_TREE: &str = "overflow";
+
 const SEGMENT_BYTES: usize = 512 << 10;
-const LEAF_ROWS_MAX: usize = 17;
-const _: () = assert!(LEAF_ROWS_MAX * (ROW_BYTES + 32) < SEGMENT_BYTES / 8);
-/// Number of empty rows inserted ahead of the current one. This is more than two leaves hold.
-const PLACEHOLDER_ROWS: u64 = 40;
+/// Maximum size of a value in sled.
+const ROW_BYTES_MAX: usize = 6144;
+/// Maximum size of a key in sled.
+const ROW_KEY_BYTES_MAX: usize = 256;
+/// Maximum size of the format byte, the variant and the item count at the start of a row.
+const ROW_HEADER_BYTES_MAX: usize = 8;
+// sled splits a leaf at 17 entries and an index page at 257. A page also holds its two bounds.
+const _: () = assert!(19 * (ROW_KEY_BYTES_MAX + ROW_BYTES_MAX + 32) < SEGMENT_BYTES / 4);
+const _: () = assert!(259 * (ROW_KEY_BYTES_MAX + 32) < SEGMENT_BYTES / 4);
+/// Number of empty rows inserted ahead of the one being filled. This is more than two leaves hold.
+const PLACEHOLDER_ROWS: usize = 40;
 /// Number of rows between throttling points.
-const ROWS_PER_THROTTLE: u64 = 16;
+const ROWS_PER_THROTTLE: u64 = 8;
 /// Number of rows between syncs. A single large sync at the end would delay syncs of the log, which
 /// shares the disk.
-const SYNC_ROWS: u64 = 1024;
+const SYNC_ROWS: u64 = 640;
 /// Size of sled's page cache. No reads depend on it, and the default is 1 GiB.
 const SLED_CACHE_BYTES: u64 = 8 << 20;
 
@@ -56,10 +83,33 @@ pub(super) fn parse_number(file_name: &str) -> Option<u32> {
     file_name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// Writer for one base directory.
+/// A value in one of the [`ITEM_TREES`], in codec layout 2.
+#[derive(Deserialize)]
+enum RowV1<'a> {
+    /// Items in ascending order.
+    Items(#[serde(borrow)] Vec<ItemV2<'a>>),
+    /// The numbers of the entries in the overflow tree, whose keys are big-endian. Their
+    /// concatenation is an encoded `Items` row.
+    Overflow(Range<u64>),
+}
+
+/// The variant indexes of [`RowV1`]. Rows are encoded in pieces, because items arrive one by one.
+const ITEMS_VARIANT: u32 = 0;
+const OVERFLOW_VARIANT: u32 = 1;
+
+/// Writer for one base directory. Items must arrive in ascending order.
 pub(super) struct BaseWriter<'a> {
-    items: ItemWriter<RowWriter<'a>>,
-    /// Declared after `items`, so that sled is closed before its files are removed.
+    trees: TreeWriter<'a>,
+    /// The kind and the key in sled of the current row.
+    row_position: (ItemKindV1, IVec),
+    /// The encoded items of the current row, and their number.
+    row: Vec<u8>,
+    row_items: u64,
+    /// The key of the last item.
+    last_key: Vec<u8>,
+    /// Number of items in all rows.
+    items: u64,
+    /// Declared after `trees`, so that sled is closed before its files are removed.
     directory: RemoveOnDrop,
 }
 
@@ -69,100 +119,155 @@ impl<'a> BaseWriter<'a> {
     pub(super) fn create(path: PathBuf, throttle_control: &'a ThrottleControl) -> io::Result<Self> {
         drop(RemoveOnDrop::new(path.clone()));
         let directory = RemoveOnDrop::new(path);
-        let rows = RowWriter {
-            db: open_sled(directory.path())?,
-            path: directory.path().join("db"),
-            row: Vec::with_capacity(ROW_BYTES),
-            filled: 0,
-            inserted: 0,
-            throttle: Throttle::new(throttle_control),
-        };
         Ok(Self {
-            items: ItemWriter::new(rows, StreamKind::Base)?,
+            trees: TreeWriter::create(directory.path(), throttle_control)?,
+            row_position: (ItemKindV1::Key, IVec::default()),
+            row: Vec::new(),
+            row_items: 0,
+            last_key: Vec::new(),
+            items: 0,
             directory,
         })
     }
 
     /// Returns the number of bytes written so far.
     pub(super) fn bytes_written(&self) -> u64 {
-        self.items.get_ref().filled * ROW_BYTES as u64
+        self.trees.bytes + self.row.len() as u64
     }
 
     /// Makes the directory durable and returns its files. The directory must not be written to
     /// afterwards.
-    pub(super) fn finish(self) -> io::Result<(RemoveOnDrop, Vec<FileV1>)> {
-        let Self { items, directory } = self;
-        items.finish()?.finish()?;
-        let mut reader = open_unverified(directory.path())?;
-        while reader.next_item()?.is_some() {}
-        drop(reader);
-        drop(open_sled(directory.path())?);
-        let files = sync_files(directory.path())?;
-        Ok((directory, files))
+    pub(super) fn finish(mut self) -> io::Result<(RemoveOnDrop, Vec<FileV1>)> {
+        self.finish_row(self.row.len())?;
+        self.trees.finish()?;
+        let (path, mut found) = (self.directory.path(), 0);
+        read_unverified(path, |_| {
+            found += 1;
+            Ok(())
+        })?;
+        if found != self.items {
+            let reason = format!("wrote {} items, but read back {found}", self.items);
+            return Err(corrupt_file_error(path, reason));
+        }
+        drop(open_sled(path)?);
+        let files = sync_files(path)?;
+        Ok((self.directory, files))
+    }
+
+    /// Stores the first `bytes` of the buffer as the current row, unless the row is empty.
+    fn finish_row(&mut self, bytes: usize) -> io::Result<()> {
+        if self.row_items == 0 {
+            return Ok(());
+        }
+        let mut row = codec::encode_v2("row", &(ITEMS_VARIANT, self.row_items))?;
+        row.extend_from_slice(&self.row[..bytes]);
+        self.row.drain(..bytes);
+        self.row_items = 0;
+        let (kind, key) = self.row_position.clone();
+        self.trees.insert(kind, key, row)
     }
 }
 
 impl ItemSink for BaseWriter<'_> {
-    fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
-        self.items.put(item)
+    fn put(&mut self, item: &ItemV2<'_>) -> io::Result<()> {
+        let (kind, key) = item
+            .position()
+            .ok_or_else(|| io::Error::other("a base cannot hold a metadata or end item"))?;
+        let start = self.row.len();
+        codec::append_v2(&mut self.row, "item", item)?;
+        let row_key = &key[..key.len().min(ROW_KEY_BYTES_MAX)];
+        let is_full = ROW_HEADER_BYTES_MAX + self.row.len() > ROW_BYTES_MAX;
+        if self.items == 0 || kind != self.row_position.0 || (is_full && *row_key > *self.last_key)
+        {
+            self.finish_row(start)?;
+            self.row_position = (kind, row_key.into());
+        }
+        key.clone_into(&mut self.last_key);
+        self.row_items += 1;
+        self.items += 1;
+        Ok(())
     }
 }
 
-/// Writer that splits its input into rows.
-struct RowWriter<'a> {
+/// Writes rows to the trees of a new sled directory.
+struct TreeWriter<'a> {
+    /// The [`ITEM_TREES`], followed by the overflow tree. Each has a queue of the rows that are
+    /// still placeholders.
+    trees: Vec<(sled::Tree, VecDeque<(IVec, IVec)>)>,
     db: sled::Db,
     /// sled's data file.
     path: PathBuf,
-    row: Vec<u8>,
-    /// Number of rows filled with data.
-    filled: u64,
-    /// Number of rows inserted, including placeholders.
-    inserted: u64,
+    /// Number of entries in the overflow tree.
+    overflow_parts: u64,
+    /// Number of entries in all trees, and their size.
+    rows: u64,
+    bytes: u64,
     throttle: Throttle<'a>,
 }
 
-impl RowWriter<'_> {
-    fn fill_row(&mut self) -> io::Result<()> {
-        while self.inserted <= self.filled + PLACEHOLDER_ROWS {
-            self.db
-                .insert(self.inserted.to_be_bytes(), sled::IVec::default())
-                .map_err(sled_error)?;
-            self.inserted += 1;
+impl<'a> TreeWriter<'a> {
+    fn create(dir: &Path, throttle_control: &'a ThrottleControl) -> io::Result<Self> {
+        let db = open_sled(dir)?;
+        db.insert(FORMAT_KEY, MAGIC).map_err(sled_error)?;
+        // Create even the trees that stay empty, because a reader would otherwise create them.
+        let mut trees = Vec::new();
+        for name in ITEM_TREES.into_iter().chain([OVERFLOW_TREE]) {
+            trees.push((db.open_tree(name).map_err(sled_error)?, VecDeque::new()));
         }
-        self.db
-            .insert(self.filled.to_be_bytes(), &self.row[..])
-            .map_err(sled_error)?;
-        self.row.clear();
-        self.filled += 1;
-        if self.filled.is_multiple_of(SYNC_ROWS) {
+        Ok(Self {
+            trees,
+            db,
+            path: dir.join("db"),
+            overflow_parts: 0,
+            rows: 0,
+            bytes: 0,
+            throttle: Throttle::new(throttle_control),
+        })
+    }
+
+    /// Inserts an encoded row of any size.
+    fn insert(&mut self, kind: ItemKindV1, key: IVec, mut row: Vec<u8>) -> io::Result<()> {
+        if row.len() > ROW_BYTES_MAX {
+            let first = self.overflow_parts;
+            for part in row.chunks(ROW_BYTES_MAX) {
+                let number = IVec::from(&self.overflow_parts.to_be_bytes());
+                self.enqueue(ITEM_TREES.len(), number, part.into())?;
+                self.overflow_parts += 1;
+            }
+            row = codec::encode_v2("row", &(OVERFLOW_VARIANT, first..self.overflow_parts))?;
+        }
+        self.enqueue(kind as usize, key, row.into())
+    }
+
+    /// Inserts a placeholder for `key`, and fills the oldest one whose leaf no longer splits.
+    fn enqueue(&mut self, tree: usize, key: IVec, value: IVec) -> io::Result<()> {
+        let (tree, queue) = &mut self.trees[tree];
+        tree.insert(&key, IVec::default()).map_err(sled_error)?;
+        self.rows += 1;
+        self.bytes += (key.len() + value.len()) as u64;
+        queue.push_back((key, value));
+        if queue.len() > PLACEHOLDER_ROWS
+            && let Some((key, value)) = queue.pop_front()
+        {
+            tree.insert(key, value).map_err(sled_error)?;
+        }
+        if self.rows.is_multiple_of(SYNC_ROWS) {
             File::open(&self.path)?.sync_data()?;
         }
-        if self.filled.is_multiple_of(ROWS_PER_THROTTLE) {
+        if self.rows.is_multiple_of(ROWS_PER_THROTTLE) {
             self.throttle.pause();
         }
         Ok(())
     }
 
-    fn finish(mut self) -> io::Result<()> {
-        if !self.row.is_empty() {
-            self.fill_row()?;
+    /// Fills the remaining placeholders and closes sled.
+    fn finish(self) -> io::Result<()> {
+        for (tree, queue) in self.trees {
+            for (key, value) in queue {
+                tree.insert(key, value).map_err(sled_error)?;
+            }
         }
         self.db.flush().map_err(sled_error)?;
-        Ok(())
-    }
-}
-
-impl Write for RowWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (accepted, _) = bytes.split_at(bytes.len().min(ROW_BYTES - self.row.len()));
-        self.row.extend_from_slice(accepted);
-        if self.row.len() == ROW_BYTES {
-            self.fill_row()?;
-        }
-        Ok(accepted.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
@@ -198,26 +303,17 @@ fn sync_files(dir: &Path) -> io::Result<Vec<FileV1>> {
     Ok(files)
 }
 
-fn hash_file(path: &Path) -> io::Result<(u64, u64)> {
-    let (mut file, mut chunk, mut hasher, mut bytes) =
-        (File::open(path)?, vec![0; 1 << 18], Xxh3::new(), 0);
-    loop {
-        match file.read(&mut chunk)? {
-            0 => return Ok((bytes, hasher.digest())),
-            read => {
-                hasher.update(&chunk[..read]);
-                bytes += read as u64;
-            }
-        }
-    }
-}
-
-/// Verifies the sizes and hashes of the files of the base at `path`, then opens it for reading.
+/// Verifies the sizes and hashes of the files of the base at `path`, then passes its items to
+/// `visit` in ascending order.
 ///
 /// # Errors
 /// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come from
-/// the file system or sled.
-pub(super) fn open(path: &Path, files: &[FileV1]) -> io::Result<ItemReader<RowReader>> {
+/// the file system, sled or `visit`.
+pub(super) fn read(
+    path: &Path,
+    files: &[FileV1],
+    visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+) -> io::Result<()> {
     for file in files {
         let path = path.join(&file.name);
         let (bytes, hash) = match hash_file(&path) {
@@ -241,54 +337,37 @@ pub(super) fn open(path: &Path, files: &[FileV1]) -> io::Result<ItemReader<RowRe
             fs::remove_file(entry.path())?;
         }
     }
-    open_unverified(path)
+    read_unverified(path, visit)
 }
 
-fn open_unverified(path: &Path) -> io::Result<ItemReader<RowReader>> {
+fn read_unverified(
+    path: &Path,
+    mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+) -> io::Result<()> {
     let db = open_sled(path)?;
-    let rows = RowReader {
-        rows: db.iter(),
-        _db: db,
-        row: sled::IVec::default(),
-        offset: 0,
-        next_number: 0,
-    };
-    ItemReader::new(rows, StreamKind::Base)
-}
-
-/// Reader that concatenates the rows of a base.
-pub(super) struct RowReader {
-    rows: sled::Iter,
-    row: sled::IVec,
-    /// Number of bytes read from the current row.
-    offset: usize,
-    /// Number of the next row.
-    next_number: u64,
-    _db: sled::Db,
-}
-
-impl Read for RowReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.offset == self.row.len() {
-            // The last row is followed by empty placeholders.
-            let Some(row) = self.rows.next() else {
-                return Ok(0);
-            };
-            let (key, row) = row.map_err(sled_error)?;
-            if *key != self.next_number.to_be_bytes() {
-                return Err(frames::corruption_error(
-                    0,
-                    format!("row {} is missing", self.next_number),
-                ));
-            }
-            (self.row, self.offset) = (row, 0);
-            self.next_number += 1;
-        }
-        let bytes = buffer.len().min(self.row.len() - self.offset);
-        buffer[..bytes].copy_from_slice(&self.row[self.offset..self.offset + bytes]);
-        self.offset += bytes;
-        Ok(bytes)
+    if db.get(FORMAT_KEY).map_err(sled_error)?.as_deref() != Some(MAGIC) {
+        let reason = "the directory is not a base, or another version of Hearth wrote it";
+        return Err(corrupt_file_error(path, reason));
     }
+    let overflow = db.open_tree(OVERFLOW_TREE).map_err(sled_error)?;
+    for name in ITEM_TREES {
+        for row in db.open_tree(name).map_err(sled_error)?.iter().values() {
+            let (row, mut joined) = (row.map_err(sled_error)?, Vec::new());
+            let mut row = codec::decode_v2("row", &row)?;
+            if let RowV1::Overflow(Range { start, end }) = row {
+                let parts = overflow.range(start.to_be_bytes()..end.to_be_bytes());
+                for part in parts.values() {
+                    joined.extend_from_slice(&part.map_err(sled_error)?);
+                }
+                row = codec::decode_v2("row", &joined)?;
+            }
+            let RowV1::Items(items) = row else {
+                return Err(corrupt_file_error(path, "an overflow row holds no items"));
+            };
+            items.into_iter().try_for_each(&mut visit)?;
+        }
+    }
+    Ok(())
 }
 
 /// Opens or creates a sled directory.
@@ -314,8 +393,14 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
         })
     };
     // sled's seven threads are shared by all directories and inherit the priority of the thread
-    // that opens the first one.
-    let opened = background::with_low_priority(|| retry_while_locked(open));
+    // that opens the first one. Later opens keep the caller's priority, which matters when a
+    // snapshot is loaded on a busy machine.
+    static HAS_OPENED: AtomicBool = AtomicBool::new(false);
+    let opened = match HAS_OPENED.load(Ordering::Relaxed) {
+        true => retry_while_locked(open),
+        false => background::with_low_priority(|| retry_while_locked(open)),
+    };
+    HAS_OPENED.store(true, Ordering::Relaxed);
     opened.map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
             corrupt_file_error(path, error)
@@ -324,7 +409,7 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
     })
 }
 
-pub(super) fn sled_error(error: sled::Error) -> io::Error {
+fn sled_error(error: sled::Error) -> io::Error {
     match error {
         sled::Error::Io(error) => error,
         other => io::Error::new(io::ErrorKind::InvalidData, other),

@@ -10,7 +10,7 @@ use crate::storage::checkpoint::base::BaseWriter;
 use crate::storage::checkpoint::files::RemoveOnDrop;
 use crate::storage::checkpoint::manifest::BaseV1;
 use crate::storage::snapshot::items;
-use crate::storage::snapshot::items::{ItemKindV1, ItemSink, ItemV1, Position};
+use crate::storage::snapshot::items::{ItemKindV1, ItemSink, ItemV2, Position};
 use crate::threads::throttle::ThrottleControl;
 
 /// Minimum number of bases for a large state, so that compacting one base needs little space and
@@ -35,27 +35,27 @@ pub(super) struct BaseBuilder<'a> {
     base_bytes: u64,
     writer: Option<(u32, BaseWriter<'a>)>,
     /// Start of the range of the current base.
-    range_start: (ItemKindV1, String),
+    range_start: (ItemKindV1, Vec<u8>),
     /// The position of the last item.
-    last_position: (ItemKindV1, String),
+    last_position: (ItemKindV1, Vec<u8>),
     staged: StagedBases,
 }
 
-/// Returns the target size of a base for a state of `data_bytes`.
-pub(super) fn target_base_bytes(data_bytes: u64) -> u64 {
-    (data_bytes / BASE_COUNT_MIN).clamp(BASE_BYTES_MIN, BASE_BYTES_MAX)
+/// Returns the target size of a base for a state with `index_bytes`.
+pub(super) fn target_base_bytes(index_bytes: u64) -> u64 {
+    (index_bytes / BASE_COUNT_MIN).clamp(BASE_BYTES_MIN, BASE_BYTES_MAX)
 }
 
 impl<'a> BaseBuilder<'a> {
-    /// Creates a builder for the items from `from` onwards, in a state of `data_bytes`.
+    /// Creates a builder for the items from `from` onwards, in a state with `index_bytes`.
     pub(super) fn new(
         directories: DirectoryAllocator<'a>,
         throttle_control: &'a ThrottleControl,
         from: Position<'_>,
-        data_bytes: u64,
+        index_bytes: u64,
     ) -> Self {
         let from = (from.0, from.1.to_owned());
-        let base_bytes = target_base_bytes(data_bytes);
+        let base_bytes = target_base_bytes(index_bytes);
         let (last, staged) = (from.clone(), StagedBases::default());
         Self {
             directories,
@@ -104,7 +104,7 @@ impl<'a> BaseBuilder<'a> {
 }
 
 impl ItemSink for BaseBuilder<'_> {
-    fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
+    fn put(&mut self, item: &ItemV2<'_>) -> io::Result<()> {
         let last = (self.last_position.0, &*self.last_position.1);
         let position = item.position().filter(|position| *position >= last);
         let position = position.ok_or_else(|| {
@@ -117,7 +117,7 @@ impl ItemSink for BaseBuilder<'_> {
             let is_full = self.is_full();
             self.last_position.0 = position.0;
             self.last_position.1.clear();
-            self.last_position.1.push_str(position.1);
+            self.last_position.1.extend_from_slice(position.1);
             if is_full {
                 self.finish_base()?;
             }
@@ -153,7 +153,7 @@ impl StagedBases {
             directories,
             throttle_control,
             items::START,
-            state.data_bytes,
+            state.index_bytes(),
         );
         for entry in items::entries(state, items::START) {
             entry.write_to(&mut builder)?;

@@ -1,16 +1,17 @@
 //! Compaction: writes new bases so that journals can be deleted.
 //!
-//! **Trigger.** The *lag* of a base is the size of the journals that it does not include.
-//! Compaction is due when the journals total more than half the size of the data, or when the
-//! average lag, weighted by base size, exceeds a quarter of the data. The second condition starts
-//! compaction early enough that ranges are compacted in turn rather than all at once. As a result,
-//! two bytes are rewritten for each byte changed, and journals add at most 50% to the data read at
-//! startup. While disk space is low, the thresholds are divided by eight. Otherwise journals alone
-//! could fill the remaining space and leave none for a new base.
+//! **Trigger.** The *lag* of a base is the size of the journals that it does not include. The
+//! *index* is what bases hold: everything except the values in value files. Compaction is due when
+//! the journals total more than half the size of the index, or when the average lag, weighted by
+//! base size, exceeds a quarter of it. The second condition starts compaction early enough that
+//! ranges are compacted in turn rather than all at once. As a result, two bytes are rewritten for
+//! each byte changed, and journals add at most 50% to the data read at startup. While disk space is
+//! low, the thresholds are divided by eight. Otherwise journals alone could fill the remaining
+//! space and leave none for a new base.
 //!
 //! **Selection.** The base with the highest lag is rewritten from a checkpoint's view, covering as
 //! much of its range as fits in one base. The remainder of the old base stays live and is compacted
-//! next. After a restart, all of this can be derived from the manifest and the existing journals.
+//! next. After a restart, all of this can be derived from the manifest.
 //!
 //! **Memory.** A view keeps every overwritten value in memory. Items are therefore removed from it
 //! as soon as they are written, and it is replaced whenever a newer checkpoint's view is available.
@@ -20,20 +21,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use smol_str::SmolStr;
-
+use crate::command::key::Key;
 use crate::state::contents::{State, View};
 use crate::storage::checkpoint::base_builder::{BaseBuilder, target_base_bytes};
-use crate::storage::checkpoint::manifest::ManifestV2;
-use crate::storage::checkpoint::{Checkpoints, LiveFiles, is_out_of_space, lock};
+use crate::storage::checkpoint::live_files::LiveFiles;
+use crate::storage::checkpoint::{Checkpoints, lock};
+use crate::storage::disk::space::is_disk_full_error;
 use crate::storage::snapshot::items;
 use crate::storage::snapshot::items::ItemKindV1;
 
-/// Lower bound on the assumed data size, because a sled directory takes at least half a megabyte.
-const DATA_BYTES_MIN: u64 = if cfg!(test) { 32 << 10 } else { 4 << 20 };
-/// On-disk size of a cached response, which is not included in the data size.
-const CACHED_RESPONSE_BYTES: u64 = 80;
-/// Each journal is weighted as at least the data size divided by this, which limits the number of
+/// Lower bound on the assumed index size, because a sled directory takes at least half a megabyte.
+const INDEX_BYTES_MIN: u64 = if cfg!(test) { 32 << 10 } else { 4 << 20 };
+/// Each journal is weighted as at least the index size divided by this, which limits the number of
 /// journals.
 const JOURNAL_WEIGHT_DIVISOR: u64 = 256;
 /// Multiplier for journal sizes while disk space is low.
@@ -47,8 +46,8 @@ pub(super) struct CompactionSource {
     /// A checkpoint's view, minus the items already compacted. Only the ranges whose bases are
     /// older than `journal` are complete.
     remaining_state: State,
-    /// Data size of the complete view.
-    data_bytes: u64,
+    /// Index size of the complete view.
+    index_bytes: u64,
     /// Journal number of that checkpoint.
     journal: u64,
 }
@@ -57,18 +56,22 @@ impl CompactionSource {
     pub(super) fn new(view: View, journal: u64) -> Self {
         let remaining = Arc::unwrap_or_clone(view);
         Self {
-            data_bytes: remaining.data_bytes,
+            index_bytes: remaining.index_bytes(),
             remaining_state: remaining,
             journal,
         }
     }
 
-    fn remove_written(&mut self, written: &mut Vec<(ItemKindV1, SmolStr)>) {
+    fn remove_written(&mut self, written: &mut Vec<(ItemKindV1, Key)>) {
         for (kind, name) in written.drain(..) {
             match kind {
                 ItemKindV1::Key => self.remaining_state.discard_key(&name),
-                ItemKindV1::Ages => self.remaining_state.remove_age_list(&name),
-                ItemKindV1::CachedResponse => self.remaining_state.remove_cached_response(&name),
+                ItemKindV1::Ages => self
+                    .remaining_state
+                    .remove_age_list(&name.to_string_lossy()),
+                ItemKindV1::CachedResponse => self
+                    .remaining_state
+                    .remove_cached_response(&name.to_string_lossy()),
             }
         }
     }
@@ -77,12 +80,14 @@ impl CompactionSource {
 impl LiveFiles {
     /// Returns whether compaction is due, with journal sizes scaled by `multiplier`.
     fn needs_compaction(&self, multiplier: u128) -> bool {
-        let data_bytes = (self.meta.data_bytes
-            + CACHED_RESPONSE_BYTES * self.meta.cached_responses)
-            .max(DATA_BYTES_MIN);
-        let weight = |bytes: u64| u128::from(bytes.max(data_bytes / JOURNAL_WEIGHT_DIVISOR));
+        let index_bytes = self.position.index_bytes.max(INDEX_BYTES_MIN);
+        let weight = |bytes: u64| u128::from(bytes.max(index_bytes / JOURNAL_WEIGHT_DIVISOR));
         let lag = |journal: u64| -> u128 {
-            let journals = self.journals.iter().filter(|other| other.number > journal);
+            let journals = self
+                .manifest
+                .journals
+                .iter()
+                .filter(|other| other.number > journal);
             multiplier * journals.map(|journal| weight(journal.bytes)).sum::<u128>()
         };
         let bases = &self.manifest.bases;
@@ -91,16 +96,17 @@ impl LiveFiles {
             .iter()
             .map(|base| u128::from(base.bytes()) * lag(base.journal))
             .sum();
-        let data_bytes = u128::from(data_bytes);
-        lag(0) > data_bytes / 2 || weighted_lag > data_bytes / 4 * bytes
+        let index_bytes = u128::from(index_bytes);
+        lag(0) > index_bytes / 2 || weighted_lag > index_bytes / 4 * bytes
     }
 }
 
 impl Checkpoints {
     /// Returns whether compaction is due.
-    pub(super) fn needs_compaction(&self, live: &LiveFiles) -> bool {
+    pub(super) fn needs_compaction(&self) -> bool {
         let is_disk_low = self.is_disk_low.load(Ordering::Relaxed);
-        live.needs_compaction(if is_disk_low { LOW_DISK_MULTIPLIER } else { 1 })
+        self.live()
+            .needs_compaction(if is_disk_low { LOW_DISK_MULTIPLIER } else { 1 })
     }
 
     /// Compacts bases from the last checkpoint's view until compaction is no longer due. Blocks on
@@ -126,17 +132,14 @@ impl Checkpoints {
             let Some(source) = &mut newest else {
                 return Ok(());
             };
-            if !lock(&self.live_files)
-                .as_ref()
-                .is_some_and(|live| self.needs_compaction(live))
-            {
+            if !self.needs_compaction() {
                 return Ok(());
             }
             match self.compact_base(source) {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
                 // The next checkpoint triggers a retry.
-                Err(error) if is_out_of_space(&error) => {
+                Err(error) if is_disk_full_error(&error) => {
                     tracing::warn!(%error, "not enough disk space for compaction");
                     return Ok(());
                 }
@@ -160,15 +163,13 @@ impl Checkpoints {
     /// shutting down. `source` must not be reused after that, or after an error.
     pub(super) fn compact_base(&self, source: &mut CompactionSource) -> io::Result<bool> {
         let CompactionSource {
-            data_bytes,
+            index_bytes,
             journal,
             ..
         } = *source;
         let (from, mut until) = {
-            let live = lock(&self.live_files);
-            let Some(manifest) = live.as_ref().map(|live| &live.manifest) else {
-                return Ok(false);
-            };
+            let live = self.live();
+            let manifest = &live.manifest;
             let Some(oldest) = manifest.oldest_base().filter(|base| base.journal < journal) else {
                 return Ok(false);
             };
@@ -180,11 +181,15 @@ impl Checkpoints {
         };
         let from = (from.0, &*from.1);
         // Fail early rather than take the remaining space from the log only to give up.
-        if self.free_bytes()? < 2 * target_base_bytes(data_bytes) {
+        if self.free_bytes()? < 2 * target_base_bytes(index_bytes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let mut builder =
-            BaseBuilder::new(self.directories(), &self.throttle_control, from, data_bytes);
+        let mut builder = BaseBuilder::new(
+            self.directories(),
+            &self.throttle_control,
+            from,
+            index_bytes,
+        );
         let mut written = Vec::with_capacity(BATCH_ITEMS);
         loop {
             for entry in items::entries(&source.remaining_state, from).take(BATCH_ITEMS) {
@@ -211,32 +216,27 @@ impl Checkpoints {
             source.remove_written(&mut written);
         }
         let staged = builder.finish()?;
-        let obsolete = {
-            let mut live = lock(&self.live_files);
-            let Some(live) = live.as_mut() else {
-                return Ok(false);
-            };
-            // Abort if a snapshot was installed in the meantime.
-            if live
-                .manifest
-                .base_containing(from)
-                .is_none_or(|base| base.journal >= journal)
-            {
-                return Ok(false);
-            }
-            let mut bases = live.manifest.clone();
-            for base in staged.manifest_entries(journal) {
-                bases.replace_range(base, until.take());
-            }
-            let next = ManifestV2 {
-                journal: live.newest_journal(),
-                meta: live.meta.clone(),
-                ..bases
-            };
-            self.replace_manifest(live, next)?
+        let Ok(mut commit) = self.begin_commit() else {
+            return Ok(false);
         };
-        staged.persist();
-        drop(obsolete);
+        let live = self.live();
+        // Abort if a snapshot was installed in the meantime.
+        if live
+            .manifest
+            .base_containing(from)
+            .is_none_or(|base| base.journal >= journal)
+        {
+            return Ok(false);
+        }
+        let mut manifest = live.manifest.clone();
+        for base in staged.manifest_entries(journal) {
+            manifest.replace_range(base, until.take());
+        }
+        let (position, value_files) = (Arc::clone(&live.position), live.value_files.clone());
+        commit.replace_manifest(manifest, position, value_files, || staged.persist())?;
+        // Remove the obsolete files without blocking checkpoints.
+        drop(commit);
+        drop(live);
         Ok(true)
     }
 }

@@ -1,7 +1,36 @@
-//! Error helpers and cleanup for checkpoint files.
+//! Syncing, hashing, errors and cleanup for checkpoint files.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
+
+use xxhash_rust::xxh3::Xxh3;
+
+/// Makes the entries of `dir` durable.
+pub(crate) fn sync_directory(dir: &Path) -> io::Result<()> {
+    fs::File::open(dir)?.sync_all()
+}
+
+/// Returns the size and hash of the file at `path`.
+pub(crate) fn hash_file(path: &Path) -> io::Result<(u64, u64)> {
+    let mut hasher = Xxh3::new();
+    let bytes = hash_rest(&mut fs::File::open(path)?, &mut hasher)?;
+    Ok((bytes, hasher.digest()))
+}
+
+/// Passes the rest of `file` to `hasher` and returns the number of bytes read.
+pub(crate) fn hash_rest(file: &mut fs::File, hasher: &mut Xxh3) -> io::Result<u64> {
+    let (mut chunk, mut bytes) = (vec![0; 1 << 18], 0);
+    loop {
+        match file.read(&mut chunk)? {
+            0 => return Ok(bytes),
+            read => {
+                hasher.update(&chunk[..read]);
+                bytes += read as u64;
+            }
+        }
+    }
+}
 
 pub(crate) fn missing_file_error(path: &Path) -> io::Error {
     corrupt_file_error(path, "the file is missing")

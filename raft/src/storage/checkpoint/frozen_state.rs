@@ -6,14 +6,17 @@ use std::sync::Arc;
 use crate::state::contents::{State, View};
 use crate::state::dirty_set::{CheckpointedList, DirtySet};
 use crate::storage::snapshot::items;
-use crate::storage::snapshot::items::{ItemSink, ItemV1, StateEntry};
+use crate::storage::snapshot::items::{ItemSink, ItemV2, StateEntry};
 use crate::types::raft::LogId;
 
 impl State {
     /// Returns a view for a checkpoint together with the current dirty set, and starts a new dirty
-    /// set for the next checkpoint.
+    /// set for the next checkpoint. Seals the value log, so that the view refers only to segments
+    /// that no longer change.
     pub(crate) fn freeze(&mut self) -> FrozenState {
-        let dirty = std::mem::replace(&mut self.dirty, DirtySet::tracking_since(self.last_applied));
+        self.history.log.seal();
+        let next = DirtySet::tracking_since(self.last_applied, self.revision);
+        let dirty = std::mem::replace(&mut self.dirty, next);
         FrozenState::new(Arc::new(self.clone()), dirty)
     }
 }
@@ -59,10 +62,10 @@ impl FrozenState {
         cached_responses.sort_unstable();
         cached_responses.dedup();
 
-        for key in keys {
+        for key in &*keys {
             match view.keys.get(key) {
                 Some(record) => StateEntry::Key(key, record).write_to(sink)?,
-                None => sink.put(&ItemV1::KeyRemoved { key })?,
+                None => sink.put(&ItemV2::KeyRemoved { key })?,
             }
         }
         for (name, checkpointed) in age_lists {
@@ -77,13 +80,13 @@ impl FrozenState {
                         sink,
                     )?;
                 }
-                None => sink.put(&ItemV1::AgesRemoved { name })?,
+                None => sink.put(&ItemV2::AgesRemoved { name })?,
             }
         }
         for entry in cached_responses {
             match view.cached_responses.get(entry.key()) {
                 Some(entry) => StateEntry::CachedResponse(entry).write_to(sink)?,
-                None => sink.put(&ItemV1::CachedResponseRemoved { key: entry.key() })?,
+                None => sink.put(&ItemV2::CachedResponseRemoved { key: entry.key() })?,
             }
         }
         Ok(())

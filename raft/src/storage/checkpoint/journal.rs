@@ -1,16 +1,20 @@
 //! A journal: the file that one checkpoint adds, with the changes since the previous checkpoint and
 //! the resulting state metadata.
 //!
-//! A journal is written under a temporary name, synced, and committed by renaming it. It can
-//! therefore be corrupt, but never torn. It uses the common
+//! A journal is written under a temporary name, synced, renamed, and then listed in the manifest.
+//! It can therefore be corrupt, but never torn. It uses the common
 //! [`items`](crate::storage::snapshot::items) format.
 
-use std::fs::{self, File};
-use std::io::{self, BufReader, Write};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::storage::checkpoint::files::{corrupt_file_error, missing_file_error};
 use crate::storage::checkpoint::frozen_state::FrozenState;
-use crate::storage::snapshot::items::{ItemReader, ItemSink, ItemV1, ItemWriter, StreamKind};
+use crate::storage::checkpoint::manifest::JournalV1;
+use crate::storage::snapshot::items::{ItemReader, ItemSink, ItemV2, ItemWriter, StreamKind};
 use crate::threads::throttle::{Throttle, ThrottleControl};
 
 /// Size of a single write. The writer may be throttled after each one.
@@ -20,14 +24,6 @@ const CHUNK_BYTES: usize = 64 << 10;
 const SYNC_BYTES: u64 = 4 << 20;
 
 const PREFIX: &str = "journal-";
-
-/// A committed journal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Journal {
-    /// Journals are numbered consecutively.
-    pub(super) number: u64,
-    pub(super) bytes: u64,
-}
 
 pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{PREFIX}{number:08}"))
@@ -43,7 +39,7 @@ pub(super) fn temp_path(dir: &Path) -> PathBuf {
     dir.join("journal.new")
 }
 
-/// Writes the changes in `frozen` to the temporary file, syncs it, and returns its size.
+/// Writes the changes in `frozen` to the temporary file, syncs it, and returns its size and hash.
 ///
 /// # Errors
 /// Returns any file system error. The temporary file is not removed.
@@ -51,37 +47,67 @@ pub(super) fn write(
     dir: &Path,
     frozen: &mut FrozenState,
     throttle_control: &ThrottleControl,
-) -> io::Result<u64> {
+) -> io::Result<(u64, u64)> {
     let file = File::create(temp_path(dir))?;
     let chunks = ChunkWriter {
         file,
         chunk: Vec::with_capacity(CHUNK_BYTES),
         bytes: 0,
         synced: 0,
+        hasher: Xxh3::new(),
         throttle: Throttle::new(throttle_control),
     };
     let mut writer = ItemWriter::new(chunks, StreamKind::Journal)?;
-    writer.put(&ItemV1::meta(&frozen.view))?;
+    writer.put(&ItemV2::meta(&frozen.view))?;
     frozen.write_changes(&mut writer)?;
     let mut chunks = writer.finish()?;
     chunks.flush()?;
     chunks.file.sync_all()?;
-    Ok(chunks.bytes)
+    Ok((chunks.bytes, chunks.hasher.digest()))
 }
 
-/// Durably commits the temporary file as journal `number`.
-pub(super) fn commit(dir: &Path, number: u64) -> io::Result<()> {
-    fs::rename(temp_path(dir), path(dir, number))?;
-    File::open(dir)?.sync_all()
-}
-
-/// Opens journal `number` for reading.
+/// Passes each change in `journal` to `apply`.
 ///
 /// # Errors
-/// See [`ItemReader`].
-pub(super) fn open(dir: &Path, number: u64) -> io::Result<ItemReader<BufReader<File>>> {
-    let file = BufReader::with_capacity(1 << 18, File::open(path(dir, number))?);
-    ItemReader::new(file, StreamKind::Journal)
+/// Returns `InvalidData` if the file is corrupt, missing or not the one that `journal` describes.
+/// Other errors come from the file system or `apply`.
+pub(super) fn read(
+    dir: &Path,
+    journal: &JournalV1,
+    mut apply: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let path = path(dir, journal.number);
+    let file = File::open(&path).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => missing_file_error(&path),
+        _ => error,
+    })?;
+    let bytes = file.metadata()?.len();
+    let mut hasher = Xxh3::new();
+    let input = BufReader::with_capacity(1 << 18, HashingReader(file, &mut hasher));
+    let mut reader = ItemReader::new(input, StreamKind::Journal)?;
+    reader.read_meta()?;
+    while let Some(item) = reader.next_item()? {
+        apply(item)?;
+    }
+    drop(reader);
+    if (bytes, hasher.digest()) != (journal.bytes, journal.hash) {
+        return Err(corrupt_file_error(
+            &path,
+            "the size or checksum does not match the manifest",
+        ));
+    }
+    Ok(())
+}
+
+/// File reader that hashes everything that it reads.
+struct HashingReader<'a>(File, &'a mut Xxh3);
+
+impl Read for HashingReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.0.read(buffer)?;
+        self.1.update(&buffer[..read]);
+        Ok(read)
+    }
 }
 
 /// File writer that throttles itself and syncs incrementally, so as not to delay other work.
@@ -90,6 +116,7 @@ struct ChunkWriter<'a> {
     chunk: Vec<u8>,
     bytes: u64,
     synced: u64,
+    hasher: Xxh3,
     throttle: Throttle<'a>,
 }
 
@@ -104,6 +131,7 @@ impl Write for ChunkWriter<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.file.write_all(&self.chunk)?;
+        self.hasher.update(&self.chunk);
         self.bytes += self.chunk.len() as u64;
         self.chunk.clear();
         if self.bytes - self.synced >= SYNC_BYTES {

@@ -1,4 +1,5 @@
-//! Loads a checkpoint: reads every base, then replays the journals that the bases do not include.
+//! Loads a checkpoint: reads every base, replays the journals that the bases do not include, and
+//! opens the value log.
 //!
 //! Reading the bases takes nearly all of the time. They are read in parallel, with one thread per
 //! CPU, because the node is unavailable until loading completes.
@@ -7,42 +8,52 @@ use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc;
-use std::{fs, io, thread};
+use std::sync::{Arc, mpsc};
+use std::{io, thread};
 
 use crate::state::contents::State;
-use crate::storage::checkpoint::files::{missing_file_error, with_path};
-use crate::storage::checkpoint::journal::Journal;
-use crate::storage::checkpoint::manifest::{BaseV1, ManifestV2};
+use crate::state::history::History;
+use crate::storage::checkpoint::files::with_path;
+use crate::storage::checkpoint::manifest::{self, BaseV1, ManifestV3};
 use crate::storage::checkpoint::{base, journal};
-use crate::storage::snapshot::items::MetaV2;
 use crate::storage::snapshot::restore::{RestoredRange, StateBuilder};
+use crate::value_log::{ValueDirectory, ValueLog};
 
-/// Loads the bases in `manifest` and the journals that follow them. Returns the state and the list
-/// of journals.
+/// Loads the state that `manifest` describes. Its bases are in `dir`, its journals in
+/// `journal_dir` and its value files in `values`.
 ///
 /// # Errors
 /// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come from
 /// the file system.
-pub(super) fn load(dir: &Path, manifest: &ManifestV2) -> io::Result<(State, Vec<Journal>)> {
+pub(super) fn load(
+    dir: &Path,
+    journal_dir: &Path,
+    values: &Arc<ValueDirectory>,
+    manifest: &ManifestV3,
+) -> io::Result<State> {
     let mut builder = load_bases(dir, &manifest.bases)?;
-    let (mut meta, mut meta_path) = (
-        manifest.meta.clone(),
-        crate::storage::checkpoint::manifest::path(dir),
-    );
-    let journals = list_journals(dir, manifest)?;
-    for journal in &journals {
-        let path = journal::path(dir, journal.number);
-        let journal_meta = replay_journal(dir, *journal, manifest, &mut builder)
-            .map_err(|error| with_path(&path, error))?;
-        if journal.number > manifest.journal {
-            (meta, meta_path) = (journal_meta, path);
-        }
+    for journal in &manifest.journals {
+        let replayed = journal::read(journal_dir, journal, |item| {
+            let base = item
+                .position()
+                .and_then(|position| manifest.base_containing(position));
+            match base.is_some_and(|base| base.journal < journal.number) {
+                true => builder.apply_change(item),
+                false => Ok(()),
+            }
+        });
+        replayed.map_err(|error| with_path(&journal::path(journal_dir, journal.number), error))?;
     }
-    let state = builder
-        .finish(&meta)
-        .map_err(|error| with_path(&meta_path, error))?;
-    Ok((state, journals))
+    let meta = &manifest.meta;
+    let (log, deletions) = ValueLog::open(
+        values,
+        &manifest.value_files,
+        meta.value_log_end,
+        meta.compacted_revision,
+    )?;
+    builder
+        .finish(meta, History::open(log, meta.compacted_revision, deletions))
+        .map_err(|error| with_path(&manifest::path(dir), error))
 }
 
 fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<StateBuilder> {
@@ -90,63 +101,12 @@ fn load_base(dir: &Path, base: &BaseV1, until: Option<&BaseV1>) -> io::Result<Re
     if base.files.is_empty() {
         return Ok(range);
     }
-    let mut reader = base::open(&base::path(dir, base.number), &base.files)?;
-    while let Some(item) = reader.next_item()? {
+    base::read(&base::path(dir, base.number), &base.files, |item| {
         let in_range = item.position().is_some_and(|position| {
             position >= base.range_start()
                 && until.is_none_or(|until| position < until.range_start())
         });
-        if in_range {
-            range.add(item)?;
-        }
-    }
+        if in_range { range.add(item) } else { Ok(()) }
+    })?;
     Ok(range)
-}
-
-/// Replays the changes in `journal` that the bases do not include.
-fn replay_journal(
-    dir: &Path,
-    journal: Journal,
-    manifest: &ManifestV2,
-    builder: &mut StateBuilder,
-) -> io::Result<MetaV2> {
-    let mut reader = journal::open(dir, journal.number)?;
-    let meta = reader.read_meta()?;
-    while let Some(item) = reader.next_item()? {
-        let base = item
-            .position()
-            .and_then(|position| manifest.base_containing(position));
-        if base.is_some_and(|base| base.journal < journal.number) {
-            builder.apply_change(item)?;
-        }
-    }
-    Ok(meta)
-}
-
-/// Lists, in order, the journals that at least one base does not include.
-///
-/// # Errors
-/// Returns `InvalidData`, naming the journal, if one is missing.
-fn list_journals(dir: &Path, manifest: &ManifestV2) -> io::Result<Vec<Journal>> {
-    let mut newest = manifest.journal;
-    for entry in fs::read_dir(dir)? {
-        let number = entry?.file_name().to_str().and_then(journal::parse_number);
-        newest = newest.max(number.unwrap_or(0));
-    }
-    let oldest = manifest.oldest_base().map_or(0, |base| base.journal);
-    (oldest + 1..=newest)
-        .map(|number| {
-            let path = journal::path(dir, number);
-            match fs::metadata(&path) {
-                Ok(file) => Ok(Journal {
-                    number,
-                    bytes: file.len(),
-                }),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    Err(missing_file_error(&path))
-                }
-                Err(error) => Err(error),
-            }
-        })
-        .collect()
 }

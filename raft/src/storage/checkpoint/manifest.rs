@@ -1,48 +1,70 @@
-//! The manifest, which records the live files in the checkpoint directory.
+//! The manifest, which lists the live files in the checkpoint directory. Replacing it is the only
+//! way to change the on-disk state.
 //!
-//! Layout: 8 magic bytes (`HEARTHM` and the byte 1), then one frame with a [`ManifestV2`]. The file
-//! is replaced atomically.
+//! Layout: 8 magic bytes (`HEARTHM` and the byte 2), then one frame with a [`ManifestV3`].
 
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec;
-use crate::storage::checkpoint::files::missing_file_error;
-use crate::storage::disk::marker;
+use crate::codec::{self, MIGRATION_ADVICE};
+use crate::storage::checkpoint::files::{RemoveOnDrop, missing_file_error, sync_directory};
 use crate::storage::snapshot::frames;
-use crate::storage::snapshot::items::{ItemKindV1, MetaV2, Position};
+use crate::storage::snapshot::items::{self, ItemKindV1, MetaV3, Position};
+use crate::value_log::ValueFileV1;
 
-const MAGIC: &[u8; 8] = b"HEARTHM\x01";
+const MAGIC: &[u8; 8] = b"HEARTHM\x02";
+/// The magic bytes of manifests that did not list journals and value files.
+const OLDER_MAGIC: &[u8; 8] = b"HEARTHM\x01";
 
-/// Description of the live bases and the state metadata.
+/// Maximum number of files in a base. sled creates three.
+const BASE_FILES_MAX: usize = 16;
+/// Maximum length of the name of a file in a base.
+const FILE_NAME_BYTES_MAX: usize = 64;
+
+/// The state metadata and all files that hold the state.
 ///
 /// **Invariants.**
 /// - The ranges of the bases are contiguous: each ends where the next begins, and the first begins
-///   at [`START`](crate::storage::snapshot::items::START).
-/// - Every journal after the oldest base exists.
+///   at [`START`](items::START).
+/// - `journals` lists every journal after the oldest base, up to `journal`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ManifestV2 {
-    /// Number of the newest journal when the manifest was written, even if that journal has no
-    /// file. Later journals may exist.
+pub(super) struct ManifestV3 {
+    /// Number of the newest journal, even if that journal has no file. It never decreases.
     pub(super) journal: u64,
     /// State metadata as of that journal.
-    pub(super) meta: MetaV2,
+    pub(super) meta: MetaV3,
     /// Bases in range order. Never empty.
     pub(super) bases: Vec<BaseV1>,
+    /// Journals that at least one base does not include, in order.
+    pub(super) journals: Vec<JournalV1>,
+    /// Files of the value log, in address order.
+    pub(super) value_files: Vec<ValueFileV1>,
+}
+
+/// A committed journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct JournalV1 {
+    /// Journals are numbered consecutively.
+    pub(super) number: u64,
+    pub(super) bytes: u64,
+    /// 64-bit XXH3 hash of the contents.
+    pub(super) hash: u64,
 }
 
 /// Contents of a key range as of a given journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BaseV1 {
     /// Start of the range. The files may also contain obsolete items before this position.
-    pub(super) from: (ItemKindV1, String),
+    pub(super) from: (ItemKindV1, Vec<u8>),
     /// Last journal that the base includes.
     pub(super) journal: u64,
     /// Number of the base's directory.
     pub(super) number: u32,
-    /// Files in the directory. If the range was empty, there are no files and no directory.
+    /// Files in the directory, by name. If the range was empty, there are no files and no
+    /// directory.
     pub(super) files: Vec<FileV1>,
 }
 
@@ -64,9 +86,33 @@ impl BaseV1 {
     pub(super) fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
+
+    /// Returns whether the files have distinct names that cannot lead out of the base's directory.
+    fn has_valid_files(&self) -> bool {
+        let is_valid = |name: &str| {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+            (1..=FILE_NAME_BYTES_MAX).contains(&name.len())
+                && !name.starts_with('.')
+                && name.bytes().all(is_allowed)
+        };
+        self.files.len() <= BASE_FILES_MAX
+            && self.files.is_sorted_by(|a, b| a.name < b.name)
+            && self.files.iter().all(|file| is_valid(&file.name))
+    }
 }
 
-impl ManifestV2 {
+impl ManifestV3 {
+    /// Creates the manifest of `bases` that all include `journal`, without value files.
+    pub(super) fn of_bases(journal: u64, meta: MetaV3, bases: Vec<BaseV1>) -> Self {
+        Self {
+            journal,
+            meta,
+            bases,
+            journals: Vec::new(),
+            value_files: Vec::new(),
+        }
+    }
+
     /// Reads the manifest in `dir`.
     ///
     /// # Errors
@@ -84,7 +130,17 @@ impl ManifestV2 {
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     }
 
-    fn parse(bytes: &[u8]) -> io::Result<Self> {
+    /// Decodes the output of [`ManifestV3::to_bytes`], which may come from a peer.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if the bytes are corrupt, have another format or violate an invariant.
+    pub(super) fn parse(bytes: &[u8]) -> io::Result<Self> {
+        let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
+        if bytes.starts_with(OLDER_MAGIC) {
+            return Err(invalid(format!(
+                "an older Hearth wrote this manifest; it was left untouched. {MIGRATION_ADVICE}"
+            )));
+        }
         let Some(mut frame) = bytes.strip_prefix(MAGIC) else {
             return Err(frames::corruption_error(
                 0,
@@ -94,22 +150,57 @@ impl ManifestV2 {
         let mut body = Vec::new();
         frames::read(&mut frame, MAGIC.len() as u64, &mut body)?;
         let manifest = codec::decode_v2::<Self>("manifest", &body)?;
-        if !frame.is_empty() || manifest.bases.is_empty() {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the manifest is corrupt",
-            ));
+        if !frame.is_empty() || !manifest.is_valid() {
+            return Err(invalid("the manifest is corrupt".to_owned()));
         }
         Ok(manifest)
     }
 
-    /// Durably replaces the manifest in `dir`. The files that it references must already be
-    /// durable.
-    pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
+    fn is_valid(&self) -> bool {
+        let (bases, oldest) = (&self.bases, self.oldest_journal());
+        let numbers = self.journals.iter().map(|journal| journal.number);
+        bases.first().map(BaseV1::range_start) == Some(items::START)
+            && bases.is_sorted_by(|a, b| a.from < b.from)
+            && bases.iter().all(|base| base.journal <= self.journal)
+            && bases.iter().all(BaseV1::has_valid_files)
+            && numbers.eq((oldest..self.journal).map(|number| number + 1))
+    }
+
+    /// Returns the contents of the manifest file.
+    pub(super) fn to_bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = MAGIC.to_vec();
         let body = codec::encode_v2("manifest", self)?;
         frames::write(&mut bytes, &[&body])?;
-        marker::write_atomically(&path(dir), &bytes)
+        Ok(bytes)
+    }
+
+    /// Durably replaces the manifest in `dir`. See [`ManifestV3::rename_into_place`].
+    pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
+        self.rename_into_place(dir)?;
+        sync_directory(dir)
+    }
+
+    /// Atomically replaces the manifest in `dir`. The change is durable once `dir` is synced. The
+    /// contents of the listed files must already be durable.
+    ///
+    /// # Errors
+    /// Returns any file system error. The previous manifest is then still in place.
+    pub(super) fn rename_into_place(&self, dir: &Path) -> io::Result<()> {
+        assert!(self.is_valid(), "startup would reject this manifest");
+        let temp_file = RemoveOnDrop::new(path(dir).with_extension("new"));
+        let mut file = File::create(temp_file.path())?;
+        file.write_all(&self.to_bytes()?)?;
+        file.sync_all()?;
+        // The directory entries of the listed files must be durable before the rename is.
+        sync_directory(dir)?;
+        fs::rename(temp_file.path(), path(dir))?;
+        temp_file.persist();
+        Ok(())
+    }
+
+    /// Returns the last journal that every base includes.
+    pub(super) fn oldest_journal(&self) -> u64 {
+        self.oldest_base().map_or(0, |base| base.journal)
     }
 
     /// Returns the base whose range contains `position`.
@@ -126,8 +217,9 @@ impl ManifestV2 {
     }
 
     /// Replaces the range from the start of `new` to `until` (or to the end, if `None`) with `new`.
-    /// `new` must start where an existing base starts.
-    pub(super) fn replace_range(&mut self, new: BaseV1, until: Option<(ItemKindV1, String)>) {
+    /// `new` must start where an existing base starts. Drops the journals that every base then
+    /// includes.
+    pub(super) fn replace_range(&mut self, new: BaseV1, until: Option<(ItemKindV1, Vec<u8>)>) {
         let first = self.bases.partition_point(|base| base.from < new.from);
         let next = match &until {
             Some(until) => self.bases.partition_point(|base| base.from < *until),
@@ -149,6 +241,8 @@ impl ManifestV2 {
                 },
             );
         }
+        let oldest = self.oldest_journal();
+        self.journals.retain(|journal| journal.number > oldest);
     }
 }
 

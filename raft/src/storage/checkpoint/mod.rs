@@ -1,71 +1,79 @@
-//! Checkpoints, the on-disk state: write-once bases, plus journals of incremental changes.
+//! Checkpoints, the on-disk state: write-once bases, journals of incremental changes, and the files
+//! of the [value log](crate::value_log).
 //!
 //! | Entry in `state/` | Contents |
 //! |---|---|
 //! | `manifest` | list of the live files; see [`manifest`] |
 //! | `base-00000007/` | sled directory with one key range; see [`base`] |
 //! | `journal-00000042` | changes of one checkpoint; see [`journal`] |
+//! | `values-00000009` | one segment of the value log |
+//! | `incoming/` | files of a snapshot that is being received; see [`incoming`] |
 //!
-//! **A checkpoint** writes one journal with the changes that the state has recorded since the
-//! previous checkpoint (see [`FrozenState`]). Only once the journal is durable is openraft notified
-//! and the log purged (invariant 4).
+//! **A checkpoint** syncs the new value files, writes one journal with the changes that the state
+//! has recorded since the previous checkpoint (see [`FrozenState`]), and replaces the manifest.
+//! Only then is openraft notified and the log purged (invariant 4).
 //!
 //! **Startup** reads every base, replays the journals in order, and then replays the log. Each base
 //! records which journals it includes, so every change is applied exactly once.
 //!
-//! **Compaction.** Journals may grow to half the size of the data; see [`compaction`]. In the
+//! **Compaction.** Journals may grow to half the size of the index; see [`compaction`]. In the
 //! background, one key range at a time gets a new base from a checkpoint's view, and a journal is
 //! deleted once every base includes it. Checkpoints never wait for compaction. A range is at most
-//! an eighth of the data, so compaction needs little extra space.
+//! an eighth of the index, so compaction needs little extra space.
+//!
+//! **A snapshot** consists of the files of the last durable checkpoint; see [`outgoing`].
 //!
 //! **Write-once sled.** sled treats `sync_file_range` as durable and never syncs its side files, so
 //! a power loss between two writes can tear previously intact data. It also writes to a directory
 //! whenever it opens it. Data that never changes after being synced cannot be torn.
 //!
-//! **Crashes.** The manifest is replaced atomically, and a journal is committed by renaming it. A
+//! **Crashes.** Every change takes effect by atomically replacing the manifest; see [`commit`]. A
 //! crash at any point leaves either the old or the new state, never a mixture, and startup removes
-//! obsolete files. A file in the manifest that is missing or modified is reported as corruption.
-//! Loss of the entire newest journal is detected through the log, which either was purged up to
-//! that journal or still has all of its entries.
+//! the files that the manifest does not list. A listed file that is missing or modified is reported
+//! as corruption.
 //!
 //! **Full disk.** A checkpoint that runs out of space removes its partial output, waits for free
 //! space, and retries automatically. The log is not purged in the meantime. Any other error stops
 //! the node.
 //!
-//! All of this runs on low-priority threads that are throttled to a 50% duty cycle, unless the next
-//! checkpoint is due or the node is shutting down.
+//! Checkpoints and compaction run on low-priority threads that are throttled to a 50% duty cycle,
+//! unless the next checkpoint is due or the node is shutting down. Snapshots are never throttled.
 
 mod base;
 mod base_builder;
+mod commit;
 mod compaction;
 mod files;
 pub(crate) mod frozen_state;
+pub(crate) mod incoming;
 mod journal;
+mod live_files;
 mod load;
 mod manifest;
+pub(crate) mod outgoing;
 
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use arc_swap::ArcSwap;
 use prometheus::{Histogram, IntGauge};
 
 use crate::state::contents::{State, View};
-use crate::storage::checkpoint::base_builder::{BaseBuilder, DirectoryAllocator, StagedBases};
-use crate::storage::checkpoint::files::RemoveOnDrop;
+use crate::storage::checkpoint::base_builder::{DirectoryAllocator, StagedBases};
+use crate::storage::checkpoint::files::{RemoveOnDrop, sync_directory};
 use crate::storage::checkpoint::frozen_state::FrozenState;
-use crate::storage::checkpoint::journal::Journal;
-use crate::storage::checkpoint::manifest::{BaseV1, ManifestV2};
-use crate::storage::snapshot::items::MetaV2;
-use crate::storage::snapshot::{items, transfer};
+use crate::storage::checkpoint::live_files::LiveFiles;
+use crate::storage::checkpoint::manifest::{JournalV1, ManifestV3};
+use crate::storage::disk::space::is_disk_full_error;
 use crate::threads::background;
 use crate::threads::throttle::ThrottleControl;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
+use crate::value_log::{self, ValueDirectory, ValueFile};
 
 /// Interval at which a full disk is polled for free space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -74,11 +82,19 @@ const SPACE_RESERVE_BYTES: u64 = 4 << 20;
 /// Maximum wait before retrying regardless of the reported free space, which does not reflect
 /// quotas.
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// On-disk size of a cached response, which [`State::index_bytes`] does not include.
+const CACHED_RESPONSE_BYTES: u64 = 80;
 
 /// Log position and membership of a durable checkpoint.
 #[derive(Debug)]
 pub(crate) struct CheckpointPosition {
     pub(crate) last_applied: Option<LogId>,
+    /// The oldest revision that the checkpoint keeps readable.
+    pub(crate) compacted_revision: u64,
+    /// The address after the last durable byte of the value log.
+    pub(crate) value_log_end: u64,
+    /// Approximate size of the contents of the bases.
+    index_bytes: u64,
     membership: Arc<StoredMembership>,
 }
 
@@ -86,6 +102,10 @@ impl From<&State> for CheckpointPosition {
     fn from(state: &State) -> Self {
         Self {
             last_applied: state.last_applied,
+            compacted_revision: state.history.compacted_revision,
+            value_log_end: state.history.log.end(),
+            index_bytes: state.index_bytes()
+                + CACHED_RESPONSE_BYTES * state.cached_responses.len() as u64,
             membership: Arc::clone(&state.membership),
         }
     }
@@ -93,7 +113,7 @@ impl From<&State> for CheckpointPosition {
 
 impl CheckpointPosition {
     /// Returns the log index of the last included entry, or 0 if there is none.
-    pub(crate) fn revision(&self) -> u64 {
+    pub(crate) fn index(&self) -> u64 {
         self.last_applied.map_or(0, |id| id.index)
     }
 
@@ -109,6 +129,9 @@ impl CheckpointPosition {
 /// Writes checkpoints, one at a time.
 pub(crate) struct Checkpoints {
     dir: PathBuf,
+    value_directory: Arc<ValueDirectory>,
+    /// The durable manifest and its files. Replaced only by a [`commit::Commit`].
+    live_files: ArcSwap<LiveFiles>,
     /// Position of the last durable checkpoint. Readable without waiting for a checkpoint in
     /// progress.
     last_position: ArcSwap<CheckpointPosition>,
@@ -116,15 +139,19 @@ pub(crate) struct Checkpoints {
     write_lock: Mutex<()>,
     /// Held during compaction.
     compaction_lock: Mutex<()>,
-    /// Held only briefly, so that a snapshot can be installed while a checkpoint is written. `None`
-    /// once closed.
-    live_files: Mutex<Option<LiveFiles>>,
+    /// Whether the manifest may still be replaced. Held only briefly, so that a snapshot can be
+    /// installed while a checkpoint is written.
+    is_open: Mutex<bool>,
+    /// Held while `incoming/` is prepared, loaded or removed.
+    incoming_lock: Mutex<()>,
     /// View and journal number of the last checkpoint, kept while compaction needs them.
     compaction_input: Mutex<Option<(View, u64)>>,
     /// Compaction error, which the next checkpoint reports.
     compaction_error: Mutex<Option<io::Error>>,
     throttle_control: ThrottleControl,
-    is_receiving: AtomicBool,
+    is_receiving: Arc<AtomicBool>,
+    /// Whether a live base or journal is corrupt, so that the next checkpoint must replace them.
+    is_index_corrupt: Arc<AtomicBool>,
     /// Whether the last write failed because the disk was full.
     is_disk_full: AtomicBool,
     /// Whether free disk space is below the configured minimum; see [`Checkpoints::set_disk_low`].
@@ -134,59 +161,6 @@ pub(crate) struct Checkpoints {
     cleanup_threads: Mutex<Vec<JoinHandle<()>>>,
     duration_seconds: Histogram,
     written_unix_seconds: IntGauge,
-}
-
-/// The live manifest and journals.
-struct LiveFiles {
-    manifest: ManifestV2,
-    /// Journals that at least one base does not include, in order.
-    journals: Vec<Journal>,
-    /// State metadata as of the newest journal.
-    meta: MetaV2,
-}
-
-impl LiveFiles {
-    fn newest_journal(&self) -> u64 {
-        self.journals
-            .last()
-            .map_or(0, |journal| journal.number)
-            .max(self.manifest.journal)
-    }
-}
-
-/// A received snapshot, stored in durable bases that are not live yet. Dropping it deletes them.
-pub struct ReceivedSnapshot {
-    staged: StagedBases,
-    view: View,
-}
-
-impl std::fmt::Debug for ReceivedSnapshot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ReceivedSnapshot({:?})", self.view.last_applied)
-    }
-}
-
-impl ReceivedSnapshot {
-    /// Returns the received state.
-    pub(crate) fn view(&self) -> &View {
-        &self.view
-    }
-}
-
-/// Guard that keeps a flag set until it is dropped.
-struct FlagGuard<'a>(&'a AtomicBool);
-
-impl<'a> FlagGuard<'a> {
-    fn set(flag: &'a AtomicBool) -> Self {
-        flag.store(true, Ordering::Relaxed);
-        Self(flag)
-    }
-}
-
-impl Drop for FlagGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Relaxed);
-    }
 }
 
 impl Drop for Checkpoints {
@@ -206,42 +180,47 @@ impl Checkpoints {
         if !manifest::path(dir).try_exists()? {
             write_initial(dir, &State::default())?;
         }
-        dir.parent()
-            .map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+        dir.parent().map_or(Ok(()), sync_directory)
     }
 
-    /// Loads the state in `dir` and removes obsolete files.
+    /// Loads the state in `dir` and removes obsolete files. Up to `cache_bytes` of large values are
+    /// cached in memory.
     ///
     /// # Errors
     /// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come
     /// from the file system.
     pub(crate) fn open(
         dir: &Path,
+        cache_bytes: u64,
         duration_seconds: Histogram,
         written_unix_seconds: IntGauge,
     ) -> io::Result<(Self, View)> {
         // A killed process may have renamed a file without syncing the directory. The state loaded
         // now is treated as durable, and the log is purged up to it.
         if dir.try_exists()? {
-            File::open(dir)?.sync_all()?;
+            sync_directory(dir)?;
         }
-        let manifest = ManifestV2::read(dir)?;
-        let (state, journals) = load::load(dir, &manifest)?;
-        let next_base = remove_leftovers(dir, &manifest, &journals)?;
+        let manifest = ManifestV3::read(dir)?;
+        let value_directory = ValueDirectory::new(dir, cache_bytes)?;
+        let state = load::load(dir, dir, &value_directory, &manifest)?;
+        let next_base = remove_leftovers(dir, &manifest)?;
+        let position = Arc::new(CheckpointPosition::from(&state));
+        let value_files = state.history.log.files();
+        let live = LiveFiles::new(dir, manifest, Arc::clone(&position), value_files, None);
         let checkpoints = Self {
             dir: dir.to_owned(),
-            last_position: ArcSwap::from_pointee(CheckpointPosition::from(&state)),
+            value_directory,
+            live_files: ArcSwap::from_pointee(live),
+            last_position: ArcSwap::new(position),
             write_lock: Mutex::default(),
             compaction_lock: Mutex::default(),
-            live_files: Mutex::new(Some(LiveFiles {
-                manifest,
-                journals,
-                meta: (&state).into(),
-            })),
+            is_open: Mutex::new(true),
+            incoming_lock: Mutex::default(),
             compaction_input: Mutex::default(),
             compaction_error: Mutex::default(),
             throttle_control: ThrottleControl::default(),
-            is_receiving: AtomicBool::new(false),
+            is_receiving: Arc::default(),
+            is_index_corrupt: Arc::default(),
             is_disk_full: AtomicBool::new(false),
             is_disk_low: AtomicBool::new(false),
             next_base: AtomicU32::new(next_base),
@@ -256,6 +235,16 @@ impl Checkpoints {
     /// Returns the position of the last durable checkpoint. Never blocks.
     pub(crate) fn last_position(&self) -> Arc<CheckpointPosition> {
         self.last_position.load_full()
+    }
+
+    /// Returns the directory of the value log's files.
+    pub(crate) fn value_directory(&self) -> &Arc<ValueDirectory> {
+        &self.value_directory
+    }
+
+    /// Returns the durable manifest and pins its files. Never blocks.
+    fn live(&self) -> Arc<LiveFiles> {
+        self.live_files.load_full()
     }
 
     /// Runs [`Checkpoints::write_blocking`] on a low-priority thread, then starts compaction if it
@@ -296,33 +285,23 @@ impl Checkpoints {
         self.throttle_control.resume();
         let started = Instant::now();
         loop {
-            drop(self.lock_live()?);
+            drop(self.begin_commit()?);
             let last = self.last_position();
             if frozen.view.last_applied <= last.last_applied {
+                self.remove_stale_incoming(last.index());
                 return Ok(last);
             }
-            let (written, bytes) = if frozen.tracks_all_changes_since(last.last_applied) {
-                let temp_file = RemoveOnDrop::new(journal::temp_path(&self.dir));
-                let written = self.write_journal(&mut frozen);
-                (
-                    written,
-                    fs::metadata(temp_file.path()).map_or(0, |file| file.len()),
-                )
-            } else {
-                tracing::info!(
-                    "the changes since the last checkpoint are too large or unknown; writing a \
-                     full checkpoint"
-                );
-                (
-                    self.write_full(Arc::clone(&frozen.view)),
-                    frozen.view.data_bytes,
-                )
+            let log = &frozen.view.history.log;
+            let (written, bytes) = match log.persist(&self.value_directory, last.value_log_end) {
+                Ok(new_files) => self.write_index(&mut frozen, &last, new_files),
+                // The new values are partially written, and it is unknown how much is missing.
+                Err(error) => (Err(error), 0),
             };
             match written {
                 Ok(()) => self
                     .duration_seconds
                     .observe(started.elapsed().as_secs_f64()),
-                Err(error) if is_out_of_space(&error) => {
+                Err(error) if is_disk_full_error(&error) => {
                     if !self.wait_for_space(&error, bytes) {
                         return Ok(last);
                     }
@@ -332,33 +311,131 @@ impl Checkpoints {
         }
     }
 
+    /// Writes a journal or new bases, and commits them together with `new_files`. Also returns the
+    /// space needed for another attempt, in bytes.
+    fn write_index(
+        &self,
+        frozen: &mut FrozenState,
+        last: &CheckpointPosition,
+        new_files: Vec<Arc<ValueFile>>,
+    ) -> (io::Result<()>, u64) {
+        if frozen.tracks_all_changes_since(last.last_applied)
+            && !self.is_index_corrupt.load(Ordering::Relaxed)
+        {
+            let temp_file = RemoveOnDrop::new(journal::temp_path(&self.dir));
+            let written = self.write_journal(frozen, new_files);
+            let bytes = fs::metadata(temp_file.path()).map_or(0, |file| file.len());
+            return (written, bytes);
+        }
+        tracing::info!(
+            "the changes since the last checkpoint are too large or unknown; writing a full \
+             checkpoint"
+        );
+        let view = &frozen.view;
+        (self.write_bases(view, new_files), view.index_bytes())
+    }
+
     /// Adds a journal with the changes since the previous one.
-    fn write_journal(&self, frozen: &mut FrozenState) -> io::Result<()> {
-        let bytes = journal::write(&self.dir, frozen, &self.throttle_control)?;
-        let mut live = self.lock_live()?;
-        let Some(live) = live.as_mut() else {
-            return Err(closed_error());
-        };
-        if !frozen.tracks_all_changes_since(self.last_position().last_applied) {
+    fn write_journal(
+        &self,
+        frozen: &mut FrozenState,
+        new_files: Vec<Arc<ValueFile>>,
+    ) -> io::Result<()> {
+        let (bytes, hash) = journal::write(&self.dir, frozen, &self.throttle_control)?;
+        let mut commit = self.begin_commit()?;
+        let live = self.live();
+        if !frozen.tracks_all_changes_since(live.position.last_applied) {
             // A snapshot was installed in the meantime.
             return Ok(());
         }
         assert!(
-            frozen.view.last_applied > self.last_position().last_applied,
+            frozen.view.last_applied > live.position.last_applied,
             "a journal must advance the checkpoint"
         );
-        let number = live.newest_journal() + 1;
-        journal::commit(&self.dir, number)?;
-        live.journals.push(Journal { number, bytes });
-        live.meta = (&*frozen.view).into();
-        self.last_position
-            .store(Arc::new(CheckpointPosition::from(&*frozen.view)));
+        let number = live.manifest.journal + 1;
+        let file = RemoveOnDrop::new(journal::path(&self.dir, number));
+        fs::rename(journal::temp_path(&self.dir), file.path())?;
+        let mut manifest = live.manifest.clone();
+        manifest.journal = number;
+        manifest.meta = (&*frozen.view).into();
+        manifest.journals.push(JournalV1 {
+            number,
+            bytes,
+            hash,
+        });
+        let position = Arc::new(CheckpointPosition::from(&*frozen.view));
+        let value_files = live.value_files.iter().cloned().chain(new_files).collect();
+        commit.replace_manifest(manifest, position, value_files, || file.persist())?;
         self.record_written();
         // Always drop the previous view, because it keeps overwritten values in memory.
         *lock(&self.compaction_input) = self
-            .needs_compaction(live)
+            .needs_compaction()
             .then(|| (Arc::clone(&frozen.view), number));
         Ok(())
+    }
+
+    /// Replaces all bases and journals with new bases that hold `view`.
+    fn write_bases(&self, view: &State, new_files: Vec<Arc<ValueFile>>) -> io::Result<()> {
+        let staged = StagedBases::from_state(self.directories(), &self.throttle_control, view)?;
+        let mut commit = self.begin_commit()?;
+        let live = self.live();
+        if view.last_applied <= live.position.last_applied {
+            // A snapshot was installed in the meantime.
+            return Ok(());
+        }
+        // A new number makes any compaction in progress abort.
+        let journal = live.manifest.journal + 1;
+        let manifest = ManifestV3::of_bases(journal, view.into(), staged.manifest_entries(journal));
+        let position = Arc::new(CheckpointPosition::from(view));
+        let value_files = live.value_files.iter().cloned().chain(new_files).collect();
+        commit.replace_manifest(manifest, position, value_files, || staged.persist())?;
+        self.finish_index_replacement(live);
+        Ok(())
+    }
+
+    /// Cleans up after every base and journal of `old` was replaced. Call during the commit.
+    fn finish_index_replacement(&self, old: Arc<LiveFiles>) {
+        self.is_index_corrupt.store(false, Ordering::Relaxed);
+        // Any write still in progress is obsolete, so let it finish quickly.
+        self.throttle_control.suspend();
+        self.record_written();
+        let view = lock(&self.compaction_input).take();
+        let mut threads = lock(&self.cleanup_threads);
+        threads.retain(|thread| !thread.is_finished());
+        threads.extend(background::dispose((old, view)));
+    }
+
+    /// Durably replaces the value files `removed` with `added`, which takes the place of the first
+    /// of them, and marks them obsolete. The contents of `added` must be durable. Returns `false`,
+    /// and changes nothing, if `removed` is empty or one of its files is not live. Blocks on disk
+    /// I/O.
+    ///
+    /// # Errors
+    /// Returns `StorageFull` or `QuotaExceeded`, and changes nothing, if the disk is full. After
+    /// any other error, `added` must be left on disk and the caller must stop the node.
+    pub(crate) fn replace_value_files(
+        &self,
+        removed: &[Arc<ValueFile>],
+        mut added: Option<Arc<ValueFile>>,
+    ) -> io::Result<bool> {
+        let mut commit = self.begin_commit()?;
+        let live = self.live();
+        let numbers = removed.iter().map(|file| file.descriptor().number);
+        let mut unmatched: HashSet<u64> = numbers.collect();
+        let value_files = live.value_files.iter().filter_map(|file| {
+            match unmatched.remove(&file.descriptor().number) {
+                true => added.take(),
+                false => Some(Arc::clone(file)),
+            }
+        });
+        let value_files = value_files.collect();
+        if removed.is_empty() || !unmatched.is_empty() {
+            return Ok(false);
+        }
+        let (manifest, position) = (live.manifest.clone(), Arc::clone(&live.position));
+        commit.replace_manifest(manifest, position, value_files, || ())?;
+        removed.iter().for_each(|file| file.mark_obsolete());
+        Ok(true)
     }
 
     /// Disables throttling for the checkpoint in progress, because the next one is waiting for it.
@@ -381,128 +458,11 @@ impl Checkpoints {
         self.is_receiving.load(Ordering::Relaxed)
     }
 
-    /// Reads a snapshot stream into bases that become live only with [`Checkpoints::install`].
-    /// Blocks on the stream and the disk, and is throttled. Only one call may run at a time.
-    ///
-    /// # Errors
-    /// Returns `InvalidData`, naming the offset, if the stream is corrupt or incomplete. No files
-    /// are left behind.
-    pub(crate) fn receive(&self, input: impl Read) -> io::Result<ReceivedSnapshot> {
-        let _receiving = FlagGuard::set(&self.is_receiving);
-        // Installing the previous snapshot may have left throttling disabled.
-        self.throttle_control.resume();
-        let (state, builder) = transfer::read(input, |meta| {
-            BaseBuilder::new(
-                self.directories(),
-                &self.throttle_control,
-                items::START,
-                meta.data_bytes,
-            )
-        })?;
-        Ok(ReceivedSnapshot {
-            staged: builder.finish()?,
-            view: Arc::new(state),
-        })
-    }
-
-    /// Atomically replaces the on-disk state with a received snapshot. Returns quickly unless the
-    /// disk is full.
-    ///
-    /// # Errors
-    /// Returns any file system error.
-    pub(crate) fn install(&self, snapshot: ReceivedSnapshot) -> io::Result<()> {
-        self.commit(snapshot.staged, &snapshot.view)
-    }
-
-    /// Atomically replaces the on-disk state with `view`, written to new bases. Blocks on disk I/O.
-    ///
-    /// # Errors
-    /// Returns any sled or file system error.
-    pub(crate) fn write_full(&self, view: View) -> io::Result<()> {
-        self.commit(
-            StagedBases::from_state(self.directories(), &self.throttle_control, &view)?,
-            &view,
-        )
-    }
-
     fn directories(&self) -> DirectoryAllocator<'_> {
         DirectoryAllocator {
             dir: &self.dir,
             next_number: &self.next_base,
         }
-    }
-
-    /// Replaces the on-disk state with `staged`, which durably holds `view`, unless the on-disk
-    /// state is already newer.
-    fn commit(&self, staged: StagedBases, view: &State) -> io::Result<()> {
-        let mut live = self.lock_live()?;
-        let Some(live) = live.as_mut() else {
-            return Err(closed_error());
-        };
-        if view.last_applied < self.last_position().last_applied {
-            return Ok(());
-        }
-        // Use a number that no journal has: a journal being written now does not belong to these
-        // bases.
-        let journal = live.newest_journal() + 1;
-        let meta = MetaV2::from(view);
-        let bases = staged.manifest_entries(journal);
-        let old = self.replace_manifest(
-            live,
-            ManifestV2 {
-                journal,
-                meta: meta.clone(),
-                bases,
-            },
-        )?;
-        live.meta = meta;
-        staged.persist();
-        // Any write still in progress is obsolete, so let it finish quickly.
-        self.throttle_control.suspend();
-        self.last_position
-            .store(Arc::new(CheckpointPosition::from(view)));
-        self.record_written();
-        let mut threads = lock(&self.cleanup_threads);
-        threads.retain(|thread| !thread.is_finished());
-        threads.extend(background::dispose(old));
-        Ok(())
-    }
-
-    /// Makes `manifest` live and returns the files that are now obsolete.
-    fn replace_manifest(
-        &self,
-        live: &mut LiveFiles,
-        manifest: ManifestV2,
-    ) -> io::Result<Vec<RemoveOnDrop>> {
-        assert!(!manifest.bases.is_empty(), "a manifest must list a base");
-        assert!(
-            manifest.journal >= live.newest_journal(),
-            "journal numbers must not be reused"
-        );
-        while let Err(error) = manifest.write(&self.dir) {
-            if !is_out_of_space(&error) || !self.wait_for_space(&error, 0) {
-                return Err(error);
-            }
-        }
-        let old = std::mem::replace(&mut live.manifest, manifest);
-        let manifest = &live.manifest;
-        let is_kept = |old: &BaseV1| manifest.bases.iter().any(|base| base.number == old.number);
-        let bases = old
-            .bases
-            .iter()
-            .filter(|old| !old.files.is_empty() && !is_kept(old));
-        let mut obsolete: Vec<RemoveOnDrop> = bases
-            .map(|base| RemoveOnDrop::new(base::path(&self.dir, base.number)))
-            .collect();
-        let oldest = manifest.oldest_base().map_or(0, |base| base.journal);
-        let first = live
-            .journals
-            .partition_point(|journal| journal.number <= oldest);
-        let journals = live.journals.drain(..first);
-        obsolete.extend(
-            journals.map(|journal| RemoveOnDrop::new(journal::path(&self.dir, journal.number))),
-        );
-        Ok(obsolete)
     }
 
     /// Waits until `bytes` may fit on the disk. Returns `false` if the node shuts down first.
@@ -539,14 +499,16 @@ impl Checkpoints {
         self.unthrottle_permanently();
         let _write_guard = lock(&self.write_lock);
         let _compaction_guard = lock(&self.compaction_lock);
+        let _incoming_guard = lock(&self.incoming_lock);
         *lock(&self.compaction_input) = None;
-        *lock(&self.live_files) = None;
+        *lock(&self.is_open) = false;
         let threads = std::mem::take(&mut *lock(&self.cleanup_threads));
         for thread in threads {
             if thread.join().is_err() {
                 tracing::error!("a thread panicked while removing obsolete checkpoint files");
             }
         }
+        self.value_directory.close();
     }
 
     fn record_written(&self) {
@@ -559,16 +521,6 @@ impl Checkpoints {
         self.written_unix_seconds
             .set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
     }
-
-    /// Locks the live files. Fails if the store is closed.
-    fn lock_live(&self) -> io::Result<MutexGuard<'_, Option<LiveFiles>>> {
-        let live = lock(&self.live_files);
-        if live.is_some() {
-            Ok(live)
-        } else {
-            Err(closed_error())
-        }
-    }
 }
 
 /// Locks `mutex`, ignoring poisoning. A panic cannot leave memory ahead of the disk, because the
@@ -577,8 +529,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Writes `state` as the initial state in `dir`. Everything is synced except the directory entry of
-/// `dir` itself.
+/// Writes `state` as the initial state in `dir`, where its value files must already be. Everything
+/// is synced except the directory entry of `dir` itself.
 ///
 /// # Errors
 /// Returns any sled or file system error.
@@ -591,18 +543,23 @@ pub(crate) fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
     let throttle_control = ThrottleControl::default();
     throttle_control.disable();
     let staged = StagedBases::from_state(directories, &throttle_control, state)?;
-    ManifestV2 {
-        journal: 0,
-        meta: state.into(),
-        bases: staged.manifest_entries(0),
-    }
-    .write(dir)?;
+    let value_files = state.history.log.files();
+    let manifest = ManifestV3 {
+        value_files: value_files.iter().map(|file| file.descriptor()).collect(),
+        ..ManifestV3::of_bases(0, state.into(), staged.manifest_entries(0))
+    };
+    manifest.write(dir)?;
     staged.persist();
     Ok(())
 }
 
 /// Removes files left by a crash, and returns the next unused base number.
-fn remove_leftovers(dir: &Path, manifest: &ManifestV2, journals: &[Journal]) -> io::Result<u32> {
+fn remove_leftovers(dir: &Path, manifest: &ManifestV3) -> io::Result<u32> {
+    let value_files: HashSet<u64> = manifest
+        .value_files
+        .iter()
+        .map(|file| file.number)
+        .collect();
     let mut next_base = 1;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -612,7 +569,9 @@ fn remove_leftovers(dir: &Path, manifest: &ManifestV2, journals: &[Journal]) -> 
             next_base = next_base.max(number.saturating_add(1));
             manifest.bases.iter().any(|base| base.number == number)
         } else if let Some(number) = journal::parse_number(name) {
-            journals.iter().any(|journal| journal.number == number)
+            manifest.journals.iter().any(|live| live.number == number)
+        } else if let Some(number) = value_log::parse_file_number(name) {
+            value_files.contains(&number)
         } else {
             !name.ends_with(".new")
         };
@@ -621,17 +580,6 @@ fn remove_leftovers(dir: &Path, manifest: &ManifestV2, journals: &[Journal]) -> 
         }
     }
     Ok(next_base)
-}
-
-fn is_out_of_space(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-    )
-}
-
-fn closed_error() -> io::Error {
-    io::Error::other("the store is closed")
 }
 
 #[cfg(test)]

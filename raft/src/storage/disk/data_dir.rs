@@ -5,7 +5,7 @@
 //! DIR/identity.json  cluster ID, node ID and name; written on invitation and on joining
 //! DIR/log/           Raft log and vote
 //! DIR/log-newest     marker that names the newest log segment
-//! DIR/state/         checkpoint: sled bases and journals of later changes
+//! DIR/state/         checkpoint: sled bases, journals of later changes and value files
 //! DIR/clock          anchor between the wall clock and the cluster clock
 //! DIR/ballast        space reserved for deletes, votes and startup on a full disk
 //! ```
@@ -612,7 +612,7 @@ mod tests {
         assert_eq!(
             json.split_whitespace().collect::<String>(),
             concat!(
-                r#"{"format":5,"cluster_id":"00000000000000000000000000000abc","node_id":1,"#,
+                r#"{"format":6,"cluster_id":"00000000000000000000000000000abc","node_id":1,"#,
                 r#""name":"n1","#,
                 r#""initial_members":[{"id":1,"name":"n1","peer":"h:1"}],"to_found":[]}"#
             )

@@ -177,6 +177,15 @@ impl EntryIndex {
         }
     }
 
+    /// Returns the index of the first entry that starts at or after `position`, or the next index
+    /// if there is none.
+    pub(super) fn first_index_from(&self, position: Position) -> u64 {
+        let before = self
+            .slots
+            .partition_point(|slot| slot.position() < position);
+        self.first_index + before as u64
+    }
+
     /// Records that the log has been written to files up to `end`.
     pub(super) fn set_written(&mut self, end: Position) {
         self.written_end = end;

@@ -71,6 +71,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::thread::JoinHandle;
 
+use futures_util::{Stream, stream};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use prometheus::{Histogram, HistogramOpts, Registry};
@@ -79,6 +80,7 @@ use rustix::fs::{FlockOperation, flock};
 use crate::storage::disk::lock::retry_while_locked;
 use crate::storage::disk::space::Ballast;
 use crate::storage::log::current_vote::CurrentVote;
+use crate::storage::log::entries::Position;
 use crate::storage::log::in_flight_sync::InFlightSync;
 use crate::storage::log::segment::{Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
@@ -98,7 +100,7 @@ pub struct LogOptions {
     /// Maximum size of the cache of recent entries, not counting entries that have not been written
     /// yet.
     pub cache_bytes_max: u64,
-    /// Maximum size of one read for replication. A single larger entry is still returned.
+    /// Maximum size of one read for replication or apply. A single larger entry is still returned.
     pub read_bytes_max: u64,
 }
 
@@ -268,20 +270,24 @@ impl LogStore {
             .sum()
     }
 
-    /// Returns the index up to which the log must be purged for the remaining segments to fit in
-    /// `bytes_max`, or 0 if they already fit.
+    /// Returns the index up to which the log must be purged for the remaining written entries to
+    /// fit in `bytes_max`. If they already fit, that is the last purged index, or 0.
     pub(crate) fn purge_index_for_size(&self, bytes_max: u64) -> u64 {
         let wal = self.shared.lock();
-        let mut bytes: u64 = wal.segments.iter().map(|segment| segment.file_len).sum();
-        let mut last = 0;
-        for segment in &wal.segments {
-            if bytes <= bytes_max {
-                break;
-            }
-            bytes -= segment.file_len;
-            last = segment.last_index.unwrap_or(last);
-        }
-        last
+        let mut remaining = bytes_max;
+        let oldest_retained = wal.segments.iter().rev().find_map(|segment| {
+            let offset = segment.end.checked_sub(remaining);
+            remaining = remaining.saturating_sub(segment.end);
+            Some(Position {
+                segment: segment.number,
+                offset: offset?,
+            })
+        });
+        oldest_retained
+            .map_or(wal.entries.first_index(), |position| {
+                wal.entries.first_index_from(position)
+            })
+            .saturating_sub(1)
     }
 
     /// Enables reporting of each fdatasync to `stages`.
@@ -359,6 +365,33 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.read(start, end, self.shared.read_bytes_max)
+    }
+
+    /// Reads in pieces, because the unapplied part of the log can be larger than memory.
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let (mut from, to) = bounds(&range);
+        let mut piece = Vec::new().into_iter();
+        stream::iter(std::iter::from_fn(move || {
+            if piece.len() == 0 && from < to {
+                match self.read(from, to, self.shared.read_bytes_max) {
+                    Ok(entries) => {
+                        from = entries.last().map_or(to, |last| last.log_id.index + 1);
+                        piece = entries.into_iter();
+                    }
+                    Err(error) => {
+                        from = to;
+                        return Some(Err(error));
+                    }
+                }
+            }
+            piece.next().map(Ok)
+        }))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

@@ -229,7 +229,7 @@ mod tests {
         .unwrap();
         Entry {
             log_id: LogId::new_term_index(2, 256),
-            payload: EntryPayload::Normal(command),
+            payload: EntryPayload::Normal(command.into()),
         }
     }
 

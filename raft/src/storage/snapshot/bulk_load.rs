@@ -1,5 +1,5 @@
 //! Bulk loading of a map from keys in ascending order, which is their order in checkpoints and
-//! snapshots.
+//! backups.
 //!
 //! `imbl` splits a full node in half when another key is inserted. With ascending keys, the first
 //! half never receives another key, so every node but the last stays half empty. With a million

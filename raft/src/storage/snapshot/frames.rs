@@ -5,8 +5,8 @@ use std::io::{self, Read, Write};
 
 use crate::codec::RECORD_BYTES_MAX;
 
-/// Writes one frame whose body is the concatenation of `parts`.
-pub(crate) fn write(out: &mut impl Write, parts: &[&[u8]]) -> io::Result<()> {
+/// Writes one frame whose body is the concatenation of `parts`, and returns its checksum.
+pub(crate) fn write(out: &mut impl Write, parts: &[&[u8]]) -> io::Result<u32> {
     let mut checksum = crc32fast::Hasher::new();
     let mut bytes = 0;
     for part in parts {
@@ -15,8 +15,10 @@ pub(crate) fn write(out: &mut impl Write, parts: &[&[u8]]) -> io::Result<()> {
     }
     let len = u32::try_from(bytes).map_err(|_| corruption_error(0, "record exceeds 4 GiB"))?;
     out.write_all(&len.to_le_bytes())?;
-    out.write_all(&checksum.finalize().to_le_bytes())?;
-    parts.iter().try_for_each(|part| out.write_all(part))
+    let checksum = checksum.finalize();
+    out.write_all(&checksum.to_le_bytes())?;
+    parts.iter().try_for_each(|part| out.write_all(part))?;
+    Ok(checksum)
 }
 
 /// Returns the encoded size of the frame for `body`, in bytes.
@@ -24,11 +26,12 @@ pub(crate) fn encoded_len(body: &[u8]) -> u64 {
     8 + body.len() as u64
 }
 
-/// Reads the body of the frame at `offset`, replacing the contents of `body`.
+/// Reads the body of the frame at `offset`, replacing the contents of `body`. Returns the
+/// frame's checksum.
 ///
 /// # Errors
 /// Returns `InvalidData` with the offset if the frame is corrupt, too long or truncated.
-pub(crate) fn read(input: &mut impl Read, offset: u64, body: &mut Vec<u8>) -> io::Result<()> {
+pub(crate) fn read(input: &mut impl Read, offset: u64, body: &mut Vec<u8>) -> io::Result<u32> {
     let mut header = [0; 8];
     input
         .read_exact(&mut header)
@@ -45,10 +48,11 @@ pub(crate) fn read(input: &mut impl Read, offset: u64, body: &mut Vec<u8>) -> io
     input
         .read_exact(body)
         .map_err(|error| map_eof(offset, error))?;
-    if crc32fast::hash(body) != u32::from_le_bytes([c0, c1, c2, c3]) {
+    let checksum = u32::from_le_bytes([c0, c1, c2, c3]);
+    if crc32fast::hash(body) != checksum {
         return Err(corruption_error(offset, "checksum does not match"));
     }
-    Ok(())
+    Ok(checksum)
 }
 
 /// Converts an unexpected EOF at `offset` into a corruption error. Other errors are returned

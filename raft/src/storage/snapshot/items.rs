@@ -1,11 +1,11 @@
-//! The item stream format shared by snapshots, journals and base files.
+//! Items, the serialized elements of a state, and the item stream format of journals and backups.
 //!
-//! Layout: 8 magic bytes that identify the kind of stream, followed by [`frames`] with one item
-//! each. The first item is [`ItemV1::Meta`], except in a base file. The last is [`ItemV1::End`],
-//! which holds the item count and a checksum of all items, so that a truncated stream or a missing
-//! or duplicated frame is detected.
+//! Layout of a stream: 8 magic bytes that identify its kind, followed by [`frames`] with one item
+//! each. The first item is [`ItemV2::Meta`]. The last is [`ItemV2::End`], which holds the item
+//! count and a checksum of the frames' checksums, so that a truncated stream or a missing,
+//! duplicated or reordered frame is detected.
 //!
-//! The items of a full snapshot are sorted by [`Position`]. In a journal, they are sorted only
+//! The items of a base or a backup are sorted by [`Position`]. In a journal, they are sorted only
 //! within each kind.
 
 use std::cmp::Ordering;
@@ -20,7 +20,7 @@ use crate::command::reply::Reply;
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
 use crate::state::idempotency_table::{CachedResponse, IdempotencyEntry};
-use crate::state::record::Record;
+use crate::state::record::{Record, RecordV1};
 use crate::storage::snapshot::frames;
 use crate::types::id_codec::LogIdV1;
 use crate::types::membership_codec::StoredMembershipV2;
@@ -30,7 +30,7 @@ const AGES_PER_ITEM_MAX: usize = 64 * 1024;
 
 /// Metadata that describes the entire state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MetaV2 {
+pub(crate) struct MetaV3 {
     pub(crate) last_applied: Option<LogIdV1>,
     pub(crate) membership: StoredMembershipV2,
     pub(crate) clock_ms: u64,
@@ -39,9 +39,14 @@ pub(crate) struct MetaV2 {
     pub(crate) cached_responses: u64,
     pub(crate) data_bytes: u64,
     pub(crate) hash: u64,
+    pub(crate) revision: u64,
+    /// The oldest readable revision. In a backup, it is 0.
+    pub(crate) compacted_revision: u64,
+    /// The address after the last byte of the value log. In a backup, it is 0.
+    pub(crate) value_log_end: u64,
 }
 
-impl From<&State> for MetaV2 {
+impl From<&State> for MetaV3 {
     fn from(state: &State) -> Self {
         Self {
             last_applied: state.last_applied.map(Into::into),
@@ -52,27 +57,30 @@ impl From<&State> for MetaV2 {
             cached_responses: state.cached_responses.len() as u64,
             data_bytes: state.data_bytes,
             hash: state.hash,
+            revision: state.revision,
+            compacted_revision: state.history.compacted_revision,
+            value_log_end: state.history.log.end(),
         }
     }
 }
 
 /// Serialized form of a response cached under an idempotency key.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CachedResponseV1 {
+pub(crate) struct CachedResponseV2 {
     fingerprint: u128,
     revision: u64,
     expires_at_ms: u64,
     reply: Reply,
 }
 
-impl From<&CachedResponse> for CachedResponseV1 {
-    fn from(response: &CachedResponse) -> Self {
+impl From<CachedResponse> for CachedResponseV2 {
+    fn from(response: CachedResponse) -> Self {
         let CachedResponse {
             fingerprint,
             revision,
             expires_at_ms,
             reply,
-        } = response.clone();
+        } = response;
         Self {
             fingerprint,
             revision,
@@ -82,9 +90,9 @@ impl From<&CachedResponse> for CachedResponseV1 {
     }
 }
 
-impl From<CachedResponseV1> for CachedResponse {
-    fn from(response: CachedResponseV1) -> Self {
-        let CachedResponseV1 {
+impl From<CachedResponseV2> for CachedResponse {
+    fn from(response: CachedResponseV2) -> Self {
+        let CachedResponseV2 {
             fingerprint,
             revision,
             expires_at_ms,
@@ -100,16 +108,23 @@ impl From<CachedResponseV1> for CachedResponse {
 }
 
 /// One element of a state, or one change to a state.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ItemV1<'a> {
-    /// The first item. In a backup, the membership is empty, so backups do not depend on the
-    /// serialized layout of a member.
-    Meta(MetaV2),
-    /// A key with its value and metadata.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ItemV2<'a> {
+    /// A key with its metadata, and its value or a reference into the value log. Never appears in
+    /// backups.
     Key {
-        key: &'a str,
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        #[serde(borrow)]
+        record: RecordV1<'a>,
+    },
+    /// A key with its metadata and its value, however large. Appears only in backups.
+    KeyWithValue {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
         revision: u64,
         created_revision: u64,
+        version: u64,
         expires_at_ms: Option<NonZeroU64>,
         content_type: &'a str,
         #[serde(with = "serde_bytes")]
@@ -127,16 +142,22 @@ pub(crate) enum ItemV1<'a> {
     /// A response cached under an idempotency key.
     CachedResponse {
         key: &'a str,
-        response: CachedResponseV1,
+        response: CachedResponseV2,
     },
-    /// The last item.
-    End { items: u64, checksum: u32 },
     /// The key was removed. Appears only in journals.
-    KeyRemoved { key: &'a str },
+    KeyRemoved {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+    },
     /// The age list was removed. Appears only in journals.
     AgesRemoved { name: &'a str },
     /// The cached response was removed. Appears only in journals.
     CachedResponseRemoved { key: &'a str },
+    /// The first item of a stream. In a backup, the membership is empty, so backups do not depend
+    /// on the serialized layout of a member.
+    Meta(Box<MetaV3>),
+    /// The last item of a stream.
+    End { items: u64, checksum: u32 },
 }
 
 /// The kind of data that an item holds.
@@ -147,25 +168,29 @@ pub(crate) enum ItemKindV1 {
     CachedResponse,
 }
 
-/// The sort key of an item in a full snapshot.
-pub(crate) type Position<'a> = (ItemKindV1, &'a str);
+/// The sort key of an item.
+pub(crate) type Position<'a> = (ItemKindV1, &'a [u8]);
 
 /// A position that sorts before every item, since keys are never empty.
-pub(crate) const START: Position<'static> = (ItemKindV1::Key, "");
+pub(crate) const START: Position<'static> = (ItemKindV1::Key, b"");
 
-impl<'a> ItemV1<'a> {
+impl<'a> ItemV2<'a> {
     /// Returns the metadata item that starts a stream for `state`.
     pub(crate) fn meta(state: &State) -> Self {
-        Self::Meta(state.into())
+        Self::Meta(Box::new(state.into()))
     }
 
     /// Returns the item's position, or `None` for the `Meta` and `End` items.
     pub(crate) fn position(&self) -> Option<Position<'a>> {
         match *self {
-            Self::Key { key, .. } | Self::KeyRemoved { key } => Some((ItemKindV1::Key, key)),
-            Self::Ages { name, .. } | Self::AgesRemoved { name } => Some((ItemKindV1::Ages, name)),
+            Self::Key { key, .. } | Self::KeyWithValue { key, .. } | Self::KeyRemoved { key } => {
+                Some((ItemKindV1::Key, key))
+            }
+            Self::Ages { name, .. } | Self::AgesRemoved { name } => {
+                Some((ItemKindV1::Ages, name.as_bytes()))
+            }
             Self::CachedResponse { key, .. } | Self::CachedResponseRemoved { key } => {
-                Some((ItemKindV1::CachedResponse, key))
+                Some((ItemKindV1::CachedResponse, key.as_bytes()))
             }
             Self::Meta(_) | Self::End { .. } => None,
         }
@@ -174,12 +199,12 @@ impl<'a> ItemV1<'a> {
 
 /// A destination for a sequence of items.
 pub(crate) trait ItemSink {
-    fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()>;
+    fn put(&mut self, item: &ItemV2<'_>) -> io::Result<()>;
 }
 
 /// A reference to one key, age list or cached response of a state.
 pub(crate) enum StateEntry<'a> {
-    Key(&'a str, &'a Record),
+    Key(&'a [u8], &'a Record),
     Ages(&'a str, &'a AgeList),
     CachedResponse(&'a IdempotencyEntry),
 }
@@ -189,17 +214,24 @@ pub(crate) fn entries<'a>(
     state: &'a State,
     from: Position<'_>,
 ) -> impl Iterator<Item = StateEntry<'a>> {
+    // Keys sort first, so they are either scanned from `from` or skipped.
+    let keys = (from.0 == ItemKindV1::Key).then(|| {
+        let range = (Bound::Included(from.1), Bound::Unbounded);
+        state.keys.range::<_, [u8]>(range)
+    });
+    // The other kinds have text names, so a position among them is valid UTF-8.
+    let name = str::from_utf8(from.1).unwrap_or_default();
     // The range to scan in the map for `kind`. It is empty if `kind` sorts before `from`.
     let range = |kind| match from.0.cmp(&kind) {
         Ordering::Less => (Bound::Included(""), Bound::Unbounded),
-        Ordering::Equal => (Bound::Included(from.1), Bound::Unbounded),
+        Ordering::Equal => (Bound::Included(name), Bound::Unbounded),
         Ordering::Greater => (Bound::Included(""), Bound::Excluded("")),
     };
-    let keys = state.keys.range::<_, str>(range(ItemKindV1::Key));
     let ages = state.ages.range::<_, str>(range(ItemKindV1::Ages));
     let responses = state
         .cached_responses
         .range(range(ItemKindV1::CachedResponse));
+    let keys = keys.into_iter().flatten();
     let keys = keys.map(|(key, record)| StateEntry::Key(key, record));
     let ages = ages.map(|(name, list)| StateEntry::Ages(name, list));
     keys.chain(ages)
@@ -210,8 +242,8 @@ impl<'a> StateEntry<'a> {
     pub(crate) fn position(&self) -> Position<'a> {
         match *self {
             Self::Key(key, _) => (ItemKindV1::Key, key),
-            Self::Ages(name, _) => (ItemKindV1::Ages, name),
-            Self::CachedResponse(entry) => (ItemKindV1::CachedResponse, entry.key()),
+            Self::Ages(name, _) => (ItemKindV1::Ages, name.as_bytes()),
+            Self::CachedResponse(entry) => (ItemKindV1::CachedResponse, entry.key().as_bytes()),
         }
     }
 
@@ -221,22 +253,15 @@ impl<'a> StateEntry<'a> {
     /// Propagates errors from `sink`.
     pub(crate) fn write_to(&self, sink: &mut impl ItemSink) -> io::Result<()> {
         match *self {
-            Self::Key(key, record) => sink.put(&ItemV1::Key {
+            Self::Key(key, record) => sink.put(&ItemV2::Key {
                 key,
-                revision: record.revision,
-                created_revision: record.created_revision,
-                expires_at_ms: record.expires_at_ms,
-                content_type: &record.content_type,
-                value: record.value(),
+                record: record.into(),
             }),
             Self::Ages(name, list) => write_ages(name, list, 0, sink),
-            Self::CachedResponse(entry) => {
-                let response = entry.to_response()?;
-                sink.put(&ItemV1::CachedResponse {
-                    key: entry.key(),
-                    response: (&response).into(),
-                })
-            }
+            Self::CachedResponse(entry) => sink.put(&ItemV2::CachedResponse {
+                key: entry.key(),
+                response: entry.to_response()?.into(),
+            }),
         }
     }
 }
@@ -258,7 +283,7 @@ pub(crate) fn write_ages(
         if chunk.is_empty() {
             return Ok(());
         }
-        sink.put(&ItemV1::Ages {
+        sink.put(&ItemV2::Ages {
             name,
             revision,
             created_revision,
@@ -270,23 +295,17 @@ pub(crate) fn write_ages(
 /// The kind of an item stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StreamKind {
-    /// A full snapshot sent to another node.
-    Snapshot,
     /// A file of incremental changes to the state.
     Journal,
-    /// A file that holds one range of a full snapshot.
-    Base,
-    /// A file that holds a full snapshot and is readable by other versions of Hearth.
+    /// A file that holds an entire state and is readable by other versions of Hearth.
     Backup,
 }
 
 impl StreamKind {
     fn magic(self) -> &'static [u8; 8] {
         match self {
-            Self::Snapshot => b"HEARTHS\x02",
-            Self::Journal => b"HEARTHJ\x03",
-            Self::Base => b"HEARTHB\x01",
-            Self::Backup => b"HEARTHK\x01",
+            Self::Journal => b"HEARTHJ\x04",
+            Self::Backup => b"HEARTHK\x02",
         }
     }
 }
@@ -296,6 +315,7 @@ pub(crate) struct ItemWriter<W> {
     out: W,
     item_count: u64,
     checksum: crc32fast::Hasher,
+    body: Vec<u8>,
 }
 
 impl<W: Write> ItemWriter<W> {
@@ -306,28 +326,26 @@ impl<W: Write> ItemWriter<W> {
             out,
             item_count: 0,
             checksum: crc32fast::Hasher::new(),
+            body: Vec::new(),
         })
-    }
-
-    /// Returns the underlying writer.
-    pub(crate) fn get_ref(&self) -> &W {
-        &self.out
     }
 
     /// Writes the `End` item and returns the underlying writer without flushing it.
     pub(crate) fn finish(mut self) -> io::Result<W> {
         let (items, checksum) = (self.item_count, self.checksum.clone().finalize());
-        self.put(&ItemV1::End { items, checksum })?;
+        self.put(&ItemV2::End { items, checksum })?;
         Ok(self.out)
     }
 }
 
 impl<W: Write> ItemSink for ItemWriter<W> {
-    fn put(&mut self, item: &ItemV1<'_>) -> io::Result<()> {
-        let body = codec::encode_v2("item", item)?;
-        frames::write(&mut self.out, &[&body])?;
+    fn put(&mut self, item: &ItemV2<'_>) -> io::Result<()> {
+        self.body.clear();
+        self.body.push(codec::FORMAT_V2);
+        codec::append_v2(&mut self.body, "item", item)?;
+        let checksum = frames::write(&mut self.out, &[&self.body])?;
         self.item_count += 1;
-        self.checksum.update(&body);
+        self.checksum.update(&checksum.to_le_bytes());
         Ok(())
     }
 }
@@ -368,14 +386,14 @@ impl<R: Read> ItemReader<R> {
         })
     }
 
-    /// Reads the metadata, which is the first item of a snapshot or journal.
+    /// Reads the metadata, which is the first item.
     ///
     /// # Errors
     /// See [`ItemReader::next_item`].
-    pub(crate) fn read_meta(&mut self) -> io::Result<MetaV2> {
+    pub(crate) fn read_meta(&mut self) -> io::Result<MetaV3> {
         let offset = self.offset;
         match self.read()? {
-            ItemV1::Meta(meta) => Ok(meta),
+            ItemV2::Meta(meta) => Ok(*meta),
             _ => Err(frames::corruption_error(offset, "expected a metadata item")),
         }
     }
@@ -386,14 +404,14 @@ impl<R: Read> ItemReader<R> {
     /// # Errors
     /// Returns `InvalidData`, with the offset, if the stream is corrupt or truncated. Propagates
     /// errors from the underlying reader.
-    pub(crate) fn next_item(&mut self) -> io::Result<Option<ItemV1<'_>>> {
+    pub(crate) fn next_item(&mut self) -> io::Result<Option<ItemV2<'_>>> {
         let (offset, items, checksum) = (
             self.offset,
             self.item_count,
             self.checksum.clone().finalize(),
         );
         match self.read()? {
-            ItemV1::End {
+            ItemV2::End {
                 items: expected_items,
                 checksum: expected_checksum,
             } => match (expected_items, expected_checksum) == (items, checksum) {
@@ -406,18 +424,41 @@ impl<R: Read> ItemReader<R> {
                     Err(frames::corruption_error(offset, reason))
                 }
             },
-            ItemV1::Meta(_) => Err(frames::corruption_error(offset, "unexpected metadata item")),
+            ItemV2::Meta(_) => Err(frames::corruption_error(offset, "unexpected metadata item")),
             item => Ok(Some(item)),
         }
     }
 
-    fn read(&mut self) -> io::Result<ItemV1<'_>> {
+    fn read(&mut self) -> io::Result<ItemV2<'_>> {
         let offset = self.offset;
-        frames::read(&mut self.input, offset, &mut self.body)?;
+        let checksum = frames::read(&mut self.input, offset, &mut self.body)?;
         self.offset += frames::encoded_len(&self.body);
         self.item_count += 1;
-        self.checksum.update(&self.body);
+        self.checksum.update(&checksum.to_le_bytes());
         codec::decode_v2("item", &self.body)
             .map_err(|error| frames::corruption_error(offset, error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// These bytes are frozen, so that backups in format 2 stay readable.
+    #[test]
+    fn golden_bytes() {
+        let item = ItemV2::KeyWithValue {
+            key: b"k",
+            revision: 5,
+            created_revision: 4,
+            version: 2,
+            expires_at_ms: NonZeroU64::new(9),
+            content_type: "t",
+            value: b"v",
+        };
+        assert_eq!(
+            codec::encode_v2("item", &item).unwrap(),
+            [2, 1, 1, b'k', 5, 4, 2, 1, 9, 1, b't', 1, b'v']
+        );
     }
 }

@@ -1,18 +1,17 @@
-//! Rebuilds a state from items: first the sorted items of a full snapshot, then incremental
+//! Rebuilds a state from items: first the sorted items of bases or a backup, then incremental
 //! changes.
 
 use std::io;
-use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use smol_str::SmolStr;
-
+use crate::command::key::Key;
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
 use crate::state::hash;
-use crate::state::record::{Metadata, Record, reuse_content_type};
+use crate::state::history::History;
+use crate::state::record::Record;
 use crate::storage::snapshot::bulk_load::BulkLoader;
-use crate::storage::snapshot::items::{ItemV1, MetaV2};
+use crate::storage::snapshot::items::{ItemV2, MetaV3};
 use crate::types::raft::StoredMembership;
 
 /// A partially restored state.
@@ -20,76 +19,54 @@ use crate::types::raft::StoredMembership;
 pub(crate) struct StateBuilder {
     state: State,
     /// Buffers keys as long as they arrive in ascending order.
-    keys: BulkLoader<SmolStr, Record>,
+    keys: BulkLoader<Key, Record>,
     /// The content type of the previous key, kept for reuse because most keys have the same one.
     last_content_type: Arc<str>,
 }
 
-/// One range of a full snapshot, to be appended to the other ranges. Its keys are kept in a vector
-/// so that they are inserted into a map only once.
+/// One range of a state, to be appended to the other ranges. Its keys are kept in a vector so that
+/// they are inserted into a map only once.
 #[derive(Default)]
 pub(crate) struct RestoredRange {
-    keys: Vec<(SmolStr, Record)>,
+    keys: Vec<(Key, Record)>,
     rest: StateBuilder,
 }
 
 impl RestoredRange {
-    /// Adds an item.
+    /// Adds an item of a base.
     ///
     /// # Errors
-    /// Returns `InvalidData` if the item cannot appear in a full snapshot.
-    pub(crate) fn add(&mut self, item: ItemV1<'_>) -> io::Result<()> {
-        let Self { keys, rest } = self;
-        rest.add_with(item, |_, key, record| keys.push((key, record)))
+    /// Returns `InvalidData` if the item cannot appear in a base.
+    pub(crate) fn add(&mut self, item: ItemV2<'_>) -> io::Result<()> {
+        let ItemV2::Key { key, record } = item else {
+            return self.rest.add_list_or_response(item);
+        };
+        let record = record.to_record(key, &mut self.rest.last_content_type);
+        self.rest.state.track_record(key, &record);
+        self.keys.push((key.into(), record));
+        Ok(())
     }
 }
 
 impl StateBuilder {
-    /// Adds an item of a full snapshot.
-    ///
-    /// # Errors
-    /// Returns `InvalidData` if the item cannot appear in a full snapshot.
-    pub(crate) fn add(&mut self, item: ItemV1<'_>) -> io::Result<()> {
-        self.add_with(item, |this, key, record| {
-            this.keys.insert(&mut this.state.keys, key, record)
-        })
+    /// Adds a key that has not been added before.
+    pub(crate) fn add_key(&mut self, key: &[u8], record: Record) {
+        self.state.track_record(key, &record);
+        self.keys.insert(&mut self.state.keys, key.into(), record);
     }
 
-    /// Adds an item of a full snapshot, calling `insert` if the item is a key.
-    fn add_with(
-        &mut self,
-        item: ItemV1<'_>,
-        insert: impl FnOnce(&mut Self, SmolStr, Record),
-    ) -> io::Result<()> {
+    /// Adds a chunk of an age list or a cached response.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` for any other item.
+    pub(crate) fn add_list_or_response(&mut self, item: ItemV2<'_>) -> io::Result<()> {
         match item {
-            ItemV1::Key {
-                key,
-                revision,
-                created_revision,
-                expires_at_ms,
-                content_type,
-                value,
-            } => {
-                let record = self.build_record(
-                    key,
-                    revision,
-                    created_revision,
-                    expires_at_ms,
-                    content_type,
-                    value,
-                );
-                self.state.track_record(key, &record);
-                insert(self, key.into(), record);
-            }
-            ItemV1::Ages { .. } | ItemV1::CachedResponse { .. } => self.apply_change(item)?,
-            _ => {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "unexpected item in a full snapshot",
-                ));
-            }
+            ItemV2::Ages { .. } | ItemV2::CachedResponse { .. } => self.apply_change(item),
+            _ => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "unexpected kind of item",
+            )),
         }
-        Ok(())
     }
 
     /// Appends a range that was restored separately. Its keys, age lists and cached responses must
@@ -107,6 +84,7 @@ impl StateBuilder {
         self.state.cached_responses.extend(other.cached_responses);
         self.state.session_usage.merge(other.session_usage);
         self.state.data_bytes += other.data_bytes;
+        self.state.stored_bytes += other.stored_bytes;
         self.state.hash = self.state.hash.wrapping_add(other.hash);
     }
 
@@ -114,28 +92,14 @@ impl StateBuilder {
     ///
     /// # Errors
     /// Returns `InvalidData` if the item is not a change.
-    pub(crate) fn apply_change(&mut self, item: ItemV1<'_>) -> io::Result<()> {
+    pub(crate) fn apply_change(&mut self, item: ItemV2<'_>) -> io::Result<()> {
         self.keys.flush(&mut self.state.keys);
         match item {
-            ItemV1::Key {
-                key,
-                revision,
-                created_revision,
-                expires_at_ms,
-                content_type,
-                value,
-            } => {
-                let record = self.build_record(
-                    key,
-                    revision,
-                    created_revision,
-                    expires_at_ms,
-                    content_type,
-                    value,
-                );
+            ItemV2::Key { key, record } => {
+                let record = record.to_record(key, &mut self.last_content_type);
                 self.state.restore_key(key, record);
             }
-            ItemV1::Ages {
+            ItemV2::Ages {
                 name,
                 revision,
                 created_revision,
@@ -144,52 +108,58 @@ impl StateBuilder {
                 self.state
                     .restore_ages(name, created_revision, revision, ages);
             }
-            ItemV1::CachedResponse { key, response } => {
+            ItemV2::CachedResponse { key, response } => {
                 self.state.remove_cached_response(key);
                 self.state.insert_cached_response(key, &response.into())?;
             }
-            ItemV1::KeyRemoved { key } => self.state.discard_key(key),
-            ItemV1::AgesRemoved { name } => self.state.remove_age_list(name),
-            ItemV1::CachedResponseRemoved { key } => self.state.remove_cached_response(key),
-            ItemV1::Meta(_) | ItemV1::End { .. } => {
+            ItemV2::KeyRemoved { key } => self.state.discard_key(key),
+            ItemV2::AgesRemoved { name } => self.state.remove_age_list(name),
+            ItemV2::CachedResponseRemoved { key } => self.state.remove_cached_response(key),
+            ItemV2::KeyWithValue { .. } | ItemV2::Meta(_) | ItemV2::End { .. } => {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    "expected a change, found a metadata or end item",
+                    "expected a change, found another kind of item",
                 ));
             }
         }
         Ok(())
     }
 
-    /// Returns the restored state after verifying it against `meta`.
+    /// Returns the hash of the items added so far.
+    pub(crate) fn hash(&self) -> u64 {
+        self.state.hash
+    }
+
+    /// Returns the restored state with `history`, after verifying both against `meta`.
     ///
     /// # Errors
     /// Returns `InvalidData`, with the actual and expected totals, if the state does not match
     /// `meta`.
-    pub(crate) fn finish(self, meta: &MetaV2) -> io::Result<State> {
-        let Self {
-            mut state,
-            mut keys,
-            ..
-        } = self;
-        keys.flush(&mut state.keys);
-        state.clock_ms = meta.clock_ms;
-        state.last_applied = meta.last_applied.map(Into::into);
-        state.membership = Arc::new(StoredMembership::try_from(meta.membership.clone())?);
-        let found = MetaV2::from(&state);
+    pub(crate) fn finish(mut self, meta: &MetaV3, history: History) -> io::Result<State> {
+        self.keys.flush(&mut self.state.keys);
+        let state = State {
+            clock_ms: meta.clock_ms,
+            last_applied: meta.last_applied.map(Into::into),
+            membership: Arc::new(StoredMembership::try_from(meta.membership.clone())?),
+            revision: meta.revision,
+            history,
+            ..self.state
+        };
+        let found = MetaV3::from(&state);
         if found != *meta {
-            let describe = |meta: &MetaV2| {
-                let MetaV2 {
+            let describe = |meta: &MetaV3| {
+                let MetaV3 {
                     keys,
                     age_lists,
                     cached_responses,
                     data_bytes,
                     hash,
+                    value_log_end,
                     ..
                 } = meta;
                 format!(
                     "{keys} keys, {age_lists} age lists, {cached_responses} cached responses, \
-                     {data_bytes} bytes and hash {hash:016x}"
+                     {data_bytes} bytes, hash {hash:016x} and value log end {value_log_end}"
                 )
             };
             let reason = format!(
@@ -201,32 +171,11 @@ impl StateBuilder {
         }
         Ok(state)
     }
-
-    fn build_record(
-        &mut self,
-        key: &str,
-        revision: u64,
-        created_revision: u64,
-        expires_at_ms: Option<NonZeroU64>,
-        content_type_name: &str,
-        value: &[u8],
-    ) -> Record {
-        self.last_content_type =
-            reuse_content_type(content_type_name, Some(&self.last_content_type));
-        let metadata = Metadata {
-            content_type: Arc::clone(&self.last_content_type),
-            revision,
-            created_revision,
-            expires_at_ms,
-            hash: 0,
-        };
-        Record::new(key, metadata, value)
-    }
 }
 
 impl State {
     /// Restores a key, replacing any existing record.
-    fn restore_key(&mut self, key: &str, record: Record) {
+    fn restore_key(&mut self, key: &[u8], record: Record) {
         match self.keys.get_mut(key) {
             Some(slot) => {
                 let old = std::mem::replace(slot, record.clone());
@@ -238,7 +187,7 @@ impl State {
     }
 
     /// Removes `key`, if present, and subtracts it from the state's totals.
-    pub(crate) fn discard_key(&mut self, key: &str) {
+    pub(crate) fn discard_key(&mut self, key: &[u8]) {
         if let Some(old) = self.keys.remove(key) {
             self.untrack_record(key, &old);
         }

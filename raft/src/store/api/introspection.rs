@@ -13,7 +13,10 @@ pub(crate) struct NodeInternals {
     pub(crate) is_leader: bool,
     pub(crate) last_log_index: u64,
     pub(crate) applied_index: u64,
+    pub(crate) revision: u64,
+    pub(crate) compacted_revision: u64,
     pub(crate) hash: u64,
+    pub(crate) is_quarantined: bool,
     /// Index of the last purged entry.
     pub(crate) purged_index: u64,
     /// Index of the last checkpointed entry.
@@ -28,22 +31,19 @@ impl Store {
 
     pub(crate) fn internals(&self) -> NodeInternals {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let (applied, hash) = self
-            .state
-            .with_state(|state| (state.revision(), state.hash));
-        NodeInternals {
+        let purged_index = self.log.last_purged_log_id().map_or(0, |id| id.index);
+        self.state.with_state(|state| NodeInternals {
             cluster_id: self.identity.cluster_id,
             term: metrics.current_term,
             is_leader: metrics.state == ServerState::Leader,
             last_log_index: metrics.last_log_index.unwrap_or(0),
-            applied_index: applied,
-            hash,
-            purged_index: self.log.last_purged_log_id().map_or(0, |id| id.index),
-            checkpoint_index: self
-                .checkpoints
-                .last_position()
-                .last_applied
-                .map_or(0, |id| id.index),
-        }
+            applied_index: state.applied_index(),
+            revision: state.revision(),
+            compacted_revision: state.compacted_revision(),
+            hash: state.hash,
+            is_quarantined: self.state.quarantine().cause().is_some(),
+            purged_index,
+            checkpoint_index: self.checkpoints.last_position().index(),
+        })
     }
 }

@@ -4,6 +4,7 @@ mod admin;
 mod idempotent_write;
 #[cfg(test)]
 pub(crate) mod introspection;
+pub(super) mod read;
 mod sessions;
 mod verify;
 mod watch;

@@ -1,20 +1,25 @@
 //! The store's watch API.
 
+use crate::command::key::KeyRange;
 use crate::state::event::EventId;
 use crate::store::Store;
 use crate::store::errors::{ReadError, WatchError};
-use crate::watch::Watcher;
+use crate::watch::watcher::Watcher;
 
 impl Store {
-    /// Watches the keys that begin with `prefix`. Every change that follows the event ID `after` is
-    /// delivered exactly once, in log order. The ID may come from any node. If it is `None`, the
+    /// Watches the keys in `range`. Every change that follows the event ID `after` is
+    /// delivered exactly once, in revision order. The ID may come from any node. If it is `None`, the
     /// watch starts after the last entry that this node has applied.
     ///
     /// # Errors
-    /// Returns [`WatchError::Compacted`] if this node no longer retains the events that follow
-    /// `after`. Returns [`WatchError::Read`] if the node cannot confirm that it is up to date, or
+    /// Returns [`WatchError::Compacted`] if `after` is older than the compacted revision.
+    /// Returns [`WatchError::Read`] if the node cannot confirm that it is up to date, or
     /// does not apply `after` within the request timeout.
-    pub async fn watch(&self, prefix: &str, after: Option<EventId>) -> Result<Watcher, WatchError> {
+    pub async fn watch(
+        &self,
+        range: KeyRange,
+        after: Option<EventId>,
+    ) -> Result<Watcher, WatchError> {
         if let Some(reason) = self.membership.removal_reason() {
             return Err(ReadError::Removed(reason).into());
         }
@@ -24,7 +29,7 @@ impl Store {
         self.view_at_least(view, after.map_or(0, EventId::revision))
             .await?;
         // A batch becomes visible before its events are recorded. Both happen under the state lock.
-        let watcher = self.state.with_state(|_| self.watches.watch(prefix, after));
+        let watcher = self.state.with_state(|_| self.watches.watch(range, after));
         watcher.map_err(|oldest| WatchError::Compacted {
             after: after.unwrap_or(EventId::end_of(0)),
             oldest,
@@ -32,7 +37,7 @@ impl Store {
     }
 
     /// Stops all current and future watchers with
-    /// [`WatchOutcome::Stopped`](crate::watch::WatchOutcome::Stopped).
+    /// [`WatchOutcome::Stopped`](crate::watch::watcher::WatchOutcome::Stopped).
     pub fn stop_watchers(&self) {
         self.watches.stop();
     }

@@ -3,8 +3,10 @@
 pub(crate) mod clock_sync;
 pub(crate) mod disk_stall;
 pub(crate) mod failure_detector;
+pub(crate) mod history;
 pub(crate) mod key_expiry;
 pub(crate) mod log_regression;
+pub(crate) mod scrub;
 pub(crate) mod staleness;
 pub(crate) mod superseded;
 
@@ -148,8 +150,10 @@ async fn wait_for_metrics(
 /// follower would need another snapshot immediately and never catch up. openraft still refuses to
 /// purge entries that no checkpoint covers.
 ///
-/// No more than `log_catch_up_bytes` is retained, and nothing while disk space is low. A full disk
-/// would block the log, and also the checkpoint that allows purging it.
+/// The newest `log_keep_bytes` of the log are retained for followers that were briefly unavailable,
+/// and up to `log_catch_up_bytes` for one that is catching up. Nothing is retained while disk space
+/// is low. A full disk would block the log, and also the checkpoint that allows purging it. The
+/// files are at most one segment larger than the retained and the uncheckpointed entries.
 pub(super) async fn purge_log(
     raft: Raft,
     log: LogStore,
@@ -159,10 +163,12 @@ pub(super) async fn purge_log(
 ) {
     let mut tick = tokio::time::interval(PURGE_CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut purged_index = 0;
     loop {
         tick.tick().await;
-        let checkpoint_index = checkpoints.last_position().revision();
+        let checkpoint_index = checkpoints.last_position().index();
+        // Compare with the actual progress instead of the last request. openraft shortens a purge
+        // if it has not heard of the latest checkpoint yet, and the request must then be repeated.
+        let purged_index = log.last_purged_log_id().map_or(0, |id| id.index);
         if checkpoint_index <= purged_index {
             continue;
         }
@@ -185,23 +191,24 @@ pub(super) async fn purge_log(
             .flatten()
             .filter(|(id, _)| is_reachable(id));
         let retention = LogRetention {
-            entries_min: options.log_keep_entries,
+            unneeded_index: log.purge_index_for_size(options.log_keep_bytes),
             slowest_match_index: followers
                 .map(|(_, matched)| matched.map_or(0, |id| id.index))
                 .min(),
             over_limit_index: log.purge_index_for_size(bytes_max),
         };
         let purge_index = retention.purgeable_index(checkpoint_index);
-        if purge_index > purged_index && raft.trigger().purge_log(purge_index).await.is_ok() {
-            purged_index = purge_index;
+        if purge_index > purged_index && raft.trigger().purge_log(purge_index).await.is_err() {
+            // Raft has stopped.
+            return;
         }
     }
 }
 
 /// The rules for retaining checkpointed log entries.
 struct LogRetention {
-    /// Number of entries to retain behind the latest checkpoint.
-    entries_min: u64,
+    /// Entries after this index are recent enough to be retained for any follower.
+    unneeded_index: u64,
     /// The match index of the slowest reachable follower. Later entries are retained.
     slowest_match_index: Option<u64>,
     /// Entries up to this index exceed the size limit and are purged regardless of the other rules.
@@ -211,15 +218,16 @@ struct LogRetention {
 impl LogRetention {
     /// Returns the last index that may be purged once `checkpoint` is durable.
     fn purgeable_index(&self, checkpoint: u64) -> u64 {
-        let unneeded = checkpoint
-            .saturating_sub(self.entries_min)
+        let unneeded = self
+            .unneeded_index
             .min(self.slowest_match_index.unwrap_or(u64::MAX));
         unneeded.max(self.over_limit_index).min(checkpoint)
     }
 }
 
-/// Requests a checkpoint from openraft once enough entries or bytes have been applied, or the
-/// checkpoint interval has elapsed.
+/// Requests a checkpoint from openraft once enough commands or bytes have been applied, or the
+/// checkpoint interval has elapsed. While disk space is low, also requests one after the history
+/// has been compacted, because value files are collected only once that is durable.
 pub(super) async fn trigger_checkpoints(
     raft: Raft,
     state: StateHandle,
@@ -227,44 +235,43 @@ pub(super) async fn trigger_checkpoints(
     disk: Arc<DiskMonitor>,
     options: StoreOptions,
 ) {
-    // A checkpoint needs disk space for its data while the log still holds the same data.
-    let checkpoint_bytes = options
-        .checkpoint_bytes
-        .min(options.disk_free_min / CHECKPOINTS_PER_RESERVE);
-    let options_when_low = StoreOptions {
-        checkpoint_bytes,
-        ..options.clone()
-    };
     let mut tick = tokio::time::interval(CHECKPOINT_CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut schedule = CheckpointSchedule {
-        bytes_at_request: state.applied_bytes(),
-        requested_at: Instant::now(),
-        requested_index: 0,
-    };
+    let mut schedule = CheckpointSchedule::new(Instant::now());
     loop {
         tick.tick().await;
         let is_disk_low = disk.is_low();
         checkpoints.set_disk_low(is_disk_low);
-        let options = if is_disk_low {
-            &options_when_low
-        } else {
-            &options
-        };
         // While a snapshot is being received, nothing is applied and the checkpoint is about to be
         // replaced. A lost sender is detected within seconds by the read timeout.
         if checkpoints.is_receiving() {
             continue;
         }
-        let (applied, durable) = (
-            state.applied_index(),
-            checkpoints.last_position().revision(),
-        );
-        let (bytes, now) = (state.applied_bytes(), Instant::now());
-        if schedule.is_next_due(applied, durable, bytes, now, options) {
+        let durable = checkpoints.last_position();
+        let mut limits = CheckpointLimits {
+            commands: options.checkpoint_commands,
+            bytes: options.checkpoint_bytes,
+            interval: options.checkpoint_interval,
+        };
+        if is_disk_low {
+            // A checkpoint needs disk space for its data while the log still holds the same data.
+            limits.bytes = limits
+                .bytes
+                .min(options.disk_free_min / CHECKPOINTS_PER_RESERVE);
+            if state.compacted_revision() > durable.compacted_revision {
+                limits.interval = Duration::ZERO;
+            }
+        }
+        let applied = ApplyProgress {
+            index: state.applied_index(),
+            commands: state.applied_commands(),
+            bytes: state.applied_bytes(),
+            at: Instant::now(),
+        };
+        if schedule.is_next_due(applied, durable.index(), limits) {
             checkpoints.unthrottle();
         }
-        if schedule.should_request(applied, durable, bytes, now, options)
+        if schedule.should_request(applied, durable.index(), limits)
             && raft.trigger().snapshot().await.is_err()
         {
             // Raft has stopped.
@@ -273,70 +280,76 @@ pub(super) async fn trigger_checkpoints(
     }
 }
 
+/// The progress since the last checkpoint request that makes the next one due. Any one suffices.
+#[derive(Clone, Copy)]
+struct CheckpointLimits {
+    commands: u64,
+    bytes: u64,
+    interval: Duration,
+}
+
+/// The applied log index at one moment, and the commands and bytes applied since startup.
+#[derive(Clone, Copy)]
+struct ApplyProgress {
+    index: u64,
+    commands: u64,
+    bytes: u64,
+    at: Instant,
+}
+
 /// Tracks when the next checkpoint is due.
 struct CheckpointSchedule {
-    /// Number of bytes applied when the last checkpoint was requested.
-    bytes_at_request: u64,
-    /// Time of the last request.
-    requested_at: Instant,
-    /// The minimum log index that the requested checkpoint covers.
-    requested_index: u64,
+    /// The progress at the last request. The requested checkpoint covers at least its index.
+    requested: ApplyProgress,
 }
 
 impl CheckpointSchedule {
-    /// Returns whether to request a checkpoint now, given the applied and durable log indexes.
+    /// Counts from zero, so that the log replayed at startup counts towards the first checkpoint.
+    fn new(started: Instant) -> Self {
+        Self {
+            requested: ApplyProgress {
+                index: 0,
+                commands: 0,
+                bytes: 0,
+                at: started,
+            },
+        }
+    }
+
+    /// Returns whether to request a checkpoint now. `durable` is the log index of the last one.
     ///
     /// openraft builds one checkpoint at a time and silently drops requests while it does, and for
     /// a moment after the checkpoint is durable. A request is therefore repeated until the
     /// checkpoint exists.
     fn should_request(
         &mut self,
-        applied: u64,
+        applied: ApplyProgress,
         durable: u64,
-        bytes: u64,
-        now: Instant,
-        options: &StoreOptions,
+        limits: CheckpointLimits,
     ) -> bool {
         // `applied` can be lower while a received snapshot is durable but not yet installed.
-        if applied <= durable {
+        if applied.index <= durable {
             return false;
         }
-        if durable < self.requested_index {
+        if durable < self.requested.index {
             return true;
         }
-        let is_due = self.is_due(applied - durable, bytes, now, options);
+        let is_due = self.is_due(applied, limits);
         if is_due {
-            *self = Self {
-                bytes_at_request: bytes,
-                requested_at: now,
-                requested_index: applied,
-            };
+            self.requested = applied;
         }
         is_due
     }
 
     /// Returns whether the next checkpoint is already due while the requested one is still pending.
-    fn is_next_due(
-        &self,
-        applied: u64,
-        durable: u64,
-        bytes: u64,
-        now: Instant,
-        options: &StoreOptions,
-    ) -> bool {
-        durable < self.requested_index
-            && self.is_due(
-                applied.saturating_sub(self.requested_index),
-                bytes,
-                now,
-                options,
-            )
+    fn is_next_due(&self, applied: ApplyProgress, durable: u64, limits: CheckpointLimits) -> bool {
+        durable < self.requested.index && self.is_due(applied, limits)
     }
 
-    fn is_due(&self, entries: u64, bytes: u64, now: Instant, options: &StoreOptions) -> bool {
-        entries >= options.checkpoint_entries
-            || bytes - self.bytes_at_request >= options.checkpoint_bytes
-            || now - self.requested_at >= options.checkpoint_interval
+    fn is_due(&self, applied: ApplyProgress, limits: CheckpointLimits) -> bool {
+        applied.commands - self.requested.commands >= limits.commands
+            || applied.bytes - self.requested.bytes >= limits.bytes
+            || applied.at - self.requested.at >= limits.interval
     }
 }
 
@@ -346,8 +359,6 @@ mod tests {
     use openraft::type_config::TypeConfigExt;
 
     use super::*;
-    use crate::membership::reconfiguration::MembershipOptions;
-    use crate::types::member::Role;
     use crate::types::raft::LogId;
 
     #[test]
@@ -417,7 +428,7 @@ mod tests {
     fn retains_log_for_followers_within_size_limit() {
         let purgeable = |slowest_match, over_limit_index| {
             LogRetention {
-                entries_min: 10,
+                unneeded_index: 90,
                 slowest_match_index: slowest_match,
                 over_limit_index,
             }
@@ -431,77 +442,32 @@ mod tests {
             60,
             "the follower needs more than the size limit allows"
         );
-        assert_eq!(purgeable(Some(95), 98), 98, "large entries");
+        assert_eq!(purgeable(Some(95), 98), 98, "the disk is low");
         assert_eq!(
             purgeable(Some(40), 130),
             100,
             "entries after the checkpoint must not be purged"
         );
-        assert_eq!(
-            LogRetention {
-                entries_min: 10,
-                slowest_match_index: None,
-                over_limit_index: 0
-            }
-            .purgeable_index(5),
-            0
-        );
     }
 
     #[test]
     fn repeats_checkpoint_request_until_durable() {
-        let options = StoreOptions {
-            name: String::new(),
-            data_dir: "".into(),
-            initial_cluster: Vec::new(),
-            http_advertise: String::new(),
-            peer_advertise: String::new(),
-            bootstrap: Default::default(),
-            peer_security: None,
-            join: Vec::new(),
-            replace: None,
-            members: MembershipOptions {
-                role: Role::Voter,
-                auto_promote: true,
-                promote_lag_entries: 100,
-                remove_dead_after: None,
-            },
-            heartbeat_interval: Duration::ZERO,
-            election_timeout_min: Duration::ZERO,
-            election_timeout_max: Duration::ZERO,
-            request_timeout: Duration::ZERO,
-            data_bytes_max: 0,
-            disk_free_min: 0,
-            stall_timeout: Duration::ZERO,
-            proposals_max: 0,
-            checkpoint_entries: 10,
-            checkpoint_bytes: 1000,
-            checkpoint_interval: Duration::from_secs(60),
-            log_keep_entries: 0,
-            log_catch_up_bytes: 0,
-            idempotency_window: Duration::ZERO,
-            idempotency_bytes_max: 0,
-            idempotency_keys_max: 0,
-            verify_interval: Duration::ZERO,
-            history_events_max: 0,
-            history_bytes_max: 0,
-            backlog_bytes_max: 0,
-            tracer: None,
+        let limits = CheckpointLimits {
+            commands: 30,
+            bytes: 1000,
+            interval: Duration::from_secs(60),
         };
         let started = Instant::now();
-        let mut schedule = CheckpointSchedule {
-            bytes_at_request: 0,
-            requested_at: started,
-            requested_index: 0,
+        // Each entry holds three commands.
+        let progress = |index, bytes, seconds| ApplyProgress {
+            index,
+            commands: 3 * index,
+            bytes,
+            at: started + Duration::from_secs(seconds),
         };
+        let mut schedule = CheckpointSchedule::new(started);
         let mut should_request = |applied, durable, bytes, seconds| {
-            schedule.should_request(
-                applied,
-                durable,
-                bytes,
-                started + Duration::from_secs(seconds),
-                &options,
-            )
+            schedule.should_request(progress(applied, bytes, seconds), durable, limits)
         };
         assert!(!should_request(0, 0, 0, 100), "nothing to write");
         assert!(!should_request(9, 0, 90, 1));
@@ -526,18 +492,10 @@ mod tests {
         );
 
         let schedule = CheckpointSchedule {
-            bytes_at_request: 0,
-            requested_at: started,
-            requested_index: 20,
+            requested: progress(20, 0, 0),
         };
         let is_next_due = |applied, durable, seconds| {
-            schedule.is_next_due(
-                applied,
-                durable,
-                0,
-                started + Duration::from_secs(seconds),
-                &options,
-            )
+            schedule.is_next_due(progress(applied, 0, seconds), durable, limits)
         };
         assert!(
             !is_next_due(29, 10, 1),

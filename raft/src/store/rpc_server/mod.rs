@@ -347,8 +347,8 @@ impl RpcServer {
     }
 
     /// Serves writes forwarded by another node. Many may be in flight, and each response is sent
-    /// when its write is applied. No task waits for a response: openraft's callback encodes it and
-    /// passes it to the write half.
+    /// when its write is applied. No task waits for a response: a callback encodes it and passes
+    /// it to the write half.
     ///
     /// On shutdown, the responses to all accepted writes are sent first, followed by a final
     /// `Stopped` response. The peer retries any later writes on the next leader.
@@ -415,8 +415,7 @@ impl RpcServer {
                         }
                     }
                 };
-                // Copy the command, because the log entry outlives the frame.
-                match Command::from_bytes(Bytes::copy_from_slice(command)) {
+                match Command::from_bytes(frame.body.slice_ref(command)) {
                     Ok(command) => self.proposer.propose_with(command, request, reply),
                     Err(error) => {
                         reply(Err(InvalidCommand::new("command", error.to_string()).into()))
@@ -536,9 +535,9 @@ impl RpcServer {
                     last_log_id,
                 } => {
                     self.check_leader(from, vote).await?;
-                    if let Some(divergence) = self.state.quarantine().cause() {
+                    if let Some(cause) = self.state.quarantine().cause() {
                         return Err(io::Error::other(format!(
-                            "this node cannot become the leader: {divergence}"
+                            "this node cannot become the leader: {cause}"
                         )));
                     }
                     raft.handle_transfer_leader(transfer_leader_request(vote, to, last_log_id))
@@ -575,6 +574,7 @@ impl RpcServer {
                 | RequestV1::WriteTraced { .. }
                 | RequestV1::Join(_)
                 | RequestV1::SnapshotBegin { .. }
+                | RequestV1::SnapshotManifest { .. }
                 | RequestV1::SnapshotChunk { .. }
                 | RequestV1::SnapshotEnd => ResponseV1::Failed(
                     "bootstrap, write, snapshot and admin requests must use their own channels"

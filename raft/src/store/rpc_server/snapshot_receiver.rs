@@ -1,12 +1,15 @@
-//! Receives snapshots, one at a time, because two would need twice the memory.
+//! Receives snapshots, one at a time, because two would need twice the memory and disk space. See
+//! the [sending side](crate::consensus::snapshot_sender) for the protocol.
 //!
 //! The newest transfer wins. A leader sends only one snapshot at a time, so any transfer still
 //! running when another starts was either abandoned or comes from an earlier leader. A transfer is
-//! also aborted if the sender is silent for several seconds, because it blocks other disk writes.
+//! also aborted if the sender is silent for several seconds, because it suspends checkpoints. The
+//! next transfer continues with the bytes received so far.
 
-use std::io::{self, Read};
-use std::pin::pin;
+use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
@@ -14,18 +17,27 @@ use tokio::sync::mpsc;
 
 use crate::codec;
 use crate::consensus::snapshot_data::SnapshotData;
+use crate::consensus::snapshot_sender::{SNAPSHOT_CHUNK_BYTES, with_keepalives};
+use crate::storage::checkpoint::incoming::{FileMismatch, IncomingSnapshot, PendingSync};
 use crate::store::rpc_server::RpcServer;
-use crate::threads::background;
+use crate::threads::blocking::blocking;
 use crate::transport::frame;
-use crate::transport::frame::{FrameReader, KEEPALIVE, invalid_data};
+use crate::transport::frame::{FrameReader, READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::server::InboundConnection;
 use crate::transport::metrics::GaugeGuard;
 use crate::transport::rpc::message::{RequestV1, ResponseV1, snapshot_meta};
-use crate::transport::socket::stream::PeerReader;
-use crate::types::raft::{TypeConfig, Vote};
+use crate::transport::socket::stream::{PeerReader, PeerWriter};
+use crate::types::id_codec::VoteV1;
+use crate::types::raft::{SnapshotMeta, TypeConfig, Vote};
 
-/// Maximum number of snapshot chunks queued for decoding.
-const QUEUED_CHUNKS_MAX: usize = 4;
+/// Maximum number of chunks queued for writing.
+const QUEUED_CHUNKS_MAX: usize = 2;
+/// Maximum number of queued syncs, which limits how far writing runs ahead of the disk.
+const QUEUED_SYNCS_MAX: usize = 4;
+/// Maximum wait for the sender to close the connection after the final response.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Reader = FrameReader<PeerReader>;
 
 impl RpcServer {
     pub(crate) async fn receive_snapshot(
@@ -38,38 +50,95 @@ impl RpcServer {
             mut writer,
             ..
         } = caller;
-        let response = {
-            let mut installing = pin!(self.receive_and_install(handshake.from, &mut reader));
-            let mut keepalive = frame::keepalive_interval();
-            loop {
-                tokio::select! {
-                    installed = &mut installing => break installed,
-                    _ = keepalive.tick() => {
-                        // The read side detects a disconnected sender.
-                        drop(writer.write_all(&KEEPALIVE).await);
-                    }
-                }
-            }
-        };
-        let response = match response {
+        let installed = self.receive_and_install(handshake.from, &mut reader, &mut writer);
+        let response = match installed.await {
             Ok(response) => ResponseV1::Snapshot {
                 vote: response.vote.into(),
             },
             Err(error) => {
                 tracing::warn!(%error, "failed to install a snapshot");
-                ResponseV1::Failed(error.to_string())
+                match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+                    Some(FileMismatch { index }) => ResponseV1::SnapshotFileMismatch {
+                        index: *index as u64,
+                    },
+                    None => ResponseV1::Failed(error.to_string()),
+                }
             }
         };
-        writer
-            .write_all(&frame::encode("response", 0, &response)?)
-            .await
+        respond(&mut writer, &response).await?;
+        // Closing with unread data resets the connection, and the sender could miss the response.
+        let drained = async { while let Ok(Some(_)) = reader.next_frame().await {} };
+        drop(tokio::time::timeout(DRAIN_TIMEOUT, drained).await);
+        Ok(())
     }
 
     async fn receive_and_install(
         &self,
         from: u64,
-        reader: &mut FrameReader<PeerReader>,
+        reader: &mut Reader,
+        writer: &mut PeerWriter,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
+        let (vote, meta) = with_keepalives(writer, self.read_header(from, reader)).await?;
+        let current_vote = self.read_index.current_vote();
+        if vote < current_vote {
+            // Raft would return the same response after receiving the whole snapshot.
+            return Ok(SnapshotResponse::new(current_vote.into()));
+        }
+        let superseded = self
+            .snapshot_slot
+            .begin(vote)
+            .ok_or_else(|| io::Error::other("a later leader is already sending a snapshot"))?;
+        let mut superseded = pin!(superseded);
+        let slot = unless_superseded(superseded.as_mut(), async {
+            Ok(self.snapshot_slot.mutex.lock().await)
+        });
+        let _slot_guard = with_keepalives(writer, slot).await?;
+        if meta.last_log_id <= self.checkpoints.last_position().last_applied {
+            // An earlier transfer succeeded, but its response was lost.
+            return Ok(SnapshotResponse::new(self.read_index.current_vote().into()));
+        }
+        tracing::info!(
+            index = meta.last_log_id.map(|id| id.index),
+            "receiving a snapshot"
+        );
+
+        let incoming = with_keepalives(writer, async {
+            let manifest = unless_superseded(superseded.as_mut(), read_manifest(reader)).await?;
+            let checkpoints = Arc::clone(&self.checkpoints);
+            blocking(move || checkpoints.begin_receiving(&manifest)).await?
+        });
+        let incoming = incoming.await?;
+        // The gauge counts these bytes until the snapshot is installed.
+        let mut received = self.metrics.track_snapshot_receive();
+        let offsets = incoming.offsets().to_vec();
+        let resumed_bytes: u64 = offsets.iter().sum();
+        if resumed_bytes > 0 {
+            tracing::info!(resumed_bytes, "resuming an earlier snapshot transfer");
+            received.add(usize::try_from(resumed_bytes).unwrap_or(usize::MAX));
+        }
+        respond(writer, &ResponseV1::SnapshotOffsets(offsets)).await?;
+        // The sender was silent while it waited for the offsets.
+        reader.set_read_timeout(READ_TIMEOUT);
+
+        with_keepalives(writer, async {
+            let (chunks, queue) = mpsc::channel(QUEUED_CHUNKS_MAX);
+            let read = unless_superseded(superseded, read_chunks(reader, chunks, &mut received));
+            // Storing ends soon after reading does. Wait for it before releasing the slot to the
+            // next transfer.
+            let (read, stored) = tokio::join!(read, store_chunks(incoming, queue));
+            let incoming = stored?;
+            read?;
+            self.install(vote, meta, incoming).await
+        })
+        .await
+    }
+
+    /// Reads and checks `SnapshotBegin`.
+    async fn read_header(
+        &self,
+        from: u64,
+        reader: &mut Reader,
+    ) -> io::Result<(VoteV1, SnapshotMeta)> {
         let begin = reader.next_frame().await?.ok_or_else(truncated_error)?;
         let RequestV1::SnapshotBegin {
             vote,
@@ -82,83 +151,66 @@ impl RpcServer {
             ));
         };
         self.check_leader(from, vote).await?;
-        let current_vote = self.read_index.current_vote();
-        if vote < current_vote {
-            // Raft would return the same response after receiving the whole snapshot.
-            return Ok(SnapshotResponse::new(current_vote.into()));
-        }
         if last_log_id.is_none_or(|last| last.term > vote.term) {
             return Err(invalid_data(
                 "the snapshot's last log ID is missing or has a higher term than its sender",
             ));
         }
-        let meta = snapshot_meta(last_log_id, membership)?;
-        let superseded = self
-            .snapshot_slot
-            .begin(vote)
-            .ok_or_else(|| io::Error::other("a later leader is already sending a snapshot"))?;
-        let mut superseded = pin!(superseded);
-        let _slot_guard = tokio::select! {
-            guard = self.snapshot_slot.mutex.lock() => guard,
-            () = &mut superseded => return Err(superseded_error()),
-        };
-        tracing::info!(
-            index = meta.last_log_id.map(|id| id.index),
-            "receiving a snapshot"
-        );
+        Ok((vote, snapshot_meta(last_log_id, membership)?))
+    }
 
-        // The gauge counts these bytes until the snapshot is installed.
-        let mut received = self.metrics.track_snapshot_receive();
-        let (chunks, queue) = mpsc::channel::<Bytes>(QUEUED_CHUNKS_MAX);
+    /// Loads the snapshot and passes it to Raft, which handles no requests while it installs one.
+    async fn install(
+        &self,
+        vote: VoteV1,
+        meta: SnapshotMeta,
+        incoming: IncomingSnapshot,
+    ) -> io::Result<SnapshotResponse<TypeConfig>> {
         let checkpoints = Arc::clone(&self.checkpoints);
-        // A slow disk fills the queue, which applies backpressure to the sender.
-        let receive = background::run_streaming("snapshot", move || {
-            checkpoints.receive(ChunkReader {
-                queue,
-                rest: Bytes::new(),
-            })
-        });
-        let read = tokio::select! {
-            read = read_chunks(reader, chunks, &mut received) => read,
-            () = &mut superseded => Err(superseded_error()),
-        };
-        // The task ends soon after its input does. Wait for it before releasing the slot to the
-        // next transfer.
-        let incoming = receive.await;
-        read?;
-        let incoming = incoming?;
-        if incoming.view().last_applied != meta.last_log_id {
+        let received = blocking(move || checkpoints.load_received(incoming)).await??;
+        if received.view().snapshot_meta() != meta {
             return Err(invalid_data(
-                "the snapshot's contents do not match the last log ID in its header",
+                "the snapshot's contents do not match its header",
             ));
         }
         let snapshot = openraft::storage::Snapshot {
             meta,
-            snapshot: SnapshotData::Incoming(incoming),
+            snapshot: SnapshotData::Incoming(Box::new(received)),
         };
-        let vote = Vote::from(vote);
         self.raft
-            .install_full_snapshot(vote, snapshot)
+            .install_full_snapshot(Vote::from(vote), snapshot)
             .await
             .map_err(io::Error::other)
     }
 }
 
+async fn read_manifest(reader: &mut Reader) -> io::Result<Bytes> {
+    let frame = reader.next_frame().await?.ok_or_else(truncated_error)?;
+    match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
+        RequestV1::SnapshotManifest { bytes } => Ok(frame.body.slice_ref(bytes)),
+        _ => Err(invalid_data(
+            "SnapshotBegin must be followed by SnapshotManifest",
+        )),
+    }
+}
+
 /// Forwards snapshot chunks to `chunks` until the snapshot ends.
 async fn read_chunks(
-    reader: &mut FrameReader<PeerReader>,
+    reader: &mut Reader,
     chunks: mpsc::Sender<Bytes>,
     received: &mut GaugeGuard,
 ) -> io::Result<()> {
     loop {
-        let frame = reader.next_frame().await?.ok_or_else(truncated_error)?;
+        let frame = tokio::select! {
+            biased;
+            // Storing failed, and its error is reported instead.
+            () = chunks.closed() => return Ok(()),
+            frame = reader.next_frame() => frame?.ok_or_else(truncated_error)?,
+        };
         match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
-            RequestV1::SnapshotChunk { bytes } => {
+            RequestV1::SnapshotChunk { bytes } if bytes.len() <= SNAPSHOT_CHUNK_BYTES => {
                 received.add(bytes.len());
-                // The decoder failed and closed the queue. Its error is reported instead.
-                if chunks.send(frame.body.slice_ref(bytes)).await.is_err() {
-                    return Ok(());
-                }
+                drop(chunks.send(frame.body.slice_ref(bytes)).await);
             }
             RequestV1::SnapshotEnd => return Ok(()),
             _ => {
@@ -170,8 +222,53 @@ async fn read_chunks(
     }
 }
 
-fn superseded_error() -> io::Error {
-    io::Error::other("superseded by a newer snapshot")
+/// Writes and syncs `chunks`. Writing continues during a sync. A slow disk fills both queues, which
+/// applies backpressure to the sender.
+async fn store_chunks(
+    mut incoming: IncomingSnapshot,
+    mut chunks: mpsc::Receiver<Bytes>,
+) -> io::Result<IncomingSnapshot> {
+    let (syncs, mut queue) = mpsc::channel::<PendingSync>(QUEUED_SYNCS_MAX);
+    let write = async move {
+        // If a sync failed, its error is reported instead.
+        while !syncs.is_closed()
+            && let Some(chunk) = chunks.recv().await
+        {
+            let written = blocking(move || incoming.write(&chunk).map(|due| (incoming, due)));
+            let due;
+            (incoming, due) = written.await??;
+            for sync in due {
+                drop(syncs.send(sync).await);
+            }
+        }
+        io::Result::Ok(incoming)
+    };
+    let sync = async move {
+        while let Some(sync) = queue.recv().await {
+            blocking(move || sync.run()).await??;
+        }
+        io::Result::Ok(())
+    };
+    let (written, synced) = tokio::join!(write, sync);
+    synced.and(written)
+}
+
+/// Runs `work` until `superseded` resolves, which must not have happened in an earlier call.
+async fn unless_superseded<T>(
+    superseded: Pin<&mut impl Future<Output = ()>>,
+    work: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    tokio::select! {
+        biased;
+        () = superseded => Err(io::Error::other("superseded by a newer snapshot")),
+        result = work => result,
+    }
+}
+
+async fn respond(writer: &mut PeerWriter, response: &ResponseV1) -> io::Result<()> {
+    writer
+        .write_all(&frame::encode("response", 0, response)?)
+        .await
 }
 
 fn truncated_error() -> io::Error {
@@ -179,33 +276,4 @@ fn truncated_error() -> io::Error {
         io::ErrorKind::UnexpectedEof,
         "the snapshot transfer ended prematurely",
     )
-}
-
-/// A blocking reader over the received chunks. It reaches EOF when the sender is dropped.
-struct ChunkReader {
-    queue: mpsc::Receiver<Bytes>,
-    rest: Bytes,
-}
-
-impl Read for ChunkReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.rest.is_empty() {
-            #[cfg(test)]
-            if turmoil::in_simulation() {
-                self.rest = self.queue.try_recv().unwrap_or_default();
-                return if self.rest.is_empty() {
-                    Ok(0)
-                } else {
-                    self.read(buffer)
-                };
-            }
-            match self.queue.blocking_recv() {
-                Some(chunk) => self.rest = chunk,
-                None => return Ok(0),
-            }
-        }
-        let bytes = self.rest.len().min(buffer.len());
-        buffer[..bytes].copy_from_slice(&self.rest.split_to(bytes));
-        Ok(bytes)
-    }
 }

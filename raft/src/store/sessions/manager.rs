@@ -164,7 +164,7 @@ impl SessionManager {
         }
     }
 
-    /// Adds the sessions opened after `newest_id`. IDs are log indexes, so none can be missed.
+    /// Adds the sessions opened after `newest_id`. IDs are revisions, so none can be missed.
     async fn track_new_sessions(&self, newest_id: &mut u64) {
         loop {
             let opened: Vec<(u64, u64)> = self.state.with_state(|state| {

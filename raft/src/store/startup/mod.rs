@@ -32,9 +32,11 @@ use crate::storage::disk::space::DiskMonitor;
 use crate::storage::disk::staging_dir;
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::storage::quarantine;
+use crate::store::api::read::{SCANS_MAX, VALUE_READS_MAX};
 use crate::store::background::failure_detector::FailureDetector;
+use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
 use crate::store::background::{
-    clock_sync, disk_stall, key_expiry, log_regression, staleness, superseded,
+    clock_sync, disk_stall, key_expiry, log_regression, scrub, staleness, superseded,
 };
 use crate::store::errors::{OpenError, marker_read_error};
 use crate::store::leader_router::LeaderRouter;
@@ -53,6 +55,7 @@ use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
 use crate::store::{Store, background, leader_router, rpc_server, verification};
 use crate::telemetry::stages::StageTracker;
+use crate::threads::blocking::BlockingPool;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::transport::handshake::server::serve_handshakes;
 use crate::transport::metrics::PeerMetrics;
@@ -61,7 +64,6 @@ use crate::transport::rpc::admin::AdminDispatcher;
 use crate::transport::socket::tcp::TcpListener;
 use crate::types::join_message::JoinRequest;
 use crate::watch::Watches;
-use crate::watch::history::HistoryLimits;
 
 impl Store {
     /// Opens the data directory, bootstraps or joins a cluster if the directory is empty, loads the
@@ -201,15 +203,16 @@ impl Store {
             log,
             checkpoints,
             view,
-        } = storage::open(Arc::clone(&data_dir), registry, &state_metrics).await?;
+        } = storage::open(
+            Arc::clone(&data_dir),
+            options.cache_bytes,
+            registry,
+            &state_metrics,
+        )
+        .await?;
         let checkpoints = Arc::new(checkpoints);
+        let watches = Watches::new(&view);
         let state = StateHandle::new(view);
-        let history = HistoryLimits {
-            events_max: options.history_events_max,
-            bytes_max: options.history_bytes_max,
-            backlog_bytes_max: options.backlog_bytes_max,
-        };
-        let watches = Watches::new(history, state.applied_index());
         let stages = options.tracer.clone().map(StageTracker::new);
         if let Some(stages) = &stages {
             log.set_stage_tracker(Arc::clone(stages));
@@ -242,13 +245,13 @@ impl Store {
         .map_err(|error| OpenError::Raft(error.to_string()))?;
         let elections = Arc::new(ElectionGate::for_raft(raft.clone()));
         let quarantine_marker = data_dir.path().join(QUARANTINE_FILE);
-        if let Some(divergence) =
+        if let Some(cause) =
             quarantine::read_marker(&quarantine_marker).map_err(marker_read_error)?
         {
             // This must happen before the first election, which starts a few hundred milliseconds
             // after startup.
             elections.block(ElectionBlocker::Quarantine);
-            state.quarantine().enter(divergence);
+            state.quarantine().enter(cause);
         }
         state.mark_started();
         let limits = ProposalLimits {
@@ -329,7 +332,6 @@ impl Store {
         let membership = MembershipManager::new(
             raft.clone(),
             Arc::clone(&peers),
-            Arc::clone(&proposer),
             Arc::clone(&elections),
             options.members.clone(),
             (options.election_timeout_min, options.election_timeout_max),
@@ -404,6 +406,32 @@ impl Store {
             options.data_dir.clone(),
             failure_sender.clone(),
         )));
+        let collector = Arc::new(GarbageCollector {
+            state: state.clone(),
+            checkpoints: Arc::clone(&checkpoints),
+            watches: Arc::clone(&watches),
+            disk: Arc::clone(&disk),
+        });
+        tasks.push(tokio::spawn(collector.run(failure_sender.clone())));
+        tasks.push(tokio::spawn(history::compact(
+            Arc::clone(&proposer),
+            state.clone(),
+            Arc::clone(&clock),
+            Arc::clone(&disk),
+            router.leadership.clone(),
+            HistoryLimits {
+                retention: options.history_retention,
+                bytes_max: options.history_bytes_max,
+            },
+        )));
+        tasks.push(tokio::spawn(scrub::run(
+            state.clone(),
+            options.scrub_interval,
+        )));
+        tasks.push(tokio::spawn(scrub::quarantine_on_corruption(
+            Arc::clone(checkpoints.value_directory()),
+            state.clone(),
+        )));
         let monitored_log = log.clone();
         let log_failure = move || monitored_log.failure();
         tasks.push(tokio::spawn(background::monitor_raft_failure(
@@ -459,6 +487,8 @@ impl Store {
             state,
             watches,
             checkpoints,
+            value_reads: BlockingPool::new(VALUE_READS_MAX),
+            scans: BlockingPool::new(SCANS_MAX),
             router,
             membership,
             read_barrier: reads,

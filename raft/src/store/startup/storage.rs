@@ -16,6 +16,9 @@ use crate::store::errors::OpenError;
 use crate::threads;
 use crate::types::raft::StoredMembership;
 
+/// Size of the value cache for a state that is only inspected.
+pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;
+
 /// The opened log and state.
 pub(crate) struct OpenedStorage {
     pub(crate) log: LogStore,
@@ -41,7 +44,7 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
         drop(log);
         Checkpoints::create(&state_dir)?;
         let metrics = StateMetrics::register(&Registry::new()).map_err(io::Error::other)?;
-        let (checkpoints, view) = open_state(&state_dir, &metrics)?;
+        let (checkpoints, view) = open_state(&state_dir, INSPECTION_CACHE_BYTES, &metrics)?;
         checkpoints.close();
         Ok(view.last_applied.is_none())
     });
@@ -54,12 +57,14 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
     }
 }
 
-/// Opens the log and the state. Never recreates anything that is missing.
+/// Opens the log and the state, with a value cache of `cache_bytes`. Never recreates anything that
+/// is missing.
 ///
 /// # Errors
 /// Returns [`OpenError::Corrupt`] if data is missing, corrupt or inconsistent.
 pub(crate) async fn open(
     data_dir: Arc<DataDir>,
+    cache_bytes: u64,
     registry: &Registry,
     metrics: &StateMetrics,
 ) -> Result<OpenedStorage, OpenError> {
@@ -70,7 +75,7 @@ pub(crate) async fn open(
             data_dir.path().join(STATE_DIR),
         );
         let log = open_log(&log_dir, &registry)?;
-        let (checkpoints, view) = open_state(&state_dir, &metrics)?;
+        let (checkpoints, view) = open_state(&state_dir, cache_bytes, &metrics)?;
         // Entries are purged only once a durable checkpoint covers them.
         let (purged, applied) = (log.last_purged_log_id(), view.last_applied);
         if purged > applied {
@@ -103,7 +108,8 @@ pub(crate) async fn load_membership(
 ) -> Result<Arc<StoredMembership>, OpenError> {
     run_blocking(move || {
         let metrics = StateMetrics::register(&Registry::new()).map_err(io::Error::other)?;
-        let (checkpoints, view) = open_state(&data_dir.path().join(STATE_DIR), &metrics)?;
+        let state_dir = data_dir.path().join(STATE_DIR);
+        let (checkpoints, view) = open_state(&state_dir, INSPECTION_CACHE_BYTES, &metrics)?;
         checkpoints.close();
         Ok(Arc::clone(&view.membership))
     })
@@ -127,9 +133,14 @@ fn open_log(dir: &Path, registry: &Registry) -> io::Result<LogStore> {
         .map_err(|error| classify_error(LOG_DIR, dir, error))
 }
 
-fn open_state(dir: &Path, metrics: &StateMetrics) -> io::Result<(Checkpoints, View)> {
+fn open_state(
+    dir: &Path,
+    cache_bytes: u64,
+    metrics: &StateMetrics,
+) -> io::Result<(Checkpoints, View)> {
     let opened = Checkpoints::open(
         dir,
+        cache_bytes,
         metrics.checkpoint_duration_seconds.clone(),
         metrics.checkpoint_written_unix_seconds.clone(),
     );

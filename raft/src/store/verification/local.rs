@@ -2,15 +2,13 @@
 
 use crate::consensus::state_machine::StateHandle;
 use crate::storage::hash_check::{HashStatus, StateDigest};
-use crate::storage::quarantine::Divergence;
+use crate::storage::quarantine::{Divergence, QuarantineCause};
 use crate::transport::rpc::message::StateHashV1;
 
 /// Returns this node's state hash, or its progress, for the hash-check entry at `index`.
 pub(crate) fn state_hash(state: &StateHandle, index: u64) -> StateHashV1 {
-    if let Some(divergence) = state.quarantine().cause() {
-        return StateHashV1::Quarantined {
-            index: divergence.index,
-        };
+    if let Some(cause) = state.quarantine().cause() {
+        return StateHashV1::Quarantined(cause.to_string());
     }
     // Read the applied index first: a hash check is registered before its index is published as
     // applied.
@@ -47,7 +45,9 @@ pub(crate) fn quarantine_if_diverged(
                 local_hash: own,
                 majority_hash: majority_digest.recomputed,
             };
-            state.quarantine().enter(divergence);
+            state
+                .quarantine()
+                .enter(QuarantineCause::Diverged(divergence));
             Ok(())
         }
         known => Err(format!(

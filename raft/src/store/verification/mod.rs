@@ -2,9 +2,9 @@
 //!
 //! **Protocol.** Any node can run a verification. The leader runs one automatically every
 //! `cluster.verify_interval`.
-//! 1. The node writes a hash-check entry, which changes nothing. Every member takes a view right
-//!    after applying it and hashes the view in the background
-//!    ([`crate::storage::hash_check`]).
+//! 1. The node writes a hash-check command, which changes nothing. Every member takes a view at the
+//!    end of the log entry that contains it, the *hash-check entry*, and hashes the view in the
+//!    background ([`crate::storage::hash_check`]).
 //! 2. The node requests that hash from every member.
 //! 3. If a majority of the voters agree ([`verdict`]), the node notifies the members that differ.
 //!    They check their own hash again and take themselves out of service
@@ -38,6 +38,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::command::reply::Reply;
 use crate::command::{Command, HASH_CHECK};
 use crate::consensus::state_machine::StateHandle;
 use crate::storage::hash_check::StateDigest;
@@ -194,7 +195,7 @@ async fn wait_for_other_verification(state: &StateHandle) {
     }
 }
 
-/// Writes a hash-check entry and returns its log index.
+/// Writes a hash-check command and returns the log index of its entry.
 async fn write_hash_check(router: &LeaderRouter, timeout: Duration) -> Result<u64, WriteError> {
     let command =
         Command::encode(&HASH_CHECK).map_err(|error| WriteError::Invalid(error.to_string()))?;
@@ -202,7 +203,14 @@ async fn write_hash_check(router: &LeaderRouter, timeout: Duration) -> Result<u6
     let deadline = started + timeout;
     loop {
         let rejection = match router.try_write(command.clone(), deadline).await {
-            Ok(written) => return Ok(written.revision),
+            Ok(written) => {
+                return match written.reply {
+                    Reply::HashCheck { log_index } => Ok(log_index),
+                    other => Err(WriteError::OutcomeUnknown {
+                        reason: format!("unexpected reply to a hash check: {other:?}"),
+                    }),
+                };
+            }
             Err(rejection) => rejection,
         };
         // Retry even if the outcome is unknown, because a duplicate hash-check entry is harmless.

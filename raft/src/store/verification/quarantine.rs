@@ -17,7 +17,7 @@ use openraft::{Instant as _, ServerState};
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::quarantine;
-use crate::storage::quarantine::Divergence;
+use crate::storage::quarantine::QuarantineCause;
 use crate::store::background::disk_stall::CORE_PROBE_TIMEOUT;
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::verification::metrics::VerifyMetrics;
@@ -46,16 +46,16 @@ pub(in crate::store) struct QuarantineContext {
 /// Waits until this node is quarantined, then ensures that another node is the leader whenever
 /// possible.
 pub(in crate::store) async fn enforce_quarantine(context: QuarantineContext) {
-    let divergence = context.state.quarantine().wait_until_quarantined().await;
+    let cause = context.state.quarantine().wait_until_quarantined().await;
     context.metrics.quarantined.set(1);
     context.elections.block(ElectionBlocker::Quarantine);
     // Watchers would otherwise receive wrong values.
     context.watches.stop();
-    tracing::error!("this node is out of service: {divergence}");
+    tracing::error!("this node is out of service: {cause}");
     let (mut is_persisted, mut may_campaign, mut tried) = (false, false, Vec::new());
     loop {
         if !is_persisted {
-            match persist_marker(context.marker_path.clone(), divergence).await {
+            match persist_marker(context.marker_path.clone(), cause).await {
                 Ok(()) => is_persisted = true,
                 Err(error) => {
                     tracing::error!(
@@ -107,7 +107,7 @@ async fn is_leaderless(raft: &Raft, leaderless_timeout: Duration) -> bool {
     )
 }
 
-async fn persist_marker(path: PathBuf, divergence: Divergence) -> std::io::Result<()> {
-    let writing = blocking(move || quarantine::write_marker(&path, divergence));
+async fn persist_marker(path: PathBuf, cause: QuarantineCause) -> std::io::Result<()> {
+    let writing = blocking(move || quarantine::write_marker(&path, cause));
     writing.await.map_err(std::io::Error::other)?
 }

@@ -45,8 +45,8 @@ pub enum Finding {
     Differs,
     /// The members' states differ, and no majority agrees on one.
     Disputed,
-    /// The member has been quarantined since a verification at this log index.
-    Quarantined(u64),
+    /// The member was already quarantined. The text gives the cause and the remedy.
+    Quarantined(String),
     /// The member could not be compared, for the given reason.
     NotCompared(String),
 }
@@ -81,7 +81,7 @@ pub(crate) fn evaluate(
         (_, Some(digest)) if are_equal || agreed == Some(digest) => Finding::Equal,
         (_, Some(_)) if agreed.is_some() => Finding::Differs,
         (_, Some(_)) => Finding::Disputed,
-        (Some(Ok(StateHashV1::Quarantined { index })), _) => Finding::Quarantined(*index),
+        (Some(Ok(StateHashV1::Quarantined(cause))), _) => Finding::Quarantined(cause.clone()),
         (Some(Ok(response)), _) => Finding::NotCompared(not_compared_reason(response, index)),
         (Some(Err(reason)), _) => Finding::NotCompared(reason.clone()),
         (None, _) => Finding::NotCompared("the member was not queried".to_owned()),
@@ -135,7 +135,7 @@ fn not_compared_reason(response: &StateHashV1, index: u64) -> String {
         }
         StateHashV1::Failed(reason) => reason.clone(),
         // These responses have their own findings.
-        StateHashV1::Hashed(_) | StateHashV1::Quarantined { .. } => String::new(),
+        StateHashV1::Hashed(_) | StateHashV1::Quarantined(_) => String::new(),
     }
 }
 
@@ -174,7 +174,7 @@ mod tests {
             let response = match held {
                 'a'..='c' => digest(lower, lower),
                 'A'..='C' => digest(lower + 100, lower),
-                'q' => Ok(StateHashV1::Quarantined { index: 5 }),
+                'q' => Ok(StateHashV1::Quarantined("why".into())),
                 '>' => Ok(StateHashV1::Behind { applied: 6 }),
                 _ => Err("silent".to_owned()),
             };
@@ -186,7 +186,7 @@ mod tests {
             (Finding::Differs, _) => 'x',
             (Finding::Disputed, true) => '?',
             (Finding::Disputed, false) => '!',
-            (Finding::Quarantined(5), _) => 'q',
+            (Finding::Quarantined(cause), _) if cause == "why" => 'q',
             (Finding::Quarantined(_), _) => panic!("{member:?}"),
             (Finding::NotCompared(_), _) => '-',
         };

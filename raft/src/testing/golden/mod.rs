@@ -8,6 +8,7 @@ pub(crate) const PEER: &str = include_str!("peer.txt");
 pub(crate) const ON_DISK: &str = include_str!("disk.txt");
 pub(crate) const CHECKPOINT: &str = include_str!("checkpoint.txt");
 pub(crate) const LOG: &str = include_str!("log.txt");
+pub(crate) const VALUES: &str = include_str!("values.txt");
 
 /// Returns the golden bytes for `name` in `list`.
 pub(crate) fn expected_bytes(list: &str, name: &str) -> Option<Vec<u8>> {

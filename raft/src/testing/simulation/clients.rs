@@ -7,14 +7,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
+use crate::RangeRequest;
+use crate::command::key::KeyRange;
 use crate::command::op::{Op, Txn, TxnOp};
 use crate::command::reply::{Reply, TxnResult};
 use crate::store::Store;
 use crate::store::errors::WriteError;
 use crate::testing::simulation::history::{
-    ClientOp, CounterProgress, HistoryEntry, LINKED_COUNTERS, Lease, WriteFailure,
+    ClientOp, CounterProgress, HistoryEntry, LINKED_COUNTERS, Lease, WriteFailure, label_of,
+    labelled_value, read_label,
 };
-use crate::testing::simulation::rng::random_below;
+use crate::testing::simulation::rng::{random_below, with_probability};
 use crate::testing::simulation::world::World;
 use crate::types::write_outcome::CommittedWrite;
 
@@ -43,10 +46,12 @@ async fn client(name: String, store: &Store, world: &World) {
     while !world.faults_ended.get() {
         tokio::time::sleep(Duration::from_millis(random_below(PAUSE_MS_MAX))).await;
         let (started, known_revision) = (now(), world.acknowledged_revision.get());
-        let op = match random_below(12) {
+        let op = match random_below(14) {
             0..3 => Some(put(&name, started, store).await),
             3 => Some(put_with_ttl(&name, started, store, world).await),
             4..6 => increment(&name, started, store, world).await,
+            12 => read_past(store).await,
+            13 => compact(store).await,
             8 => renew(&name, started, store, world).await,
             7 => {
                 world.record_operation(
@@ -102,9 +107,11 @@ async fn put(name: &str, started: Duration, store: &Store) -> ClientOp {
         format!("k{}", random_below(KEYS)),
         format!("{name}@{}", started.as_nanos()),
     );
+    // Half of the values are too large to be stored inline.
+    let copies = if with_probability(50) { 100 } else { 1 };
     let op = Op::Put {
         key: key.as_str().into(),
-        value: value.clone().into(),
+        value: labelled_value(&value, copies),
         content_type: String::new(),
     };
     ClientOp::Put {
@@ -170,7 +177,7 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
 async fn add_atomically(store: &Store) -> ClientOp {
     let then = LINKED_COUNTERS
         .map(|key| TxnOp::Add {
-            key: key.to_owned(),
+            key: key.into(),
             by: 1,
         })
         .to_vec();
@@ -198,17 +205,44 @@ async fn add_atomically(store: &Store) -> ClientOp {
 
 async fn read(key: String, store: &Store) -> Option<ClientOp> {
     let view = store.linearizable_view().await.ok()?;
-    let found = view.keys.get(key.as_str()).map(|record| {
-        (
-            record.revision,
-            String::from_utf8(record.value().to_vec()).unwrap(),
-        )
-    });
     Some(ClientOp::Read {
+        found: read_label(&view, &key),
         key,
         revision: view.revision(),
+    })
+}
+
+/// Reads a key at a random revision that has not been compacted.
+async fn read_past(store: &Store) -> Option<ClientOp> {
+    let key = format!("k{}", random_below(KEYS));
+    let view = store.linearizable_view().await.ok()?;
+    let oldest = view.compacted_revision();
+    let revision = oldest + random_below(view.revision() - oldest + 1);
+    let request = RangeRequest {
+        revision: Some(revision),
+        ..RangeRequest::new(KeyRange::single(&key))
+    };
+    let found = match store.range(view, request).await.unwrap().records.first() {
+        Some((_, record)) => {
+            let value = store.read_value(record).await.unwrap();
+            Some((record.revision, label_of(&value)))
+        }
+        None => None,
+    };
+    Some(ClientOp::PastRead {
+        key,
+        revision,
         found,
     })
+}
+
+/// Occasionally compacts all but the most recent history.
+async fn compact(store: &Store) -> Option<ClientOp> {
+    if with_probability(3) {
+        let revision = store.revision().saturating_sub(random_below(300));
+        store.write(&Op::Compact { revision }).await.ok()?;
+    }
+    None
 }
 
 /// Increments the client's counter with an idempotency key. Later calls retry the same write until
@@ -232,7 +266,7 @@ async fn increment(
         .borrow_mut()
         .insert(counter.clone(), progress);
     let add = TxnOp::Add {
-        key: counter.clone(),
+        key: counter.as_str().into(),
         by: 1,
     };
     let op = Op::Txn(Txn {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::command::key::KeyRange;
 use crate::command::op::Op;
 use crate::command::reply::Reply;
 use crate::state::tests::{create_token, principal_context, put};
@@ -14,7 +15,7 @@ use crate::testing::simulation::clients::now;
 use crate::testing::simulation::history::{ClientOp, HistoryEntry};
 use crate::testing::simulation::rng::{random_below, with_probability};
 use crate::testing::simulation::world::World;
-use crate::watch::WatchOutcome;
+use crate::watch::watcher::WatchOutcome;
 
 const LOCK: &str = "job";
 
@@ -37,7 +38,7 @@ pub(super) async fn run(node: &str, store: &Store, world: &World) {
             .await
             .map(report)),
         repeat(world, async || {
-            let mut watcher = store.watch("k", None).await.ok()?;
+            let mut watcher = store.watch(KeyRange::prefix("k"), None).await.ok()?;
             while !world.faults_ended.get() {
                 let heartbeat = Instant::now() + Duration::from_millis(250);
                 while let Ok(watched) = timeout_at(heartbeat, watcher.changed()).await {
@@ -77,7 +78,9 @@ async fn abandon_wait(store: &Store) -> Option<ClientOp> {
         value: Bytes::new(),
         wait: true,
     };
-    let token = store.write(&acquire).await.ok()?.revision;
+    let Reply::Lock { token, .. } = store.write(&acquire).await.ok()?.reply else {
+        return None;
+    };
     if with_probability(30) {
         store.write(&acquire).await.ok()?;
     }

@@ -2,8 +2,33 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
+use crate::state::contents::View;
+
 /// Counters that are always incremented in one transaction, and so must always be equal.
 pub(super) const LINKED_COUNTERS: [&str; 3] = ["together/a", "together/b", "together/c"];
+
+/// Returns a value that consists of `copies` copies of `label`, each on its own line.
+pub(super) fn labelled_value(label: &str, copies: usize) -> Bytes {
+    vec![label; copies].join("\n").into()
+}
+
+/// Returns the label of a [`labelled_value`]. Any other value is returned in full.
+pub(super) fn label_of(value: &[u8]) -> String {
+    let value = String::from_utf8_lossy(value);
+    let first = value.lines().next().unwrap_or_default();
+    match value.lines().all(|line| line == first) {
+        true => first.to_owned(),
+        false => value.to_string(),
+    }
+}
+
+/// Returns the revision and the label of the value of `key`.
+pub(super) fn read_label(view: &View, key: &str) -> Option<(u64, String)> {
+    let record = view.pin(view.get(key)?);
+    Some((record.revision, label_of(&record.read_blocking().unwrap())))
+}
 
 /// The reason a write was not acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +38,7 @@ pub(super) enum WriteFailure {
     Unknown,
 }
 
-/// A client operation and its result. Every written value is unique.
+/// A client operation and its result. Values are represented by their labels, which are unique.
 #[derive(Debug, Clone)]
 pub(super) enum ClientOp {
     /// A put. A successful result is its revision.
@@ -30,6 +55,12 @@ pub(super) enum ClientOp {
     },
     /// A linearizable read at `revision`. `found` holds the key's revision and value.
     Read {
+        key: String,
+        revision: u64,
+        found: Option<(u64, String)>,
+    },
+    /// Like `Read`, but at a revision in the history.
+    PastRead {
         key: String,
         revision: u64,
         found: Option<(u64, String)>,
@@ -78,6 +109,7 @@ impl ClientOp {
         match self {
             Self::Put { result, .. } | Self::PutWithTtl { result, .. } => result.unwrap_or(0),
             Self::Read { revision, .. }
+            | Self::PastRead { revision, .. }
             | Self::Incremented { revision, .. }
             | Self::Revoked { revision, .. }
             | Self::UsedToken { revision, .. } => *revision,

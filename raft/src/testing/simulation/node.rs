@@ -95,18 +95,21 @@ pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
         stall_timeout: Duration::from_secs(2),
         proposals_max: 1000,
         // Checkpoint often enough that restarted nodes find the leader's log purged.
-        checkpoint_entries: 100,
+        checkpoint_commands: 100,
         checkpoint_bytes: 1 << 20,
         checkpoint_interval: Duration::from_secs(5),
-        log_keep_entries: 20,
+        log_keep_bytes: 8 << 10,
         log_catch_up_bytes: 1 << 20,
         idempotency_window: Duration::from_secs(600),
         idempotency_bytes_max: 1 << 20,
         idempotency_keys_max: 100_000,
         verify_interval: Duration::ZERO,
-        history_events_max: 1000,
+        // Small enough that values are read from their files.
+        cache_bytes: 4 << 10,
+        scrub_interval: Duration::from_secs(5),
+        // Compact several times during a simulation, so that value files are collected.
+        history_retention: Duration::from_secs(5),
         history_bytes_max: 1 << 20,
-        backlog_bytes_max: 0,
         tracer: None,
     }
 }

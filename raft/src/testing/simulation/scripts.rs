@@ -31,6 +31,7 @@ use crate::command::op::Op;
 use crate::command::reply::Reply;
 use crate::store::Store;
 use crate::store::errors::WriteError;
+use crate::testing::simulation::history::read_label;
 use crate::testing::simulation::new_simulation;
 use crate::testing::simulation::world::{NODES, StoreTask, World};
 use crate::types::write_outcome::CommittedWrite;
@@ -282,9 +283,7 @@ impl Runner for Script {
 }
 
 fn format_value(view: &crate::state::contents::View, key: &str) -> String {
-    view.keys.get(key).map_or("not found".into(), |record| {
-        String::from_utf8_lossy(record.value()).into_owned()
-    })
+    read_label(view, key).map_or("not found".into(), |(_, value)| value)
 }
 
 /// Environment variable with the path of the script that a child process runs.

@@ -99,7 +99,7 @@ impl World {
                 self.check_invariants(|invariant| invariant.inspect_node(name, &state, now));
             }
         }
-        self.check_invariants(|invariant| invariant.after_step(self.acknowledged_revision.get()));
+        self.check_invariants(|invariant| invariant.after_step());
     }
 }
 

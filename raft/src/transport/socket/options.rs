@@ -11,7 +11,7 @@ use crate::transport::socket::tcp::TcpStream;
 /// Time after which unacknowledged data closes the connection. A host that has disappeared sends no
 /// reset, so the kernel would otherwise retry for 15 minutes.
 pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Send timeout for snapshot connections. It is longer because a heavily loaded peer decodes the
+/// Send timeout for snapshot connections. It is longer because a heavily loaded peer stores the
 /// snapshot slowly, and restarting the transfer would not help.
 pub(crate) const SNAPSHOT_SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// TCP keepalive time and interval, which detect a dead peer on an idle connection.

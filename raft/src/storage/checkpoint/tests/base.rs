@@ -1,9 +1,19 @@
-//! Tests of sled's behaviour on write-once directories.
+//! Tests of the layout of bases, and of sled's behaviour on write-once directories.
+
+#[path = "../../../../examples/lookup.rs"]
+#[allow(dead_code, reason = "the tests do not call the example's `main`")]
+mod example;
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use super::*;
+use crate::command::op::KEY_BYTES_MAX;
+use crate::command::reply::{Reply, TxnReply, TxnResult};
+use crate::state::idempotency_table::CachedResponse;
+use crate::state::record::{Metadata, RecordV1, ValueV1};
+use crate::storage::checkpoint::base::{self, BaseWriter};
+use crate::storage::snapshot::items::{ItemSink, ItemV2};
 
 /// Environment variable that makes the test process reopen a state in a loop until it is killed.
 const READER_DIR: &str = "HEARTH_TEST_READER_DIR";
@@ -12,41 +22,152 @@ fn write_sample_bases(dir: &Path) -> State {
     let (checkpoints, _) = open(dir).unwrap();
     let long = "p".repeat(1000);
     let keys = (0..300).map(|n| put(&format!("{long}{n:06}"), &[7; 64]));
-    let sizes = [0, 1, 3583, 3584, 3585, 100_000, 1 << 20]
+    let sizes = [0, 1, 511, 512, 513, 9000, 100_000]
         .iter()
         .cycle()
         .take(21)
         .enumerate();
     let values = sizes.map(|(n, size)| put(&format!("{n:03}"), &vec![1; *size]));
-    let mut state = state_after(keys.chain(values));
+    let mut state = state_after(keys.chain(values).chain([age("n", 1)]));
     checkpoints.write_blocking(state.freeze()).unwrap();
     checkpoints.compact_all(&state);
     assert_eq!(checkpoints.base_and_journal_counts().1, 0);
     state
 }
 
-/// sled stores oversized pages in separate files that it never syncs. Neither maximum-length keys
-/// with a long common prefix nor the largest values may end up there. Each row must also be written
-/// only once.
+/// Writes a base with the items that `put_items` produces, and checks that it reads them back
+/// without changing. Returns its size on disk relative to the size of its rows.
+///
+/// `finish` fails if sled has stored an oversized page in a separate file, which it never syncs.
+fn write_base(path: &Path, put_items: impl Fn(&mut dyn FnMut(ItemV2<'_>))) -> f64 {
+    let throttle_control = ThrottleControl::default();
+    throttle_control.disable();
+    let mut writer = BaseWriter::create(path.to_owned(), &throttle_control).unwrap();
+    let encode = |item: &ItemV2<'_>| crate::codec::encode_v2("item", item).unwrap();
+    let mut written = Vec::new();
+    put_items(&mut |item| {
+        writer.put(&item).unwrap();
+        written.push(encode(&item));
+    });
+    let row_bytes = writer.bytes_written();
+    let (directory, files) = writer.finish().unwrap();
+    directory.persist();
+    // Each read verifies the hashes, and so detects any change by the previous one.
+    for _ in 0..2 {
+        let mut found = Vec::new();
+        base::read(path, &files, |item| {
+            found.push(encode(&item));
+            Ok(())
+        })
+        .unwrap();
+        assert!(found == written);
+    }
+    files.iter().map(|file| file.bytes).sum::<u64>() as f64 / row_bytes as f64
+}
+
+/// Each row must be written only once, and no length of keys may produce an oversized page.
 #[test]
 fn avoids_blob_files_and_write_amplification() {
+    // The second case fills an index page with the longest separators. In the third, all keys
+    // share one row. In the fourth, only their first bytes differ.
+    for (prefix_bytes, suffix_bytes, keys, value_bytes, amplification_max) in [
+        (8, 0, 20_000, 256, 1.25),
+        (250, 0, 2600, 5800, 2.0),
+        (KEY_BYTES_MAX - 6, 0, 4000, 512, 1.25),
+        (0, KEY_BYTES_MAX - 6, 4000, 512, 1.25),
+    ] {
+        let dir = TempDir::new().unwrap();
+        let (prefix, suffix) = ("p".repeat(prefix_bytes), "s".repeat(suffix_bytes));
+        let key = |number: u64| format!("{prefix}{number:06}{suffix}").into_bytes();
+        let (path, value) = (dir.path().join("base"), vec![7; value_bytes]);
+        let amplification = write_base(&path, |put| {
+            // Odd numbers are absent.
+            for number in (1..=keys).map(|number| 2 * number) {
+                let metadata = Metadata::new(Arc::default(), number, 1, 1, None);
+                put(ItemV2::Key {
+                    key: &key(number),
+                    record: RecordV1::new(&metadata, ValueV1::Inline(&value)),
+                });
+            }
+        });
+        assert!(amplification < amplification_max, "{amplification}");
+
+        let copy = TempDir::new().unwrap();
+        let db = example::open_copy(&path, copy.path()).unwrap();
+        for number in (0..8).chain(2 * keys - 4..2 * keys + 2) {
+            let found = example::lookup(&db, &key(number)).unwrap();
+            let is_present = number % 2 == 0 && (2..=2 * keys).contains(&number);
+            assert_eq!(
+                found.as_deref().and_then(|text| text.lines().next()),
+                is_present.then(|| format!("revision: {number}")).as_deref()
+            );
+        }
+    }
+}
+
+#[test]
+fn splits_long_age_lists_and_large_responses() {
+    let dir = TempDir::new().unwrap();
+    let response = CachedResponse {
+        fingerprint: 1,
+        revision: 2,
+        expires_at_ms: 3,
+        reply: Reply::Txn(Box::new(TxnReply {
+            succeeded: true,
+            results: vec![TxnResult::Added(i64::MAX); 1700],
+        })),
+    };
+    let ages = vec![7; 64 << 10];
+    write_base(&dir.path().join("base"), |put| {
+        for number in 0..24 {
+            put(ItemV2::Ages {
+                name: &format!("{}", number / 6),
+                revision: 2,
+                created_revision: 1,
+                ages: &ages,
+            });
+        }
+        for number in 0..60 {
+            put(ItemV2::CachedResponse {
+                key: &format!("{number:02}"),
+                response: response.clone().into(),
+            });
+        }
+    });
+}
+
+#[test]
+fn example_looks_up_keys_in_a_checkpoint() {
     let dir = TempDir::new().unwrap();
     let state = write_sample_bases(dir.path());
-    let files = read_files(dir.path());
-    assert!(
-        files
-            .keys()
-            .all(|path| !path.to_str().unwrap().contains("blobs")),
-        "{:?}",
-        files.keys()
+    let before = read_files(dir.path());
+    let mut found = BTreeMap::new();
+    for name in file_names(dir.path()) {
+        if base::parse_number(&name).is_some() {
+            let copy = TempDir::new().unwrap();
+            let db = example::open_copy(&dir.path().join(name), copy.path()).unwrap();
+            for key in state.keys.keys() {
+                found.extend(
+                    example::lookup(&db, key)
+                        .unwrap()
+                        .map(|text| (&**key, text)),
+                );
+            }
+        }
+    }
+    assert_eq!(found.len(), state.keys.len());
+    let revision = state.get("001").unwrap().revision;
+    assert_eq!(
+        found[&b"001"[..]],
+        format!(
+            "revision: {revision}\ncreated revision: {revision}\nversion: 1\nexpires: never\n\
+             content type: text/plain\nvalue: \"\\x01\""
+        )
     );
-    let bytes: usize = files.values().map(Vec::len).sum();
-    let amplification = bytes as f64 / state.data_bytes as f64;
-    println!(
-        "{} bytes of data take {bytes} bytes on disk ({amplification:.2}x)",
-        state.data_bytes
-    );
-    assert!(amplification < 1.5, "{amplification}");
+    let stored = state.get("005").unwrap().stored_value().unwrap();
+    let reference = format!("value: 9000 bytes at address {} ", stored.address);
+    assert!(found[&b"005"[..]].contains(&reference), "{found:?}");
+    assert!(read_files(dir.path()) == before);
 }
 
 /// Opening and reading a base changes no byte, even if the process is killed midway.

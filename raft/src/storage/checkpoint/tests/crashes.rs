@@ -1,6 +1,7 @@
 //! Tests every on-disk state that a crash can leave. Startup must succeed, load either the old or
 //! the new state, and remove obsolete files, and the next checkpoint must build on the result.
 
+use super::snapshots::{Leader, missing_bytes, store};
 use super::*;
 
 /// Contents of a directory before and after an operation that must be atomic.
@@ -11,28 +12,35 @@ struct AtomicChange {
     state_after: Vec<String>,
 }
 
-/// Runs `change` and records its effect on `dir`.
-fn record_change(dir: &Path, old: &State, change: impl FnOnce() -> State) -> AtomicChange {
-    let relative = || -> BTreeMap<PathBuf, Vec<u8>> {
-        let entries = read_files(dir).into_iter();
-        entries
-            .map(|(path, bytes)| (path.strip_prefix(dir).unwrap().to_owned(), bytes))
-            .collect()
-    };
-    let (before, old) = (relative(), dump_state(old));
-    let new = dump_state(&change());
+/// Returns the contents of every file under `dir`, by relative path.
+fn read_relative(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let entries = read_files(dir).into_iter();
+    entries
+        .map(|(path, bytes)| (path.strip_prefix(dir).unwrap().to_owned(), bytes))
+        .collect()
+}
+
+/// Runs `change`, which returns the dump of the new state, and records its effect on `dir`.
+fn record_change(
+    dir: &Path,
+    state_before: Vec<String>,
+    change: impl FnOnce() -> Vec<String>,
+) -> AtomicChange {
+    let files_before = read_relative(dir);
+    let state_after = change();
     AtomicChange {
-        files_before: before,
-        files_after: relative(),
-        state_before: old,
-        state_after: new,
+        files_before,
+        files_after: read_relative(dir),
+        state_before,
+        state_after,
     }
 }
 
 impl AtomicChange {
-    /// Checks startup after every step: each new file is written (first partially), `commit_file`
+    /// Checks startup after every step: each new file is written (first partially), the manifest
     /// is renamed into place, and each old file is removed.
-    fn check_every_step(&self, commit_file: &str) {
+    fn check_every_step(&self) {
+        let commit_file = "manifest";
         let is_new =
             |(path, bytes): &(&PathBuf, &Vec<u8>)| self.files_before.get(*path) != Some(*bytes);
         let (committed, new): (Vec<_>, Vec<_>) = self
@@ -42,19 +50,19 @@ impl AtomicChange {
             .partition(|(path, _)| path.starts_with(commit_file));
         assert_eq!(committed.len(), 1, "{committed:?}");
         let mut on_disk = self.files_before.clone();
-        self.check_startup(&on_disk, &self.state_before, "before any change");
+        check_startup(&on_disk, &self.state_before, "before any change");
         for (path, bytes) in new.into_iter().chain([(
             &PathBuf::from(commit_file).with_extension("new"),
             committed[0].1,
         )]) {
             on_disk.insert(path.clone(), bytes[..bytes.len() / 2].to_vec());
-            self.check_startup(
+            check_startup(
                 &on_disk,
                 &self.state_before,
                 &format!("half of {}", path.display()),
             );
             on_disk.insert(path.clone(), bytes.clone());
-            self.check_startup(
+            check_startup(
                 &on_disk,
                 &self.state_before,
                 &format!("all of {}", path.display()),
@@ -62,65 +70,75 @@ impl AtomicChange {
         }
         on_disk.remove(&PathBuf::from(commit_file).with_extension("new"));
         on_disk.insert(committed[0].0.clone(), committed[0].1.clone());
-        self.check_startup(&on_disk, &self.state_after, "after the commit");
+        check_startup(&on_disk, &self.state_after, "after the commit");
         for path in self
             .files_before
             .keys()
             .filter(|path| !self.files_after.contains_key(*path))
         {
             on_disk.remove(path);
-            self.check_startup(
+            check_startup(
                 &on_disk,
                 &self.state_after,
                 &format!("after removing {}", path.display()),
             );
         }
     }
+}
 
-    fn check_startup(&self, on_disk: &BTreeMap<PathBuf, Vec<u8>>, expected: &[String], step: &str) {
-        let dir = TempDir::new().unwrap();
-        on_disk
-            .iter()
-            .for_each(|(path, bytes)| write(&dir.path().join(path), bytes));
-        let (checkpoints, loaded) =
-            reopen(dir.path()).unwrap_or_else(|error| panic!("{step}: {error}"));
-        assert_eq!(dump_state(&loaded), expected, "{step}");
-        let mut next = State::from_checkpointed(&loaded);
-        apply(&mut next, 9000, put("next", b"9000"));
-        checkpoints.write_blocking(next.freeze()).unwrap();
-        let (checkpoints, loaded) = restart(checkpoints, &dir);
-        assert_eq!(dump_state(&loaded), dump_state(&next), "{step}");
-        // Only live files remain.
-        let (bases, journals) = checkpoints.base_and_journal_counts();
-        assert!(
-            file_names(dir.path()).len() <= 1 + bases + journals,
-            "{step}: {:?}",
-            file_names(dir.path())
-        );
+/// Starts from the files `on_disk`, and verifies the value files that the state needs.
+fn start_from(on_disk: &BTreeMap<PathBuf, Vec<u8>>, step: &str) -> (TempDir, Checkpoints, View) {
+    let dir = TempDir::new().unwrap();
+    for (path, bytes) in on_disk {
+        write(&dir.path().join(path), bytes);
     }
+    let (checkpoints, loaded) =
+        reopen(dir.path()).unwrap_or_else(|error| panic!("{step}: {error}"));
+    for file in loaded.history.log.files() {
+        file.scrub(|| ())
+            .unwrap_or_else(|error| panic!("{step}: {error}"));
+    }
+    (dir, checkpoints, loaded)
+}
+
+fn check_startup(on_disk: &BTreeMap<PathBuf, Vec<u8>>, expected: &[String], step: &str) {
+    let (dir, checkpoints, loaded) = start_from(on_disk, step);
+    assert_eq!(dump_state(&loaded), expected, "{step}");
+    let mut next = State::from_checkpointed(&loaded);
+    apply(&mut next, 9000, put("next", &[9; 2000]));
+    checkpoints.write_blocking(next.freeze()).unwrap();
+    let (checkpoints, loaded) = restart(checkpoints, &dir);
+    assert_eq!(dump_state(&loaded), dump_state(&next), "{step}");
+    assert_only_live_files(&checkpoints);
 }
 
 #[test]
 fn checkpoint_is_atomic() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
-    let mut state = sample_state();
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    let old = state.clone();
-    let change = record_change(dir.path(), &old, || {
-        for (index, op) in (8..).zip([
-            put("a", b"new"),
-            Op::Delete {
-                key: "large".into(),
-            },
-            age("Lukas", 9),
-        ]) {
-            apply(&mut state, index, op);
-        }
+    for is_full in [false, true] {
+        let dir = TempDir::new().unwrap();
+        let (checkpoints, _) = open(dir.path()).unwrap();
+        let mut state = sample_state();
         checkpoints.write_blocking(state.freeze()).unwrap();
-        state
-    });
-    change.check_every_step("journal-00000002");
+        let change = record_change(dir.path(), dump_state(&state), || {
+            apply_next(&mut state, put("a", b"new"));
+            apply_next(&mut state, put("b", &[3; 4000]));
+            let key = "large".into();
+            apply_next(&mut state, Op::Delete { key });
+            apply_next(&mut state, age("Lukas", 9));
+            let mut frozen = state.freeze();
+            frozen.dirty.abandoned = is_full;
+            checkpoints.write_blocking(frozen).unwrap();
+            // Waits for the background cleanup.
+            drop(checkpoints);
+            dump_state(&state)
+        });
+        assert!(
+            change
+                .files_after
+                .contains_key(Path::new("values-00000002"))
+        );
+        change.check_every_step();
+    }
 }
 
 #[test]
@@ -137,39 +155,88 @@ fn compaction_preserves_state_at_every_step() {
     // which releases the journals.
     for number in 0.. {
         let mut is_written = true;
-        let change = record_change(dir.path(), &state, || {
-            is_written = checkpoints
-                .compact_base(&mut CompactionSource::new(Arc::new(state.clone()), 2))
-                .unwrap();
-            state.clone()
+        let change = record_change(dir.path(), dump_state(&state), || {
+            let mut source = checkpoints.compaction_source(&state);
+            is_written = checkpoints.compact_base(&mut source).unwrap();
+            dump_state(&state)
         });
         if !is_written {
             assert!(number > 3, "{number} bases");
             return;
         }
         if number < 2 || checkpoints.base_and_journal_counts().1 == 0 {
-            change.check_every_step("manifest");
+            change.check_every_step();
         }
     }
 }
 
 #[test]
-fn snapshot_install_is_atomic() {
+fn collection_preserves_state_at_every_step() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
-    let mut old = state_after([put("old", b"1"), put("a", b"of the old")]);
+    let mut state = checkpoint_garbage(&checkpoints);
+    let rewrites = plan_collection(&state);
+    assert_eq!(rewrites.len(), 2, "one deletes a file, the other copies");
+    for rewrite in rewrites {
+        let change = record_change(dir.path(), dump_state(&state), || {
+            rewrite_files(&checkpoints, &mut state, rewrite);
+            dump_state(&state)
+        });
+        assert_only_live_files(&checkpoints);
+        change.check_every_step();
+    }
+}
+
+/// Returns checkpoints with a base, a journal and value files, and the dump of their state.
+fn open_follower(dir: &Path) -> (Checkpoints, Vec<String>) {
+    let (checkpoints, _) = open(dir).unwrap();
+    let mut old = state_after([put("old", &[1; 3000]), put("a", b"of the old")]);
     checkpoints.write_blocking(old.freeze()).unwrap();
     checkpoints.compact_all(&old);
-    apply(&mut old, 3, put("a", b"changed"));
+    apply_next(&mut old, put("a", b"changed"));
     checkpoints.write_blocking(old.freeze()).unwrap();
-    let new = sample_state();
-    let change = record_change(dir.path(), &old, || {
-        checkpoints
-            .install(checkpoints.receive(&snapshot_bytes(&new)[..]).unwrap())
-            .unwrap();
+    (checkpoints, dump_state(&old))
+}
+
+#[test]
+fn snapshot_install_is_atomic() {
+    let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
+    let (checkpoints, old) = open_follower(dir.path());
+    let change = record_change(dir.path(), old, || {
+        checkpoints.install(leader.transfer(&checkpoints)).unwrap();
         // Waits for the background cleanup.
         drop(checkpoints);
-        new
+        dump_state(&leader.state)
     });
-    change.check_every_step("manifest");
+    let mut kept = change.files_before.keys();
+    assert!(kept.all(|path| path.ends_with("manifest") || !change.files_after.contains_key(path)));
+    change.check_every_step();
+}
+
+/// Until the snapshot is installed, a crash leaves the old state, and another transfer succeeds.
+#[test]
+fn snapshot_transfer_can_be_repeated_after_any_step() {
+    let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
+    let (checkpoints, old) = open_follower(dir.path());
+    let check = |step: &str| {
+        let (_dir, checkpoints, loaded) = start_from(&read_relative(dir.path()), step);
+        assert_eq!(dump_state(&loaded), old, "{step}");
+        let snapshot = leader.transfer(&checkpoints);
+        let received = dump_state(snapshot.view());
+        assert_eq!(received, dump_state(&leader.state), "{step}");
+        checkpoints.install(snapshot).unwrap();
+    };
+    let (files, mut incoming) = leader.begin(&checkpoints);
+    check("before the first byte");
+    let bytes = missing_bytes(&files, &incoming);
+    let (first, rest) = bytes.split_at(100);
+    store(&mut incoming, first).unwrap();
+    check("within the first file");
+    for sync in incoming.write(rest).unwrap() {
+        check("before a file is synced");
+        sync.run().unwrap();
+    }
+    check("after the last byte");
+    let _snapshot = checkpoints.load_received(incoming).unwrap();
+    check("after loading");
 }

@@ -1,5 +1,6 @@
 mod base;
 mod crashes;
+mod snapshots;
 
 use std::collections::BTreeMap;
 
@@ -12,9 +13,11 @@ use crate::command::op::Op;
 use crate::state::record::Record;
 use crate::state::tests::{age, apply, dump_state, put, sample_state, state_after};
 use crate::storage::checkpoint::compaction::CompactionSource;
-use crate::storage::snapshot::items::{ItemKindV1, ItemWriter, StreamKind};
-use crate::storage::snapshot::transfer;
+use crate::storage::checkpoint::manifest::BaseV1;
+use crate::storage::snapshot::items::ItemKindV1;
 use crate::testing::seed::seed;
+use crate::value_log::ValueFileV1;
+use crate::value_log::collection::Rewrite;
 
 /// Opens the checkpoints in `dir`, creating them if necessary.
 fn open(dir: &Path) -> io::Result<(Checkpoints, View)> {
@@ -24,7 +27,7 @@ fn open(dir: &Path) -> io::Result<(Checkpoints, View)> {
 
 fn reopen(dir: &Path) -> io::Result<(Checkpoints, View)> {
     let duration = Histogram::with_opts(prometheus::HistogramOpts::new("d", "d")).unwrap();
-    Checkpoints::open(dir, duration, IntGauge::new("w", "w").unwrap())
+    Checkpoints::open(dir, 1 << 20, duration, IntGauge::new("w", "w").unwrap())
 }
 
 fn restart(checkpoints: Checkpoints, dir: &TempDir) -> (Checkpoints, View) {
@@ -40,15 +43,76 @@ impl Checkpoints {
     }
 
     fn compaction_source(&self, view: &State) -> CompactionSource {
-        let journal = lock(&self.live_files).as_ref().unwrap().newest_journal();
+        let journal = self.live().manifest.journal;
         CompactionSource::new(Arc::new(view.clone()), journal)
     }
 
     fn base_and_journal_counts(&self) -> (usize, usize) {
-        let live = lock(&self.live_files);
-        let live = live.as_ref().unwrap();
-        (live.manifest.bases.len(), live.journals.len())
+        let manifest = &self.live().manifest;
+        (manifest.bases.len(), manifest.journals.len())
     }
+}
+
+fn apply_next(state: &mut State, op: Op) {
+    let index = state.applied_index() + 1;
+    apply(state, index, op);
+}
+
+/// Returns the number of entries that the directory needs.
+fn live_file_count(checkpoints: &Checkpoints) -> usize {
+    let manifest = &checkpoints.live().manifest;
+    let bases = manifest.bases.iter().filter(|base| !base.files.is_empty());
+    1 + bases.count() + manifest.journals.len() + manifest.value_files.len()
+}
+
+fn assert_only_live_files(checkpoints: &Checkpoints) {
+    let names = file_names(&checkpoints.dir);
+    assert_eq!(names.len(), live_file_count(checkpoints), "{names:?}");
+}
+
+/// Plans the collection of the value files of `state`, which must be checkpointed.
+fn plan_collection(state: &State) -> Vec<Rewrite> {
+    let values = || state.keys.values().filter_map(Record::stored_value);
+    let log = &state.history.log;
+    log.plan_collection(state.compacted_revision(), false, values)
+}
+
+/// Performs `rewrite` as the collector does.
+fn rewrite_files(checkpoints: &Checkpoints, state: &mut State, mut rewrite: Rewrite) {
+    let output = rewrite.copy_live_values(checkpoints.value_directory());
+    let output = output.unwrap();
+    let added = output.as_ref().and_then(|segment| segment.file().cloned());
+    let replaced = checkpoints.replace_value_files(&rewrite.input_files(), added);
+    assert!(replaced.unwrap());
+    state.history.log.apply_rewrite(&rewrite, output);
+    // This view would keep the replaced files.
+    *lock(&checkpoints.compaction_input) = None;
+}
+
+/// Collects the value files of `state`, and returns the number of rewrites.
+fn collect(checkpoints: &Checkpoints, state: &mut State) -> usize {
+    let rewrites = plan_collection(state);
+    let count = rewrites.len();
+    for rewrite in rewrites {
+        rewrite_files(checkpoints, state, rewrite);
+    }
+    count
+}
+
+/// Checkpoints a state whose first value file is garbage and whose second one is mostly garbage.
+fn checkpoint_garbage(checkpoints: &Checkpoints) -> State {
+    let mut state = State::default();
+    for keys in [&["a"][..], &["a", "b", "a"], &["a", "c"]] {
+        for key in keys {
+            let value = [state.applied_index().to_le_bytes(); 1000].concat();
+            apply_next(&mut state, put(key, &value));
+        }
+        checkpoints.write_blocking(state.freeze()).unwrap();
+    }
+    let revision = state.revision();
+    apply_next(&mut state, Op::Compact { revision });
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    state
 }
 
 /// Returns the sorted names of the entries in `dir`.
@@ -127,11 +191,7 @@ fn journals_only_new_entries_of_an_age_list() {
     checkpoints.write_blocking(state.freeze()).unwrap();
     apply(&mut state, 150_001, age("n", 5));
     checkpoints.write_blocking(state.freeze()).unwrap();
-    let journals = lock(&checkpoints.live_files)
-        .as_ref()
-        .unwrap()
-        .journals
-        .clone();
+    let journals = checkpoints.live().manifest.journals.clone();
     assert!(
         journals[0].bytes > 150_000 && journals[1].bytes < 500,
         "{journals:?}"
@@ -163,7 +223,7 @@ fn older_view_does_not_replace_newer_checkpoint() {
     apply(&mut newer, 2, put("k", b"2"));
     checkpoints.write_blocking(newer.freeze()).unwrap();
     let durable = checkpoints.write_blocking(older.freeze()).unwrap();
-    assert_eq!(durable.revision(), 2);
+    assert_eq!(durable.index(), 2);
 }
 
 /// Writes many checkpoints of random changes, as a node would. The number and size of the journals
@@ -204,7 +264,7 @@ fn journals_stay_bounded_under_random_writes() {
             .sum();
         peak = (
             peak.0.max(journals),
-            peak.1.max(bytes as f64 / state.data_bytes as f64),
+            peak.1.max(bytes as f64 / state.index_bytes() as f64),
         );
         if round % 20 == 19 {
             let (restarted, loaded) = restart(checkpoints, &dir);
@@ -249,92 +309,65 @@ fn small_journals_are_compacted() {
     );
 }
 
-fn snapshot_bytes(state: &State) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    transfer::write(state, &mut bytes).unwrap();
-    bytes
-}
-
+/// Large values are not part of the index, so they must not delay compaction.
 #[test]
-fn received_snapshot_takes_effect_only_when_installed() {
+fn compaction_thresholds_ignore_value_files() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
-    let mut old = state_after([put("old", b"1")]);
-    checkpoints.write_blocking(old.freeze()).unwrap();
-    let (new, before) = (large_state(), file_names(dir.path()));
-
-    // A corrupt or truncated snapshot leaves no files behind.
-    let good = snapshot_bytes(&new);
-    let mut flipped = good.clone();
-    flipped[100] ^= 1;
-    for bad in [&good[..good.len() - 1], &flipped] {
-        assert_eq!(
-            checkpoints.receive(bad).unwrap_err().kind(),
-            io::ErrorKind::InvalidData
-        );
-        assert_eq!(file_names(dir.path()), before);
+    let mut state = state_after([put("large", &vec![1; 1 << 20])]);
+    for _ in 0..100 {
+        apply_next(&mut state, put("k", &[2; 400]));
+        checkpoints.write_blocking(state.freeze()).unwrap();
+        checkpoints.compact_blocking();
+        assert!(checkpoints.base_and_journal_counts().1 < 50);
     }
-
-    // Neither does a complete snapshot that is never installed.
-    drop(checkpoints.receive(&good[..]).unwrap());
-    assert_eq!(file_names(dir.path()), before);
-    let (checkpoints, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&old));
-
-    // Checkpoints continue while a snapshot is received, and stay valid until it is installed.
-    let snapshot = checkpoints.receive(&good[..]).unwrap();
-    let mut later = State::from_checkpointed(&old);
-    apply(&mut later, 2, put("later", b"2"));
-    checkpoints.write_blocking(later.freeze()).unwrap();
-    checkpoints.install(snapshot).unwrap();
-    assert_eq!(checkpoints.last_position().meta(), new.snapshot_meta());
-    let mut next = State::from_checkpointed(&new);
-    apply(&mut next, 1000, put("next", b"3"));
-    checkpoints.write_blocking(next.freeze()).unwrap();
-    let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&next));
 }
 
+/// A view that was frozen before a collection still lists the replaced files.
 #[test]
-fn reports_snapshot_being_received() {
-    /// An empty stream that checks `is_receiving` while it is read.
-    struct ProbeReader<'a>(&'a Checkpoints);
-    impl io::Read for ProbeReader<'_> {
-        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-            assert!(self.0.is_receiving());
-            Ok(0)
-        }
+fn checkpoint_does_not_resurrect_collected_files() {
+    for is_full in [false, true] {
+        let dir = TempDir::new().unwrap();
+        let (checkpoints, _) = open(dir.path()).unwrap();
+        let mut state = checkpoint_garbage(&checkpoints);
+        let first = state.history.log.files()[0].path().to_owned();
+        apply_next(&mut state, put("d", &[4; 3000]));
+        let mut frozen = state.freeze();
+        frozen.dirty.abandoned = is_full;
+        assert_eq!(collect(&checkpoints, &mut state), 2);
+        assert!(first.exists(), "the view needs the file");
+        checkpoints.write_blocking(frozen).unwrap();
+        let (checkpoints, loaded) = restart(checkpoints, &dir);
+        assert!(!first.exists());
+        assert_only_live_files(&checkpoints);
+        assert_eq!(dump_state(&loaded), dump_state(&state));
     }
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
-    assert!(!checkpoints.is_receiving());
-    assert!(checkpoints.receive(ProbeReader(&checkpoints)).is_err());
-    assert!(
-        !checkpoints.is_receiving(),
-        "still set after a failed receive"
-    );
-    drop(
-        checkpoints
-            .receive(&snapshot_bytes(&sample_state())[..])
-            .unwrap(),
-    );
-    assert!(
-        !checkpoints.is_receiving(),
-        "still set after a successful receive"
-    );
 }
 
 #[test]
-fn stale_snapshot_is_ignored() {
+#[cfg(target_os = "linux")]
+fn collection_does_not_wait_for_disk_space() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
-    let older = state_after([put("k", b"1")]);
-    let snapshot = checkpoints.receive(&snapshot_bytes(&older)[..]).unwrap();
-    let newer = sample_state();
-    checkpoints.write_full(Arc::new(newer.clone())).unwrap();
-    checkpoints.install(snapshot).unwrap();
-    let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&newer));
+    let mut state = checkpoint_garbage(&checkpoints);
+    let before = read_files(dir.path());
+    std::os::unix::fs::symlink("/dev/full", dir.path().join("manifest.new")).unwrap();
+    let replaced = checkpoints.replace_value_files(&state.history.log.files()[..1], None);
+    assert_eq!(replaced.unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert!(read_files(dir.path()) == before);
+    assert_eq!(collect(&checkpoints, &mut state), 2);
+    assert_only_live_files(&checkpoints);
+}
+
+#[test]
+fn refuses_older_manifest_untouched() {
+    let dir = TempDir::new().unwrap();
+    write(&manifest::path(dir.path()), b"HEARTHM\x01\x12\0\0\0");
+    write(&journal::path(dir.path(), 1), b"HEARTHJ\x03");
+    let before = read_files(dir.path());
+    let error = open(dir.path()).err().unwrap().to_string();
+    assert!(error.contains(crate::codec::MIGRATION_ADVICE), "{error}");
+    assert_eq!(read_files(dir.path()), before);
 }
 
 /// If written items were not released, the view would keep every overwritten value until the last
@@ -347,7 +380,7 @@ fn compaction_releases_written_items() {
     checkpoints.write_blocking(state.freeze()).unwrap();
     // This holds the complete view until compaction runs.
     *lock(&checkpoints.compaction_input) = None;
-    let values = ["000", "399"].map(|key| state.keys[key].clone());
+    let values = ["000", "399"].map(|key| state.get(key).unwrap().clone());
     let mut source = CompactionSource::new(Arc::new(state), 1);
     assert!(checkpoints.compact_base(&mut source).unwrap());
     assert_eq!(values.each_ref().map(Record::ref_count), [1, 2]);
@@ -403,7 +436,7 @@ fn partial_compaction_loses_no_data() {
             let keys = rng.random_range(0..400)..rng.random_range(0..500);
             let is_removed = rng.random_bool(0.5);
             for key in keys.map(|key| format!("{key:03}")) {
-                let index = state.revision() + 1;
+                let index = state.applied_index() + 1;
                 let op = if is_removed {
                     Op::Delete { key: key.into() }
                 } else {
@@ -411,7 +444,7 @@ fn partial_compaction_loses_no_data() {
                 };
                 apply(&mut state, index, op);
             }
-            let index = state.revision() + 1;
+            let index = state.applied_index() + 1;
             apply(&mut state, index, age("long", 1));
             checkpoints.write_blocking(state.freeze()).unwrap();
             let mut source = checkpoints.compaction_source(&state);
@@ -419,7 +452,7 @@ fn partial_compaction_loses_no_data() {
             while bases > 0 && checkpoints.compact_base(&mut source).unwrap() {
                 bases -= 1;
                 if rng.random_bool(0.2) {
-                    let index = state.revision() + 1;
+                    let index = state.applied_index() + 1;
                     apply(&mut state, index, put("000", b"meanwhile"));
                     checkpoints.write_blocking(state.freeze()).unwrap();
                 }
@@ -437,26 +470,6 @@ fn partial_compaction_loses_no_data() {
     }
 }
 
-/// A base compacted from the old view must not be mixed with the bases of a snapshot.
-#[test]
-fn snapshot_aborts_compaction_of_old_state() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
-    let mut old = large_state();
-    checkpoints.write_blocking(old.freeze()).unwrap();
-    let snapshot = checkpoints
-        .receive(&snapshot_bytes(&state_after((0..999).map(|_| put("k", b"new"))))[..])
-        .unwrap();
-    let new = Arc::clone(snapshot.view());
-    checkpoints.install(snapshot).unwrap();
-    assert!(
-        !checkpoints
-            .compact_base(&mut CompactionSource::new(Arc::new(old), 1))
-            .unwrap()
-    );
-    assert_eq!(dump_state(&restart(checkpoints, &dir).1), dump_state(&new));
-}
-
 #[test]
 fn rejects_writes_after_close() {
     let dir = TempDir::new().unwrap();
@@ -468,7 +481,8 @@ fn rejects_writes_after_close() {
     assert_eq!(error.to_string(), "the store is closed");
 }
 
-/// Startup detects corruption of any file, names the file, and does not modify it.
+/// Startup detects corruption of any file, names the file, and does not modify it. Of a value file,
+/// it verifies only the size and the index.
 #[test]
 fn detects_and_names_corrupt_files() {
     let dir = TempDir::new().unwrap();
@@ -480,6 +494,7 @@ fn detects_and_names_corrupt_files() {
         apply(&mut state, index, put("a", b"later"));
         checkpoints.write_blocking(state.freeze()).unwrap();
     }
+    let value_files = checkpoints.live().value_files.clone();
     drop(checkpoints);
     let good = read_files(dir.path());
     assert!(good.len() > 10, "{:?}", good.keys());
@@ -491,7 +506,9 @@ fn detects_and_names_corrupt_files() {
         } else {
             content.len() / 12 + 1
         };
-        for offset in (0..content.len()).step_by(step) {
+        let value_file = value_files.iter().find(|file| file.path() == path);
+        let start = value_file.map_or(0, |file| file.descriptor().index_offset);
+        for offset in (usize::try_from(start).unwrap()..content.len()).step_by(step) {
             let mut flipped = content.clone();
             flipped[offset] ^= 1 << (offset % 8);
             for corrupted in [&content[..offset], &flipped] {
@@ -512,10 +529,8 @@ fn detects_and_names_corrupt_files() {
         }
         fs::remove_file(path).unwrap();
         let removed = reopen(dir.path()).err().map(|error| error.to_string());
-        // Loss of the newest journal is detected through the log instead.
-        let is_newest = path.ends_with("journal-00000003");
         assert!(
-            is_newest || removed.unwrap().contains(path.to_str().unwrap()),
+            removed.unwrap().contains(path.to_str().unwrap()),
             "{path:?}"
         );
         fs::write(path, content).unwrap();
@@ -526,19 +541,17 @@ fn detects_and_names_corrupt_files() {
     );
 }
 
-/// The first attempt to write the journal hits a full disk.
+/// The first attempts to write the journal and the manifest hit a full disk.
 #[test]
 #[cfg(target_os = "linux")]
 fn checkpoint_waits_for_disk_space() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     std::os::unix::fs::symlink("/dev/full", journal::temp_path(dir.path())).unwrap();
+    std::os::unix::fs::symlink("/dev/full", dir.path().join("manifest.new")).unwrap();
     let mut state = sample_state();
     assert_eq!(
-        checkpoints
-            .write_blocking(state.freeze())
-            .unwrap()
-            .revision(),
+        checkpoints.write_blocking(state.freeze()).unwrap().index(),
         7
     );
     assert!(!checkpoints.is_disk_full.load(Ordering::Relaxed));
@@ -548,15 +561,15 @@ fn checkpoint_waits_for_disk_space() {
     apply(&mut state, 8, put("a", b"8"));
     checkpoints.unthrottle_permanently();
     assert_eq!(
-        checkpoints
-            .write_blocking(state.freeze())
-            .unwrap()
-            .revision(),
+        checkpoints.write_blocking(state.freeze()).unwrap().index(),
         7
     );
     let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(loaded.revision(), 7);
-    assert_eq!(file_names(dir.path()), ["journal-00000001", "manifest"]);
+    assert_eq!(loaded.applied_index(), 7);
+    assert_eq!(
+        file_names(dir.path()),
+        ["journal-00000001", "manifest", "values-00000001"]
+    );
 }
 
 /// Any other error is returned to the caller, which stops the node.
@@ -581,42 +594,53 @@ fn golden_bytes() {
 
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
+    let initial_manifest = fs::read(manifest::path(dir.path())).unwrap();
     let mut state = state_after([put("a", b"1"), put("b", b"2"), age("n", 9), age("m", 1)]);
     checkpoints.write_blocking(state.freeze()).unwrap();
     apply(&mut state, 5, Op::Delete { key: "b".into() });
     apply(&mut state, 6, Op::AgeDelete { name: "m".into() });
     apply(&mut state, 7, age("n", 8));
     checkpoints.write_blocking(state.freeze()).unwrap();
-    let read = |name: &str| fs::read(dir.path().join(name)).unwrap();
-    let files = vec![manifest::FileV1 {
-        name: "db".into(),
-        bytes: 258,
-        hash: 1,
-    }];
-    let base = BaseV1 {
-        from: (ItemKindV1::Ages, "n".into()),
-        journal: 1,
-        number: 2,
-        files,
+    let base = |from, journal, number| BaseV1 {
+        from,
+        journal,
+        number,
+        files: vec![manifest::FileV1 {
+            name: "db".into(),
+            bytes: 258,
+            hash: 1,
+        }],
     };
-    let sample_manifest = ManifestV2 {
-        journal: 3,
+    let sample_manifest = ManifestV3 {
+        journal: 2,
         meta: (&state).into(),
-        bases: vec![base],
+        bases: vec![
+            base((ItemKindV1::Key, Vec::new()), 2, 4),
+            base((ItemKindV1::Ages, "n".into()), 1, 3),
+        ],
+        journals: vec![JournalV1 {
+            number: 2,
+            bytes: 5,
+            hash: 6,
+        }],
+        value_files: vec![ValueFileV1 {
+            number: 7,
+            bytes: 300,
+            hash: 8,
+            index_offset: 259,
+        }],
     };
-    let other = TempDir::new().unwrap();
-    sample_manifest.write(other.path()).unwrap();
-    assert_eq!(ManifestV2::read(other.path()).unwrap(), sample_manifest);
-    let mut base = ItemWriter::new(Vec::new(), StreamKind::Base).unwrap();
-    items::entries(&state, items::START).for_each(|entry| entry.write_to(&mut base).unwrap());
-    let written = [
-        ("base".to_owned(), base.finish().unwrap()),
-        ("journal".to_owned(), read("journal-00000002")),
-        (
-            "manifest".to_owned(),
-            fs::read(manifest::path(other.path())).unwrap(),
-        ),
-        ("manifest of a new node".to_owned(), read("manifest")),
+    let bytes = sample_manifest.to_bytes().unwrap();
+    assert_eq!(ManifestV3::parse(&bytes).unwrap(), sample_manifest);
+    let manifests = [
+        ("manifest".to_owned(), bytes),
+        ("manifest of a new node".to_owned(), initial_manifest),
     ];
-    golden::check(golden::CHECKPOINT, "", &written);
+    golden::check(golden::CHECKPOINT, "manifest", &manifests);
+    let journal = fs::read(journal::path(dir.path(), 2)).unwrap();
+    golden::check(
+        golden::CHECKPOINT,
+        "journal",
+        &[("journal".to_owned(), journal)],
+    );
 }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::TryStreamExt;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, StorageError};
@@ -22,7 +23,6 @@ use crate::consensus::state_machine::{StateHandle, StateMachine};
 use crate::storage::checkpoint::Checkpoints;
 use crate::testing::seed::seed;
 use crate::watch::Watches;
-use crate::watch::history::HistoryLimits;
 
 struct Builder;
 
@@ -58,17 +58,13 @@ fn open_storage(dir: &Path) -> (LogStore, StateMachine) {
     Checkpoints::create(&dir.join("state")).unwrap();
     let (checkpoints, view) = Checkpoints::open(
         &dir.join("state"),
+        1 << 20,
         metrics.checkpoint_duration_seconds.clone(),
         metrics.checkpoint_written_unix_seconds.clone(),
     )
     .unwrap();
     let published = StateHandle::new(Arc::clone(&view));
-    let history = HistoryLimits {
-        events_max: 1000,
-        bytes_max: 1 << 20,
-        backlog_bytes_max: 0,
-    };
-    let watches = Watches::new(history, view.revision());
+    let watches = Watches::new(&view);
     let machine = StateMachine::new(published, Arc::new(checkpoints), watches, metrics, None);
     (log, machine)
 }
@@ -86,7 +82,7 @@ fn put_entry(index: u64, value: Vec<u8>) -> Entry {
     };
     Entry {
         log_id: LogId::new_term_index(1, index),
-        payload: EntryPayload::Normal(Command::encode(&op).unwrap()),
+        payload: EntryPayload::Normal(Command::encode(&op).unwrap().into()),
     }
 }
 
@@ -192,6 +188,9 @@ async fn read_is_size_limited_but_never_empty() {
             "from {start}"
         );
     }
+    let all = log.try_get_log_entries(..).await.unwrap();
+    let streamed: Vec<Entry> = log.entries_stream(..).await.try_collect().await.unwrap();
+    assert_eq!(streamed, all, "a stream continues past the limit");
 }
 
 /// Purging reclaims disk space and keeps the entries after the purge index.
@@ -218,9 +217,11 @@ async fn purged_files_are_removed() {
     let before = log.disk_bytes();
     assert_eq!(log.purge_index_for_size(before), 0);
     assert_eq!(log.purge_index_for_size(0), 4999);
+    // Exactly the newest entries that fit are retained, even within a segment.
+    assert_eq!(log.purge_index_for_size(11_500), 4989);
     // The newest segment is preallocated and is never deleted.
-    let purge_index = log.purge_index_for_size(before / 2);
-    assert!((1000..4000).contains(&purge_index), "{purge_index}");
+    let purge_index = log.purge_index_for_size(2500 * 1100);
+    assert!((2400..2600).contains(&purge_index), "{purge_index}");
     log.purge(LogId::new_term_index(1, purge_index))
         .await
         .unwrap();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::state::contents::View;
-use crate::testing::simulation::history::{ClientOp, HistoryEntry};
+use crate::testing::simulation::history::{ClientOp, HistoryEntry, read_label};
 use crate::testing::simulation::invariants::Invariant;
 
 #[derive(Default)]
@@ -34,12 +34,9 @@ impl Invariant for AppliedOnce {
 
     fn check_final_state(&mut self, view: &View) -> Result<(), String> {
         for (counter, done) in &self.counters {
-            let sum = view
-                .keys
-                .get(counter.as_str())
-                .map(|record| record.value().to_vec());
+            let sum = read_label(view, counter).map(|(_, sum)| sum);
             if ![*done, done + 1]
-                .map(|sum| Some(sum.to_string().into_bytes()))
+                .map(|sum| Some(sum.to_string()))
                 .contains(&sum)
             {
                 return Err(format!(

@@ -1,7 +1,9 @@
 //! A transaction is applied atomically and at most once, even without an idempotency key.
 
 use crate::state::contents::View;
-use crate::testing::simulation::history::{ClientOp, HistoryEntry, LINKED_COUNTERS, WriteFailure};
+use crate::testing::simulation::history::{
+    ClientOp, HistoryEntry, LINKED_COUNTERS, WriteFailure, read_label,
+};
 use crate::testing::simulation::invariants::Invariant;
 
 #[derive(Default)]
@@ -36,10 +38,7 @@ impl Invariant for AtomicTransactions {
 
     fn check_final_state(&mut self, view: &View) -> Result<(), String> {
         let sums = LINKED_COUNTERS.map(|key| {
-            let sum = view
-                .keys
-                .get(key)
-                .map(|record| String::from_utf8_lossy(record.value()).parse::<i64>());
+            let sum = read_label(view, key).map(|(_, sum)| sum.parse::<i64>());
             sum.transpose().map(Option::unwrap_or_default)
         });
         match sums {

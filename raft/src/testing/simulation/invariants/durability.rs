@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::state::contents::View;
-use crate::testing::simulation::history::{ClientOp, HistoryEntry, WriteFailure};
+use crate::testing::simulation::history::{ClientOp, HistoryEntry, WriteFailure, read_label};
 use crate::testing::simulation::invariants::Invariant;
 
 #[derive(Default)]
@@ -15,10 +15,15 @@ pub(super) struct Durability {
 
 impl Durability {
     /// Checks the value that a state at `revision` holds for `key`.
-    fn check(&self, key: &str, revision: u64, found: Option<(u64, &str)>) -> Result<(), String> {
-        if let Some((_, value)) = found.filter(|(_, value)| self.rejected.contains(*value)) {
+    fn check(&self, key: &str, revision: u64, found: Option<&(u64, String)>) -> Result<(), String> {
+        if let Some((_, value)) = found.filter(|(_, value)| self.rejected.contains(value)) {
             return Err(format!(
                 "durability: {key} is {value}, but that write was rejected"
+            ));
+        }
+        if let Some((written, _)) = found.filter(|(written, _)| *written > revision) {
+            return Err(format!(
+                "durability: a read of {key} at revision {revision} found revision {written}"
             ));
         }
         let last = self
@@ -30,8 +35,8 @@ impl Durability {
         };
         match found {
             // A later write whose outcome its client does not know.
-            Some((found, _)) if found > *written => Ok(()),
-            Some((found, actual)) if found == *written && actual == value => Ok(()),
+            Some((found, _)) if found > written => Ok(()),
+            Some((found, actual)) if found == written && actual == value => Ok(()),
             _ => Err(format!(
                 "durability: {key} was set to {value} at revision {written}, but is {found:?} at \
                  revision {revision}"
@@ -71,25 +76,19 @@ impl Invariant for Durability {
                 key,
                 revision,
                 found,
-            } => {
-                let found = found
-                    .as_ref()
-                    .map(|(revision, value)| (*revision, value.as_str()));
-                self.check(key, *revision, found)
             }
+            | ClientOp::PastRead {
+                key,
+                revision,
+                found,
+            } => self.check(key, *revision, found.as_ref()),
             _ => Ok(()),
         }
     }
 
     fn check_final_state(&mut self, view: &View) -> Result<(), String> {
-        self.acknowledged.keys().try_for_each(|key| {
-            let found = view.keys.get(key.as_str());
-            let value = found.map(|record| String::from_utf8_lossy(record.value()));
-            self.check(
-                key,
-                view.revision(),
-                found.map(|record| record.revision).zip(value.as_deref()),
-            )
-        })
+        self.acknowledged
+            .keys()
+            .try_for_each(|key| self.check(key, view.revision(), read_label(view, key).as_ref()))
     }
 }

@@ -33,11 +33,7 @@ impl Invariant for KeyTtl {
     }
 
     fn check_final_state(&mut self, view: &View) -> Result<(), String> {
-        match self
-            .expiries
-            .keys()
-            .find(|key| view.keys.contains_key(key.as_str()))
-        {
+        match self.expiries.keys().find(|key| view.get(key).is_some()) {
             Some(key) => Err(format!("key TTL: {key} never expired")),
             None => Ok(()),
         }

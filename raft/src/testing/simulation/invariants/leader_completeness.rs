@@ -1,4 +1,5 @@
-//! Leader completeness: a leader's log contains every previously acknowledged write.
+//! Leader completeness: a leader's log contains every entry that any node has applied, and so
+//! every acknowledged write.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,8 +10,10 @@ use crate::testing::simulation::invariants::Invariant;
 #[derive(Default)]
 pub(super) struct LeaderCompleteness {
     terms: BTreeSet<u64>,
-    /// The highest acknowledged revision as of the previous step.
-    acknowledged: u64,
+    /// The highest log index that any node had applied as of the previous step.
+    committed_index: u64,
+    /// The same, including the current step.
+    applied_index: u64,
 }
 
 impl Invariant for LeaderCompleteness {
@@ -20,22 +23,26 @@ impl Invariant for LeaderCompleteness {
         internals: &NodeInternals,
         _: Duration,
     ) -> Result<(), String> {
+        self.applied_index = self.applied_index.max(internals.applied_index);
         if internals.is_leader
             && self.terms.insert(internals.term)
-            && internals.last_log_index < self.acknowledged
+            && internals.last_log_index < self.committed_index
         {
-            let (term, last, acknowledged) =
-                (internals.term, internals.last_log_index, self.acknowledged);
+            let (term, last, committed) = (
+                internals.term,
+                internals.last_log_index,
+                self.committed_index,
+            );
             return Err(format!(
                 "leader completeness: {node} leads term {term}, but its log ends at {last} and \
-                 {acknowledged} was acknowledged"
+                 {committed} was committed"
             ));
         }
         Ok(())
     }
 
-    fn after_step(&mut self, acknowledged: u64) -> Result<(), String> {
-        self.acknowledged = acknowledged;
+    fn after_step(&mut self) -> Result<(), String> {
+        self.committed_index = self.applied_index;
         Ok(())
     }
 }

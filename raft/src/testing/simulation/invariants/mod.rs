@@ -33,9 +33,8 @@ pub(super) trait Invariant {
         Ok(())
     }
 
-    /// Called after all nodes have been inspected. `acknowledged` is the highest revision returned
-    /// to a client.
-    fn after_step(&mut self, _acknowledged: u64) -> Result<(), String> {
+    /// Called after all nodes have been inspected.
+    fn after_step(&mut self) -> Result<(), String> {
         Ok(())
     }
 

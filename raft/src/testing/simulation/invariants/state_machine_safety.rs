@@ -8,7 +8,8 @@ use crate::testing::simulation::invariants::Invariant;
 
 #[derive(Default)]
 pub(super) struct StateMachineSafety {
-    hashes: BTreeMap<u64, (u64, &'static str)>,
+    /// The state hash, revision and compacted revision, by log index.
+    states: BTreeMap<u64, ([u64; 3], &'static str)>,
 }
 
 impl Invariant for StateMachineSafety {
@@ -18,11 +19,19 @@ impl Invariant for StateMachineSafety {
         internals: &NodeInternals,
         _: Duration,
     ) -> Result<(), String> {
-        let (hash, other) = *self
-            .hashes
+        if internals.is_quarantined {
+            return Err(format!("state machine safety: {node} is quarantined"));
+        }
+        let state = [
+            internals.hash,
+            internals.revision,
+            internals.compacted_revision,
+        ];
+        let (expected, other) = *self
+            .states
             .entry(internals.applied_index)
-            .or_insert((internals.hash, node));
-        match hash == internals.hash {
+            .or_insert((state, node));
+        match state == expected {
             true => Ok(()),
             false => Err(format!(
                 "state machine safety: {other} and {node} differ at log index {}",

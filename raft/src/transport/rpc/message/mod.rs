@@ -92,6 +92,12 @@ pub(crate) enum RequestV1<'a> {
         trace_id: u128,
         span_id: u64,
     },
+    /// The manifest of the checkpoint that [`RequestV1::SnapshotBegin`] announced. See
+    /// [`crate::consensus::snapshot_sender`].
+    SnapshotManifest {
+        #[serde(with = "serde_bytes")]
+        bytes: &'a [u8],
+    },
 }
 
 /// A response from a peer.
@@ -124,6 +130,12 @@ pub(crate) enum ResponseV1 {
     /// The final response on the forward channel. The node is shutting down and has not accepted
     /// any request that it did not respond to.
     Stopped,
+    /// For each file of a snapshot, the number of bytes that the node already has.
+    SnapshotOffsets(Vec<u64>),
+    /// The file at this position of a snapshot did not match its hash.
+    SnapshotFileMismatch {
+        index: u64,
+    },
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -322,6 +334,7 @@ pub(crate) struct StatusV1 {
     pub(crate) term: u64,
     pub(crate) last_log_index: u64,
     pub(crate) applied_index: u64,
+    pub(crate) revision: u64,
     pub(crate) keys: u64,
     pub(crate) data_bytes: u64,
     pub(crate) disk_free_bytes: u64,
@@ -375,10 +388,8 @@ pub(crate) enum StateHashV1 {
     },
     /// The node does not have the state at that index, and never will.
     Missed,
-    /// The node has been quarantined since the hash check at this log index.
-    Quarantined {
-        index: u64,
-    },
+    /// The node is quarantined, for the given reason.
+    Quarantined(String),
     /// The node cannot hash its state, for the given reason.
     Failed(String),
 }
@@ -489,6 +500,7 @@ impl RequestV1<'_> {
             | Self::Status
             | Self::Write { .. }
             | Self::SnapshotBegin { .. }
+            | Self::SnapshotManifest { .. }
             | Self::SnapshotChunk { .. }
             | Self::SnapshotEnd
             | Self::Bootstrap(_)

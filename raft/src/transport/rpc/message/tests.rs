@@ -10,10 +10,9 @@ use rand::{Rng, RngExt, SeedableRng};
 use super::*;
 use crate::codec;
 use crate::command::Command;
+use crate::command::batch::CommandBatch;
 use crate::command::op::Op;
 use crate::command::reply::{Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue};
-use crate::state::tests::{NullSink, sample_state};
-use crate::storage::snapshot::transfer;
 use crate::testing::golden;
 use crate::testing::seed::seed;
 use crate::transport::handshake::message::{
@@ -118,6 +117,7 @@ fn requests() -> Vec<RequestV1<'static>> {
             last_log_id: LOG_ID,
             membership,
         },
+        RequestV1::SnapshotManifest { bytes: b"files" },
         RequestV1::SnapshotChunk {
             bytes: b"some bytes",
         },
@@ -179,6 +179,7 @@ fn txn_results() -> Vec<TxnResult> {
         revision: 2,
         created_revision: 1,
         expires_in_ms: Some(258),
+        version: 3,
     };
     vec![
         TxnResult::Put { created: true },
@@ -197,6 +198,7 @@ fn responses() -> Vec<ResponseV1> {
         term: 1,
         last_log_index: 2,
         applied_index: 3,
+        revision: 8,
         keys: 4,
         data_bytes: 5,
         disk_free_bytes: 6,
@@ -250,6 +252,8 @@ fn responses() -> Vec<ResponseV1> {
             granted: true,
         }),
         written(Reply::Added(-258)),
+        written(Reply::Compacted { revision: 258 }),
+        written(Reply::HashCheck { log_index: 258 }),
         written(Reply::Rejected(crate::Rejection::QuotaExceeded(258))),
         written(Reply::SessionFailed(SessionError::NoSession)),
         written(Reply::SessionFailed(SessionError::SessionFull {
@@ -282,6 +286,8 @@ fn responses() -> Vec<ResponseV1> {
             reason: "why".into(),
         }),
         ResponseV1::Snapshot { vote: VOTE },
+        ResponseV1::SnapshotOffsets(vec![258, 0]),
+        ResponseV1::SnapshotFileMismatch { index: 2 },
         ResponseV1::Bootstrap(BootstrapResponseV1::Empty),
         ResponseV1::Bootstrap(BootstrapResponseV1::Member { cluster_id: 258 }),
         ResponseV1::Bootstrap(BootstrapResponseV1::ListMismatch("a=h:1".into())),
@@ -308,7 +314,7 @@ fn responses() -> Vec<ResponseV1> {
         ResponseV1::StateHash(StateHashV1::Hashing),
         ResponseV1::StateHash(StateHashV1::Behind { applied: 258 }),
         ResponseV1::StateHash(StateHashV1::Missed),
-        ResponseV1::StateHash(StateHashV1::Quarantined { index: 258 }),
+        ResponseV1::StateHash(StateHashV1::Quarantined("why".into())),
         ResponseV1::StateHash(StateHashV1::Failed("why".into())),
         ResponseV1::StateDiffers,
         ResponseV1::RenewSessions(None),
@@ -332,7 +338,7 @@ fn change_outcome() -> ChangeOutcome {
         after: Vec::new(),
         leader_before: "a".into(),
         leader_after: "b".into(),
-        revision: Some(258),
+        log_index: Some(258),
     }
 }
 
@@ -467,6 +473,7 @@ fn request_name(request: &RequestV1<'_>) -> &'static str {
         RequestV1::Status => "status",
         RequestV1::Write { .. } => "write",
         RequestV1::SnapshotBegin { .. } => "snapshot begin",
+        RequestV1::SnapshotManifest { .. } => "snapshot manifest",
         RequestV1::SnapshotChunk { .. } => "snapshot chunk",
         RequestV1::SnapshotEnd => "snapshot end",
         RequestV1::Bootstrap(BootstrapRequestV1 {
@@ -536,6 +543,8 @@ fn response_name(response: &ResponseV1) -> &'static str {
             Reply::KeyReused => "key reused",
             Reply::Lock { .. } => "lock",
             Reply::Added(_) => "added",
+            Reply::Compacted { .. } => "compacted",
+            Reply::HashCheck { .. } => "hash check",
             Reply::Rejected(_) => "rejected",
             Reply::SessionFailed(rejection) => match rejection {
                 SessionError::NoSession => "no session",
@@ -556,6 +565,8 @@ fn response_name(response: &ResponseV1) -> &'static str {
             WriteRejectionV1::Invalid { .. } => "write invalid",
         },
         ResponseV1::Snapshot { .. } => "snapshot",
+        ResponseV1::SnapshotOffsets(_) => "snapshot offsets",
+        ResponseV1::SnapshotFileMismatch { .. } => "snapshot file mismatch",
         ResponseV1::Bootstrap(status) => match status {
             BootstrapResponseV1::Empty => "bootstrap empty",
             BootstrapResponseV1::Member { .. } => "bootstrap member",
@@ -600,7 +611,7 @@ fn response_name(response: &ResponseV1) -> &'static str {
             StateHashV1::Hashing => "state hashing",
             StateHashV1::Behind { .. } => "state behind",
             StateHashV1::Missed => "state missed",
-            StateHashV1::Quarantined { .. } => "state quarantined",
+            StateHashV1::Quarantined(_) => "state quarantined",
             StateHashV1::Failed(_) => "state failed",
         },
         ResponseV1::StateDiffers => "state differs",
@@ -724,13 +735,18 @@ fn golden_bytes() {
     }
 }
 
+fn sample_batch() -> CommandBatch {
+    let commands = ["j", "k"].map(|key| Command::encode(&Op::Delete { key: key.into() }).unwrap());
+    commands[..].into()
+}
+
 /// Append requests round-trip unchanged for every kind of entry.
 #[test]
 fn append_requests_round_trip() {
     let members = BTreeMap::from([(1, Member::new("a", "h:1"))]);
     let payloads = [
         EntryPayload::Blank,
-        EntryPayload::Normal(Command::encode(&Op::Delete { key: "k".into() }).unwrap()),
+        EntryPayload::Normal(sample_batch()),
         EntryPayload::Membership(Membership::new(vec![[1].into()], members).unwrap()),
     ];
     let entries: Vec<Entry> = (5..)
@@ -780,14 +796,13 @@ fn decoders_never_panic_or_overallocate() {
         .into_iter()
         .map(|(_, bytes)| bytes)
         .collect();
-    let mut stream = Vec::new();
-    transfer::write(&sample_state(), &mut stream).unwrap();
     valid_messages.push(
         Command::encode(&Op::Delete { key: "k".into() })
             .unwrap()
             .bytes()
             .to_vec(),
     );
+    valid_messages.push(sample_batch().bytes().to_vec());
     allocations::reset();
     for _ in 0..20_000 {
         let mut bytes = valid_messages[rng.random_range(0..valid_messages.len())].clone();
@@ -811,6 +826,11 @@ fn decoders_never_panic_or_overallocate() {
             }
             _ => {}
         }
+        if let Ok(batch) = CommandBatch::from_bytes(bytes.clone().into()) {
+            for command in batch.commands() {
+                drop((command.keys_read(), command.decode()));
+            }
+        }
         drop(Command::from_bytes(bytes.into()).and_then(|command| command.decode()));
     }
     let largest = allocations::largest();
@@ -818,19 +838,6 @@ fn decoders_never_panic_or_overallocate() {
     assert!(
         largest <= ALLOCATION_BYTES_MAX,
         "decoding a message allocated {largest} bytes at once"
-    );
-
-    // Snapshot records are allocated at the length in their header, up to the record size limit.
-    for _ in 0..2_000 {
-        let mut bytes = stream.clone();
-        mutate(&mut bytes, &mut rng);
-        drop(transfer::read(&bytes[..], |_| NullSink));
-    }
-    let largest = allocations::largest();
-    println!("largest allocation for a snapshot: {largest} bytes");
-    assert!(
-        largest as u64 <= codec::RECORD_BYTES_MAX,
-        "decoding a snapshot allocated {largest} bytes at once"
     );
 }
 

@@ -1,0 +1,112 @@
+//! The snapshot side of the state machine: writes checkpoints, offers them to followers, and
+//! installs the leader's.
+
+use std::io;
+use std::sync::Arc;
+
+use openraft::RaftSnapshotBuilder;
+
+use crate::consensus::snapshot_data::SnapshotData;
+use crate::consensus::state_machine::StateMachine;
+use crate::state::contents::State;
+use crate::storage::checkpoint::Checkpoints;
+use crate::storage::checkpoint::frozen_state::FrozenState;
+use crate::threads::background;
+use crate::threads::blocking::blocking;
+use crate::types::raft::{SnapshotMeta, TypeConfig};
+
+pub(super) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
+
+impl StateMachine {
+    /// Freezes the state for the next checkpoint.
+    pub(super) fn checkpoint_builder(&self) -> CheckpointBuilder {
+        CheckpointBuilder {
+            checkpoints: Arc::clone(&self.checkpoints),
+            frozen: Some(self.handle.freeze()),
+        }
+    }
+
+    /// Returns the last durable checkpoint, or `None` if it is empty. A quarantined node's
+    /// checkpoint cannot be sent.
+    pub(super) fn last_checkpoint(&self) -> Option<Snapshot> {
+        let checkpoint = self.checkpoints.pin();
+        let meta = checkpoint.meta();
+        // Only a leader is asked for a snapshot, and a quarantined leader transfers leadership.
+        let is_quarantined = self.handle.quarantine().cause().is_some()
+            || self.checkpoints.value_directory().corrupt_file().is_some();
+        let snapshot = match is_quarantined {
+            true => SnapshotData::OnDisk,
+            false => SnapshotData::Outgoing(checkpoint),
+        };
+        meta.last_log_id.map(|_| Snapshot { meta, snapshot })
+    }
+
+    /// Replaces the state, on disk and then in memory, with a received snapshot. Raft handles no
+    /// requests meanwhile, so the snapshot is already stored and loaded.
+    pub(super) async fn install(
+        &mut self,
+        meta: &SnapshotMeta,
+        data: SnapshotData,
+    ) -> io::Result<()> {
+        let received = match data {
+            SnapshotData::Incoming(received) => received,
+            // openraft's storage tests pass a snapshot directly between two state machines.
+            #[cfg(test)]
+            SnapshotData::Outgoing(pinned) => Box::new(self.checkpoints.receive_from(pinned)?),
+            _ => {
+                let reason = "only a snapshot received from a peer can be installed";
+                return Err(io::Error::other(reason));
+            }
+        };
+        let view = Arc::clone(received.view());
+        if view.snapshot_meta() != *meta {
+            let reason = format!(
+                "snapshot metadata mismatch: contents have {:?}, expected {meta:?}",
+                view.snapshot_meta()
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        }
+        let checkpoints = Arc::clone(&self.checkpoints);
+        blocking(move || checkpoints.install(*received)).await??;
+        let (old, old_view, wakeups) = {
+            let mut current = self.handle.lock()?;
+            let old = std::mem::replace(&mut *current, State::from_checkpointed(&view));
+            // Also take the old view, so that it can be freed once it is unpublished.
+            let old_view = self.handle.latest_view();
+            self.handle.request_view();
+            self.handle.publish_progress(&current);
+            self.metrics.observe(&current);
+            (old, old_view, self.watches.restart(&current))
+        };
+        wakeups.wake();
+        self.metrics.snapshot_installs.inc();
+        // This includes the value files that no checkpoint has listed yet.
+        old.history.log.mark_obsolete();
+        // Free the old state in the background without waiting.
+        drop(background::dispose((old, old_view)));
+        Ok(())
+    }
+}
+
+/// Makes a frozen state durable, then reports it to openraft as a snapshot, which lets the log be
+/// purged.
+pub struct CheckpointBuilder {
+    checkpoints: Arc<Checkpoints>,
+    /// `None` once writing has started.
+    frozen: Option<io::Result<FrozenState>>,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let frozen = self
+            .frozen
+            .take()
+            .ok_or_else(|| io::Error::other("this checkpoint has already been written"))??;
+        Ok(Snapshot {
+            meta: self.checkpoints.write(frozen).await?.meta(),
+            snapshot: SnapshotData::OnDisk,
+        })
+    }
+}

@@ -1,0 +1,176 @@
+//! Reads changes from the value log.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::command::key::{Key, KeyRange};
+use crate::state::event::{Change, Event, EventId};
+use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1};
+use crate::state::record::{PinnedRecord, Record, ValueV1};
+use crate::value_log::ValueLog;
+use crate::value_log::reader::{FrameReader, report_corruption};
+
+/// Maximum number of changes that one call scans for events, which takes a few milliseconds.
+const SCANNED_CHANGES_MAX: usize = 16 * 1024;
+
+/// Reads the changes after the compacted revision of the state that owns the log.
+///
+/// Every method returns `InvalidData`, naming the file, if a change is corrupt, which also
+/// quarantines the node. Other errors are transient.
+pub(crate) struct ChangeReader<'a> {
+    log: &'a ValueLog,
+    frames: FrameReader<'a>,
+    /// A second reader for previous records, so that a scan keeps its buffer.
+    lookups: FrameReader<'a>,
+    last_content_type: Arc<str>,
+}
+
+/// The result of scanning a part of the history.
+#[derive(Debug)]
+pub(crate) struct EventBatch {
+    /// The matching events. Every ID is within its revision.
+    pub(crate) events: Vec<Event>,
+    /// The position up to which all changes were scanned.
+    pub(crate) scanned: EventId,
+}
+
+/// Returns whether a watch on `range` receives the changes of `key`. Only a range that starts at an
+/// internal key receives internal keys.
+pub(crate) fn is_watched(range: &KeyRange, key: &[u8]) -> bool {
+    let is_internal = || key.starts_with(crate::command::op::INTERNAL_KEY_PREFIX.as_bytes());
+    range.contains(key) && (!is_internal() || range.start.is_internal())
+}
+
+impl<'a> ChangeReader<'a> {
+    pub(crate) fn new(log: &'a ValueLog) -> Self {
+        Self {
+            log,
+            frames: FrameReader::new(log),
+            lookups: FrameReader::new(log),
+            last_content_type: Arc::default(),
+        }
+    }
+
+    /// Returns the next events in `range` after `after`: at most `events_max`, and possibly none.
+    /// The log ends with `revision`.
+    pub(crate) fn events(
+        &mut self,
+        range: &KeyRange,
+        after: EventId,
+        revision: u64,
+        events_max: usize,
+    ) -> io::Result<EventBatch> {
+        let (next_revision, next_position) = after.next_event();
+        let mut address = self.log.seek(next_revision, next_position);
+        let (mut events, mut budget) = (Vec::new(), SCANNED_CHANGES_MAX);
+        while address < self.log.end() {
+            let (change, next) = read_change(&mut self.frames, address)?;
+            address = next;
+            let id = EventId::within_revision(change.revision, change.position);
+            if id <= after {
+                continue;
+            }
+            if events.len() >= events_max || budget == 0 {
+                let scanned = id.before_event();
+                return Ok(EventBatch { events, scanned });
+            }
+            budget -= 1;
+            if !is_watched(range, change.key) {
+                continue;
+            }
+            let (key, content_type) = (Key::from(change.key), &mut self.last_content_type);
+            let previous = match change.previous {
+                PreviousV1::Absent => None,
+                PreviousV1::Record(record) => Some(record.to_record(&key, content_type)),
+                PreviousV1::At(address) => {
+                    match read_change(&mut self.lookups, address)?.0.outcome {
+                        OutcomeV1::Put(record) => Some(record.to_record(&key, content_type)),
+                        OutcomeV1::Removed(_) => return Err(broken_chain(self.log, address)),
+                    }
+                }
+            };
+            let pin = |record| PinnedRecord::new(record, self.log);
+            let change = match change.outcome {
+                OutcomeV1::Put(record) => Change::Put(pin(record.to_record(&key, content_type))),
+                OutcomeV1::Removed(removal) => removal.into(),
+            };
+            events.push(Event {
+                id,
+                key,
+                change,
+                previous: previous.map(pin),
+            });
+        }
+        let scanned = after.max(EventId::end_of(revision));
+        Ok(EventBatch { events, scanned })
+    }
+
+    /// Returns the address of the first change after `revision`.
+    pub(super) fn address_after(&mut self, revision: u64) -> io::Result<u64> {
+        let mut address = self.log.seek(revision + 1, 1);
+        while address < self.log.end() {
+            match read_change(&mut self.frames, address)? {
+                (change, next) if change.revision <= revision => address = next,
+                _ => break,
+            }
+        }
+        Ok(address)
+    }
+
+    /// Returns the record that `key` had at `revision`, starting from its later change at
+    /// `address`. `boundary` is [`ChangeReader::address_after`] of that revision.
+    pub(super) fn record_at(
+        &mut self,
+        key: &Key,
+        revision: u64,
+        boundary: u64,
+        mut address: u64,
+    ) -> io::Result<Record> {
+        loop {
+            let (change, _) = read_change(&mut self.lookups, address)?;
+            let earlier = match (change.outcome, change.previous) {
+                _ if *change.key != **key => break,
+                (OutcomeV1::Put(record), _) | (_, PreviousV1::Record(record))
+                    if record.revision <= revision =>
+                {
+                    return Ok(record.to_record(key, &mut self.last_content_type));
+                }
+                (OutcomeV1::Put(record), _) if record.skip_address > boundary => {
+                    record.skip_address
+                }
+                (_, PreviousV1::Record(record)) => record.address,
+                (_, PreviousV1::At(earlier)) => earlier,
+                (_, PreviousV1::Absent) => break,
+            };
+            if earlier >= address {
+                break;
+            }
+            address = earlier;
+        }
+        Err(broken_chain(self.log, address))
+    }
+}
+
+/// Reads the change at `address`. Also returns the address of the next change.
+fn read_change<'a>(
+    frames: &'a mut FrameReader<'_>,
+    address: u64,
+) -> io::Result<(ChangeV1<'a>, u64)> {
+    let (mut change, mut next) = frames.read::<ChangeV1<'_>>(address)?;
+    if let OutcomeV1::Put(record) = &mut change.outcome {
+        record.address = address;
+        if let ValueV1::Stored(value) = &mut record.value {
+            value.address = next;
+            next += u64::from(value.bytes);
+        }
+    }
+    Ok((change, next))
+}
+
+fn broken_chain(log: &ValueLog, address: u64) -> io::Error {
+    report_corruption(
+        log,
+        address,
+        "the change is not an earlier version of its key",
+    )
+}

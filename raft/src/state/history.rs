@@ -1,0 +1,315 @@
+//! The history of keys: records their changes in the value log. [`crate::mvcc`] reads them back.
+//!
+//! Each change is one frame ([`ChangeV1`]), followed by the value if that is not inline. A change
+//! includes the key's previous record, so history never depends on a segment that was compacted,
+//! except for stored values, which garbage collection keeps.
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{self, CodecError};
+use crate::command::key::Key;
+use crate::state::event::{Change, Event, EventId, LOCK_PREFIX};
+use crate::state::record::{Metadata, PinnedRecord, Record, RecordV1, ValueV1};
+use crate::value_log::index::ChangeSummary;
+use crate::value_log::{Deletion, ValueLog};
+
+/// Capacity of the buffers in [`Changes`] that is retained after a large command.
+const RETAINED_BYTES: usize = 2 << 20;
+const RETAINED_CHANGES: usize = 8192;
+
+/// The changes of keys after the compacted revision. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct History {
+    /// The oldest revision that can be read, and that a watch can resume after. Unlike the other
+    /// fields, it is the same on every node.
+    pub(crate) compacted_revision: u64,
+    pub(crate) log: ValueLog,
+    /// The keys that were deleted, by key and revision of the deletion. Entries up to the compacted
+    /// revision are obsolete, and are removed in the background.
+    pub(crate) deletions: OrdMap<(Key, u64), Tombstone>,
+}
+
+/// The record of a deleted key, which reads of the past need in order to find the key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Tombstone {
+    pub(crate) created_revision: u64,
+    /// The address of the change that deleted the key.
+    pub(crate) address: u64,
+}
+
+impl History {
+    pub(crate) fn open(log: ValueLog, compacted_revision: u64, deletions: Vec<Deletion>) -> Self {
+        let mut history = Self {
+            compacted_revision,
+            log,
+            deletions: OrdMap::new(),
+        };
+        deletions
+            .into_iter()
+            .for_each(|deletion| history.add_deletion(deletion));
+        history
+    }
+
+    fn add_deletion(&mut self, deletion: Deletion) {
+        let tombstone = Tombstone {
+            created_revision: deletion.created_revision,
+            address: deletion.address,
+        };
+        self.deletions
+            .insert((deletion.key, deletion.revision), tombstone);
+    }
+
+    /// Returns the approximate size of the retained changes in bytes, including their values.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.log.end() - self.log.seek(self.compacted_revision + 1, 1)
+    }
+
+    /// Appends the changes of a command that has succeeded, and turns them into events.
+    ///
+    /// # Errors
+    /// Fails if a change could not be encoded. The node must then stop.
+    pub(crate) fn commit(
+        &mut self,
+        changes: &mut Changes,
+        clock_ms: u64,
+    ) -> Result<(), CodecError> {
+        if let Some(error) = changes.encoding_error.take() {
+            return Err(error);
+        }
+        if changes.pending.is_empty() {
+            return Ok(());
+        }
+        let revision = changes.revision;
+        let summaries = (1..).zip(&changes.pending);
+        let summaries = summaries.map(|(position, change)| change.summary(revision, position));
+        self.log.append(&changes.bytes, summaries.clone(), clock_ms);
+        for deletion in summaries.filter_map(|summary| summary.deletion()) {
+            self.add_deletion(deletion);
+        }
+        let pin = |record| PinnedRecord::new(record, &self.log);
+        let events = (1..).zip(changes.pending.drain(..));
+        changes
+            .events
+            .extend(events.map(|(position, change)| Event {
+                id: EventId::within_revision(revision, position),
+                key: change.key,
+                change: match change.outcome {
+                    Outcome::Put(record) => Change::Put(pin(record)),
+                    Outcome::Removed(removal) => removal.into(),
+                },
+                previous: change.previous.map(pin),
+            }));
+        changes.bytes.clear();
+        changes.bytes.shrink_to(RETAINED_BYTES);
+        changes.pending.shrink_to(RETAINED_CHANGES);
+        Ok(())
+    }
+}
+
+/// Frozen layout of a change in the value log.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct ChangeV1<'a> {
+    #[serde(with = "serde_bytes")]
+    pub(crate) key: &'a [u8],
+    pub(crate) revision: u64,
+    /// The number of the change within its revision, starting at 1.
+    pub(crate) position: u32,
+    #[serde(borrow)]
+    pub(crate) outcome: OutcomeV1<'a>,
+    #[serde(borrow)]
+    pub(crate) previous: PreviousV1<'a>,
+}
+
+/// The state of a key after a change.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum OutcomeV1<'a> {
+    /// The addresses of the record and its stored value are written as 0, because they follow from
+    /// the address of the frame.
+    Put(#[serde(borrow)] RecordV1<'a>),
+    Removed(Removal),
+}
+
+/// The state of a key before a change.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum PreviousV1<'a> {
+    Absent,
+    /// The record is in the change at this address, in the same segment. This halves the size of a
+    /// change to a frequently written key.
+    At(u64),
+    Record(#[serde(borrow)] RecordV1<'a>),
+}
+
+/// The reason why a key was removed. The layout is frozen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Removal {
+    Deleted,
+    Expired,
+}
+
+impl From<Removal> for Change {
+    fn from(removal: Removal) -> Self {
+        match removal {
+            Removal::Deleted => Self::Deleted,
+            Removal::Expired => Self::Expired,
+        }
+    }
+}
+
+#[derive(Debug)]
+enum Outcome {
+    Put(Record),
+    Removed(Removal),
+}
+
+/// A change made by the command being applied.
+#[derive(Debug)]
+struct PendingChange {
+    key: Key,
+    address: u64,
+    outcome: Outcome,
+    previous: Option<Record>,
+}
+
+impl PendingChange {
+    fn summary(&self, revision: u64, position: u32) -> ChangeSummary<'_> {
+        let previous = self.previous.as_ref();
+        let removed = previous.filter(|_| matches!(self.outcome, Outcome::Removed(_)));
+        ChangeSummary {
+            key: &self.key,
+            revision,
+            position,
+            address: self.address,
+            replaced_value: previous.and_then(Record::stored_value),
+            // No read can see a key that is created and deleted in the same revision.
+            ends_lifetime_from: removed
+                .map(|record| record.created_revision)
+                .filter(|created_revision| *created_revision < revision),
+        }
+    }
+}
+
+/// The changes made while applying commands. Those of the current command are pending, and can be
+/// rolled back until [`History::commit`].
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// The revision that the current command gets if it changes data.
+    revision: u64,
+    /// Whether the current command has changed data. Not all data has a history.
+    pub(super) is_modified: bool,
+    pending: Vec<PendingChange>,
+    /// The encoded form of `pending`.
+    bytes: Vec<u8>,
+    encoding_error: Option<CodecError>,
+    /// The stored values that the reply to the current command needs, by index of the operation.
+    pub(super) deferred_reads: Vec<(usize, Record)>,
+    /// The committed changes, for watchers. Every ID is within its revision.
+    pub(crate) events: Vec<Event>,
+    /// Number of commands applied so far that were not part of a bulk request.
+    pub(crate) ordinary_writes: u64,
+}
+
+impl Changes {
+    /// Starts a command, which gets `revision` if it changes data.
+    pub(crate) fn begin_revision(&mut self, revision: u64) {
+        self.revision = revision;
+        self.roll_back();
+    }
+
+    /// Discards the changes of the current command.
+    pub(super) fn roll_back(&mut self) {
+        self.is_modified = false;
+        self.pending.clear();
+        self.bytes.clear();
+        self.deferred_reads.clear();
+    }
+
+    /// Returns the revision of the current command.
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Records that `key` is set to `value`, and returns its new record.
+    pub(super) fn put(
+        &mut self,
+        log: &ValueLog,
+        key: &Key,
+        mut metadata: Metadata,
+        value: &[u8],
+        previous: Option<&Record>,
+    ) -> Record {
+        self.is_modified = true;
+        let mut form = ValueV1::new(key, value);
+        if !has_history(key) {
+            return Record::new(key, metadata, form);
+        }
+        metadata.skip_address = previous.map_or(0, |previous| match previous.version {
+            version if version.isqrt().pow(2) == version => previous.address,
+            _ => previous.skip_address,
+        });
+        let outcome = OutcomeV1::Put(RecordV1::new(&metadata, form));
+        let address = self.encode(log, key, outcome, previous);
+        metadata.address = address;
+        if let ValueV1::Stored(reference) = &mut form {
+            reference.address = log.end() + self.bytes.len() as u64;
+            self.bytes.extend_from_slice(value);
+        }
+        let record = Record::new(key, metadata, form);
+        self.pending.push(PendingChange {
+            key: key.clone(),
+            address,
+            outcome: Outcome::Put(record.clone()),
+            previous: previous.cloned(),
+        });
+        record
+    }
+
+    /// Records that `key` is removed.
+    pub(super) fn remove(&mut self, log: &ValueLog, key: Key, previous: Record, removal: Removal) {
+        self.is_modified = true;
+        if has_history(&key) {
+            let address = self.encode(log, &key, OutcomeV1::Removed(removal), Some(&previous));
+            self.pending.push(PendingChange {
+                key,
+                address,
+                outcome: Outcome::Removed(removal),
+                previous: Some(previous),
+            });
+        }
+    }
+
+    /// Encodes a change and returns its address.
+    fn encode(
+        &mut self,
+        log: &ValueLog,
+        key: &[u8],
+        outcome: OutcomeV1<'_>,
+        previous: Option<&Record>,
+    ) -> u64 {
+        let address = log.end() + self.bytes.len() as u64;
+        let change = ChangeV1 {
+            key,
+            revision: self.revision,
+            // No command changes this many keys.
+            position: u32::try_from(self.pending.len() + 1).unwrap_or(u32::MAX),
+            outcome,
+            previous: match previous {
+                None => PreviousV1::Absent,
+                // The comparison is strict because address 0 also means "not in the log".
+                Some(record) if record.address > log.open_segment_start() => {
+                    PreviousV1::At(record.address)
+                }
+                Some(record) => PreviousV1::Record(record.into()),
+            },
+        };
+        if let Err(error) = codec::append_frame(&mut self.bytes, address, &change) {
+            self.encoding_error = Some(error);
+        }
+        address
+    }
+}
+
+/// Returns whether changes to `key` are recorded. Of the internal keys, only lock entries are.
+fn has_history(key: &Key) -> bool {
+    !key.is_internal() || key.starts_with(LOCK_PREFIX.as_bytes())
+}

@@ -1,0 +1,234 @@
+//! Golden bytes of commands and of the rows of a checkpoint.
+
+use std::time::Duration;
+
+use super::*;
+use crate::command::context::Fence;
+use crate::command::op::{Condition, Precondition, Predicate};
+use crate::state::idempotency_table::CachedResponse;
+use crate::state::record::RecordV1;
+use crate::storage::snapshot::items::{CachedResponseV2, MetaV3};
+use crate::testing::golden;
+use crate::types::membership_codec;
+use crate::types::raft::StoredMembership;
+
+/// Returns one precondition of each kind.
+fn all_preconditions() -> Vec<Precondition> {
+    vec![
+        Precondition::Exists,
+        Precondition::Absent,
+        Precondition::Revisions(vec![258]),
+        Precondition::NotRevisions(vec![1, 2]),
+    ]
+}
+
+/// Returns a transaction with every kind of condition and operation.
+fn full_txn() -> Txn {
+    let (key, value) = (Key::from("a"), Bytes::from_static(b"v"));
+    let test = |test| Condition {
+        key: "a".into(),
+        predicate: test,
+    };
+    Txn {
+        conditions: vec![
+            test(Predicate::Precondition(Precondition::Exists)),
+            test(Predicate::Value(value.clone())),
+        ],
+        then: vec![
+            TxnOp::Put {
+                key: key.clone(),
+                value,
+                content_type: "t".into(),
+                ttl_ms: NonZeroU64::new(258),
+                session: None,
+            },
+            TxnOp::Delete { key: key.clone() },
+        ],
+        or_else: vec![
+            TxnOp::Get { key: key.clone() },
+            TxnOp::Add { key, by: -258 },
+        ],
+    }
+}
+
+/// Covers every on-disk format of this crate, except those that have golden bytes next to their own
+/// code.
+#[test]
+fn golden_bytes_on_disk() {
+    let state = sample_state();
+    let mut written: Vec<(String, Vec<u8>)> = Vec::new();
+    let mut add_case = |name: &str, bytes: Vec<u8>| written.push((name.to_owned(), bytes));
+    let ops = [
+        ("put", put("a/b", b"\0\xff")),
+        ("delete", Op::Delete { key: "a".into() }),
+        ("age append", age("n", 9)),
+        ("age delete", Op::AgeDelete { name: "n".into() }),
+        (
+            "put with",
+            Op::PutWithOptions {
+                key: "a".into(),
+                value: Bytes::from_static(b"v"),
+                content_type: "t".into(),
+                ttl_ms: NonZeroU64::new(258),
+                only_if: all_preconditions(),
+            },
+        ),
+        (
+            "delete if",
+            Op::DeleteIf {
+                key: "a".into(),
+                only_if: all_preconditions(),
+            },
+        ),
+        ("delete prefix", Op::DeletePrefix { prefix: "a".into() }),
+        ("txn", Op::Txn(full_txn())),
+        ("expire", Op::Expire { keys_max: 258 }),
+        (
+            "age delete if",
+            Op::AgeDeleteIf {
+                name: "n".into(),
+                only_if: all_preconditions(),
+            },
+        ),
+        (
+            "put in session",
+            Op::PutInSession {
+                key: "a".into(),
+                value: Bytes::from_static(b"v"),
+                content_type: "t".into(),
+                session: 258,
+                only_if: vec![Precondition::LockHeld {
+                    lock: "l".into(),
+                    token: 258,
+                }],
+            },
+        ),
+        (
+            "open session",
+            Op::OpenSession {
+                ttl_ms: 1000,
+                metadata: Bytes::from_static(b"{}"),
+            },
+        ),
+        (
+            "end session",
+            Op::EndSession {
+                session: 258,
+                expired: true,
+            },
+        ),
+        (
+            "acquire lock",
+            Op::AcquireLock {
+                lock: "l".into(),
+                session: 258,
+                permits: 1,
+                value: Bytes::from_static(b"v"),
+                wait: true,
+            },
+        ),
+        (
+            "release lock",
+            Op::ReleaseLock {
+                lock: "l".into(),
+                session: 258,
+            },
+        ),
+        (
+            "cancel wait",
+            Op::CancelWait {
+                lock: "l".into(),
+                session: 258,
+                revision: 259,
+            },
+        ),
+        (
+            "add",
+            Op::Add {
+                key: "a".into(),
+                by: -258,
+                only_if: all_preconditions(),
+            },
+        ),
+        ("create token", create_token("t", 258)),
+        (
+            "revoke token",
+            Op::RevokeToken {
+                name_or_id: "t".into(),
+            },
+        ),
+        ("compact", Op::Compact { revision: 258 }),
+        (
+            "txn with version",
+            Op::Txn(Txn {
+                conditions: vec![Condition {
+                    key: "a".into(),
+                    predicate: Predicate::Version(258),
+                }],
+                ..Txn::default()
+            }),
+        ),
+    ];
+    let key = "k".parse().unwrap();
+    let context = WriteContext {
+        fences: vec![Fence {
+            lock: "l".into(),
+            token: 258,
+        }],
+        ..principal_context("t")
+    };
+    let idempotent =
+        Command::encode_idempotent(&context, &put("a", b"v"), &key, Duration::from_millis(258))
+            .unwrap();
+    add_case(
+        "command idempotent",
+        idempotent.with_clock(258).bytes().to_vec(),
+    );
+    for (name, op) in ops {
+        // No wildcard arm: a new operation fails to compile here, as a reminder to add it to the
+        // list above.
+        match op {
+            Op::Put { .. } | Op::Delete { .. } | Op::AgeAppend { .. } | Op::AgeDelete { .. } => {}
+            Op::PutWithOptions { .. } | Op::DeleteIf { .. } | Op::DeletePrefix { .. } => {}
+            Op::Txn(_) | Op::Expire { .. } | Op::AgeDeleteIf { .. } => {}
+            Op::PutInSession { .. } | Op::OpenSession { .. } | Op::EndSession { .. } => {}
+            Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
+            Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
+            Op::Compact { .. } => {}
+        }
+        add_case(
+            &format!("command {name}"),
+            Command::encode(&op)
+                .unwrap()
+                .with_clock(258)
+                .bytes()
+                .to_vec(),
+        );
+    }
+    let mut later = state.clone();
+    later.membership = Arc::new(StoredMembership::new(state.last_applied, full_membership()));
+    add_case(
+        "membership",
+        membership_codec::encode(later.membership.membership()).unwrap(),
+    );
+    add_case(
+        "meta row",
+        encode_v2("meta row", &MetaV3::from(&later)).unwrap(),
+    );
+    let reply = Reply::Written { created: true };
+    let response = CachedResponse {
+        fingerprint: 1,
+        revision: 2,
+        expires_at_ms: 3,
+        reply,
+    };
+    add_case(
+        "cached response row",
+        encode_v2("cached response row", &CachedResponseV2::from(response)).unwrap(),
+    );
+    for (name, key) in [("inline record row", "a/b"), ("stored record row", "large")] {
+        let record = RecordV1::from(state.get(key).unwrap());
+        add_case(name, encode_v2("record row", &record).unwrap());
+    }
+    golden::check(golden::ON_DISK, "", &written);
+}

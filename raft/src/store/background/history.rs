@@ -1,0 +1,272 @@
+//! Keeps the history within its limits: the leader proposes compactions, and every node frees the
+//! memory and the disk space that they make obsolete.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::clock::cluster_clock::Clock;
+use crate::command::Command;
+use crate::command::op::Op;
+use crate::consensus::proposer::Proposer;
+use crate::consensus::state_machine::StateHandle;
+use crate::state::contents::State;
+use crate::state::history::History;
+use crate::storage::checkpoint::Checkpoints;
+use crate::storage::disk::space::DiskMonitor;
+use crate::store::leader_router::Leadership;
+use crate::threads::background::{Priority, run_with_priority};
+use crate::threads::blocking::blocking;
+use crate::value_log::collection::Rewrite;
+use crate::value_log::file::is_out_of_space;
+use crate::watch::Watches;
+
+/// Interval between checks for work.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of compactions by age per retention period. History is kept up to this fraction longer.
+const COMPACTIONS_PER_RETENTION: u32 = 10;
+/// Retention while the leader's disk is low, so that deleting data frees space.
+const LOW_DISK_RETENTION: Duration = Duration::from_secs(2);
+/// Maximum number of retained deletions. Each takes about 100 bytes of memory, plus a long key.
+const DELETIONS_MAX: usize = 1_000_000;
+/// Number of tombstones removed per acquisition of the state lock, which takes about 1 ms.
+const TOMBSTONES_PER_LOCK: usize = 2048;
+
+/// The limits of the history. Exceeding any of them causes a compaction.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HistoryLimits {
+    pub(crate) retention: Duration,
+    pub(crate) bytes_max: u64,
+}
+
+/// Proposes compactions while this node is the leader.
+pub(crate) async fn compact(
+    proposer: Arc<Proposer>,
+    state: StateHandle,
+    clock: Arc<Clock>,
+    disk: Arc<DiskMonitor>,
+    leadership: watch::Receiver<Leadership>,
+    limits: HistoryLimits,
+) {
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut age_checked_at = Instant::now();
+    loop {
+        tick.tick().await;
+        let is_leader = leadership.borrow().is_leader;
+        let Some(now_ms) = clock.now_ms().filter(|_| is_leader) else {
+            continue;
+        };
+        let retention = match disk.is_low() {
+            true => limits.retention.min(LOW_DISK_RETENTION),
+            false => limits.retention,
+        };
+        let history = state.with_state(|state| state.history.clone());
+        let compacted_revision = history.compacted_revision;
+        let mut revision = revision_by_size(&history, limits.bytes_max);
+        if age_checked_at.elapsed() >= retention / COMPACTIONS_PER_RETENTION {
+            age_checked_at = Instant::now();
+            let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+            let cutoff_ms = now_ms.saturating_sub(retention_ms);
+            revision = revision.max(history.log.revision_at_time(cutoff_ms));
+        }
+        if history.deletions.len() > DELETIONS_MAX {
+            let found = blocking(move || revision_by_deletions(&history, DELETIONS_MAX));
+            revision = revision.max(found.await.unwrap_or_default());
+        }
+        if revision > compacted_revision
+            && let Ok(command) = Command::encode(&Op::Compact { revision })
+            && let Err(rejection) = proposer.propose(command).await
+        {
+            // The node is overloaded or no longer the leader. A later check tries again.
+            tracing::debug!(?rejection, "failed to propose a compaction");
+        }
+    }
+}
+
+/// Returns the revision that brings the history to 7/8 of `bytes_max`, or 0 if it is within the
+/// limit.
+fn revision_by_size(history: &History, bytes_max: u64) -> u64 {
+    if history.bytes() <= bytes_max {
+        return 0;
+    }
+    let address = history.log.end() - (bytes_max - bytes_max / 8);
+    history.log.revision_at_address(address)
+}
+
+/// Returns the revision that leaves half of `deletions_max`, or 0 if the limit is not exceeded.
+fn revision_by_deletions(history: &History, deletions_max: usize) -> u64 {
+    let revisions = history.deletions.keys().map(|(_, revision)| *revision);
+    let mut retained: Vec<u64> = revisions
+        .filter(|revision| *revision > history.compacted_revision)
+        .collect();
+    match retained.len() {
+        count if count <= deletions_max => 0,
+        count => {
+            *retained
+                .select_nth_unstable(count - deletions_max / 2 - 1)
+                .1
+        }
+    }
+}
+
+/// Frees what compactions have made obsolete on this node.
+pub(crate) struct GarbageCollector {
+    pub(crate) state: StateHandle,
+    pub(crate) checkpoints: Arc<Checkpoints>,
+    pub(crate) watches: Arc<Watches>,
+    pub(crate) disk: Arc<DiskMonitor>,
+}
+
+impl GarbageCollector {
+    /// Runs until a write to the disk fails, and then sends the reason, which stops the node.
+    ///
+    /// The work runs at normal priority. If writes could starve it, they would fill the disk.
+    pub(crate) async fn run(self: Arc<Self>, failure: watch::Sender<Option<String>>) {
+        let mut tick = tokio::time::interval(CHECK_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut pruned_revision, mut collected) = (0, (0, false));
+        loop {
+            tick.tick().await;
+            let compacted_revision = self.state.compacted_revision();
+            if std::mem::replace(&mut pruned_revision, compacted_revision) != compacted_revision {
+                self.remove_tombstones().await;
+            }
+            // After a crash, the node returns to the last checkpoint and needs all of its history.
+            let durable_revision = self.checkpoints.last_position().compacted_revision;
+            let conditions = (durable_revision, self.disk.is_low());
+            if conditions == collected || self.state.quarantine().cause().is_some() {
+                continue;
+            }
+            match self.collect().await {
+                Ok(()) => collected = conditions,
+                Err(error) if is_out_of_space(&error) => {
+                    tracing::warn!(%error, "not enough disk space to collect value files");
+                    collected = conditions;
+                }
+                // The node is being quarantined.
+                Err(_) if self.checkpoints.value_directory().corrupt_file().is_some() => return,
+                Err(error) => {
+                    failure.send_replace(Some(format!("failed to collect value files: {error}")));
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn remove_tombstones(&self) {
+        let history = self.state.with_state(|state| state.history.clone());
+        if history.deletions.is_empty() {
+            return;
+        }
+        let obsolete = blocking(move || {
+            let deletions = history.deletions.keys();
+            let obsolete =
+                deletions.filter(|(_, revision)| *revision <= history.compacted_revision);
+            obsolete.cloned().collect::<Vec<_>>()
+        });
+        for chunk in obsolete
+            .await
+            .unwrap_or_default()
+            .chunks(TOMBSTONES_PER_LOCK)
+        {
+            self.state.update_local_state(|state| {
+                for deletion in chunk {
+                    state.history.deletions.remove(deletion);
+                }
+            });
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Rewrites value files until no more are worth it.
+    async fn collect(self: &Arc<Self>) -> io::Result<()> {
+        loop {
+            let (view, is_disk_low) = (self.state.with_state(State::clone), self.disk.is_low());
+            // Read this after the view. A snapshot may lack values that an older revision needs.
+            let durable_revision = self.checkpoints.last_position().compacted_revision;
+            let plan = blocking(move || {
+                let values = || {
+                    view.keys
+                        .values()
+                        .filter_map(|record| record.stored_value())
+                };
+                // A snapshot may be durable but not yet installed.
+                let revision = durable_revision.min(view.compacted_revision());
+                view.history
+                    .log
+                    .plan_collection(revision, is_disk_low, values)
+            });
+            let plan = plan.await.map_err(io::Error::other)?;
+            if plan.is_empty() {
+                return Ok(());
+            }
+            for rewrite in plan {
+                let collector = Arc::clone(self);
+                let work = move || collector.rewrite(rewrite);
+                if !run_with_priority("collection", Priority::Normal, work).await? {
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    /// Performs one rewrite. Returns `false` if a snapshot has replaced its files. Blocks on disk
+    /// I/O.
+    fn rewrite(&self, mut rewrite: Rewrite) -> io::Result<bool> {
+        // Fail early rather than take the remaining space from the Raft log only to give up.
+        if 2 * rewrite.live_bytes() > self.disk.free_bytes() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let output = rewrite.copy_live_values(self.checkpoints.value_directory())?;
+        let file = output.as_ref().and_then(|segment| segment.file());
+        let replaced = self
+            .checkpoints
+            .replace_value_files(&rewrite.input_files(), file.cloned());
+        match replaced {
+            Ok(true) => {}
+            // After any other error, the manifest on disk may list the new file.
+            Err(error) if !is_out_of_space(&error) => return Err(error),
+            Ok(false) | Err(_) => {
+                file.inspect(|file| file.mark_obsolete());
+                return replaced;
+            }
+        }
+        let wakeups = self.state.update_local_state(|state| {
+            state.history.log.apply_rewrite(&rewrite, output);
+            self.watches.restart(state)
+        });
+        wakeups.wake();
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::tests::{put, state_after};
+
+    #[test]
+    fn compaction_by_size_returns_below_the_limit() {
+        let mut history = state_after((0..200).map(|_| put("k", &[7; 1000]))).history;
+        let bytes = history.bytes();
+        assert_eq!(revision_by_size(&history, bytes), 0);
+        history.compacted_revision = revision_by_size(&history, bytes / 2);
+        assert!((bytes / 3..=bytes / 2).contains(&history.bytes()));
+        history.compacted_revision = revision_by_size(&history, 0);
+        assert_eq!((history.compacted_revision, history.bytes()), (200, 0));
+    }
+
+    #[test]
+    fn compaction_by_deletions_keeps_half_of_the_limit() {
+        let put_and_delete = |_| [put("k", b"v"), Op::Delete { key: "k".into() }];
+        let mut history = state_after((0..10).flat_map(put_and_delete)).history;
+        assert_eq!(revision_by_deletions(&history, 10), 0);
+        assert_eq!(revision_by_deletions(&history, 8), 12);
+        history.compacted_revision = 12;
+        assert_eq!(revision_by_deletions(&history, 4), 0);
+    }
+}

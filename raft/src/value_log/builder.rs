@@ -1,0 +1,118 @@
+//! Writes segments that hold only values, for garbage collection and for restoring a backup.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::codec;
+use crate::value_log::file::{DATA_OFFSET, FileWriter};
+use crate::value_log::index::{Extent, SegmentIndex};
+use crate::value_log::segment::BLOCK_BYTES;
+use crate::value_log::{SEGMENT_BYTES, Segment, ValueDirectory, ValueLog, ValueRef};
+
+/// Writes values at ascending addresses to one file. Dropping it deletes the file.
+pub(super) struct SegmentBuilder {
+    index: SegmentIndex,
+    writer: FileWriter,
+    block: Vec<u8>,
+    /// The file offset of the next value.
+    offset: u64,
+}
+
+impl SegmentBuilder {
+    pub(super) fn new(directory: &Arc<ValueDirectory>, start: u64) -> Self {
+        let writer = FileWriter::new(directory);
+        writer.handle.mark_obsolete();
+        Self {
+            index: SegmentIndex {
+                start,
+                end: start,
+                ..SegmentIndex::default()
+            },
+            writer,
+            block: Vec::with_capacity(BLOCK_BYTES),
+            offset: DATA_OFFSET,
+        }
+    }
+
+    pub(super) fn add(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
+        assert!(address >= self.index.end, "addresses must ascend");
+        if address > self.index.end || self.index.extents.is_empty() {
+            let offset = self.offset;
+            self.index.extents.push(Extent { address, offset });
+        }
+        if self.block.len() + value.len() > BLOCK_BYTES {
+            self.writer.write(&self.block)?;
+            self.block.clear();
+        }
+        self.block.extend_from_slice(value);
+        self.index.end = address + value.len() as u64;
+        self.offset += value.len() as u64;
+        Ok(())
+    }
+
+    /// Finishes and syncs the file, but not its directory entry.
+    pub(super) fn finish(mut self) -> io::Result<Arc<Segment>> {
+        self.writer.write(&self.block)?;
+        let mut frame = Vec::new();
+        codec::append_frame(&mut frame, 0, &self.index)?;
+        self.writer.finish(&frame)?;
+        let file = self.writer.handle;
+        file.is_obsolete.store(false, Ordering::SeqCst);
+        self.index.extents.shrink_to_fit();
+        Ok(Arc::new(Segment::finished(file, self.index)))
+    }
+}
+
+/// Creates a value log without history, using a bounded amount of memory. Blocks on disk I/O.
+pub(crate) struct ValueImporter {
+    directory: Arc<ValueDirectory>,
+    segments: Vec<Arc<Segment>>,
+    builder: Option<SegmentBuilder>,
+    end: u64,
+}
+
+impl ValueImporter {
+    pub(crate) fn new(directory: &Arc<ValueDirectory>) -> Self {
+        Self {
+            directory: Arc::clone(directory),
+            segments: Vec::new(),
+            builder: None,
+            end: 0,
+        }
+    }
+
+    /// Appends `value` and returns its reference.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub(crate) fn add(&mut self, value: &[u8]) -> io::Result<ValueRef> {
+        let address = self.end;
+        let new_builder = || SegmentBuilder::new(&self.directory, address);
+        let builder = self.builder.get_or_insert_with(new_builder);
+        builder.add(address, value)?;
+        self.end += value.len() as u64;
+        if let Some(full) = self
+            .builder
+            .take_if(|builder| builder.offset >= SEGMENT_BYTES)
+        {
+            self.segments.push(full.finish()?);
+        }
+        Ok(ValueRef::new(address, value))
+    }
+
+    /// Makes all files durable and returns the log.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub(crate) fn finish(mut self) -> io::Result<ValueLog> {
+        self.segments
+            .extend(self.builder.map(SegmentBuilder::finish).transpose()?);
+        self.directory.sync()?;
+        Ok(ValueLog {
+            segments: Arc::new(self.segments),
+            end: self.end,
+            is_open: false,
+        })
+    }
+}

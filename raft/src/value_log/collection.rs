@@ -1,0 +1,194 @@
+//! Garbage collection of value files.
+//!
+//! A segment is *cold* once none of its revisions exceeds the compacted revision. Its changes are
+//! then garbage. A value in it is live if a key still has it, or if a change after the compacted
+//! revision replaced it, because reads of the past need it.
+//!
+//! Cold segments without live values are deleted, which needs no free space. The others are
+//! rewritten if at least a third of them is garbage, so cold files are at most 1.5 times the size
+//! of their live values, and at most two bytes are copied for each byte freed. Adjacent small
+//! segments are merged, because every checkpoint ends a segment.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::value_log::builder::SegmentBuilder;
+use crate::value_log::segment::OpenFile;
+use crate::value_log::{SEGMENT_BYTES, Segment, ValueDirectory, ValueFile, ValueLog, ValueRef};
+
+/// Segments are rewritten if their size divided by this is garbage.
+const GARBAGE_DIVISOR: u64 = 3;
+/// Replaces [`GARBAGE_DIVISOR`] while disk space is low.
+const LOW_DISK_GARBAGE_DIVISOR: u64 = 32;
+/// Segments below this size are merged with their neighbours.
+const SMALL_SEGMENT_BYTES: u64 = SEGMENT_BYTES / 8;
+/// Number of adjacent small segments that are merged even if they contain no garbage.
+const MERGED_SEGMENTS_MIN: usize = 16;
+/// Maximum number of rewrites in one plan. Bounds the memory for their lists of values.
+const REWRITES_MAX: usize = 8;
+
+/// A set of cold segments, and the live values that their replacement must hold.
+#[derive(Debug, Default)]
+pub(crate) struct Rewrite {
+    inputs: Vec<Arc<Segment>>,
+    file_bytes: u64,
+    live_bytes: u64,
+    values: Vec<ValueRef>,
+}
+
+impl ValueLog {
+    /// Plans the next rewrites. `compacted_revision` must be that of a durable checkpoint, and
+    /// `current_values` must return the stored values of all keys as of this log.
+    pub(crate) fn plan_collection<I: Iterator<Item = ValueRef>>(
+        &self,
+        compacted_revision: u64,
+        is_disk_low: bool,
+        current_values: impl Fn() -> I,
+    ) -> Vec<Rewrite> {
+        let is_cold = |segment: &&Arc<Segment>| {
+            segment.is_finished() && segment.last_revision() <= compacted_revision
+        };
+        let cold = &self.segments[..self.segments.iter().take_while(is_cold).count()];
+        let Some(cold_end) = cold.last().map(|segment| segment.end()) else {
+            return Vec::new();
+        };
+        for segment in cold {
+            segment.forget_replaced_values(compacted_revision);
+        }
+        let live_values = || {
+            let retained = self.segments[cold.len()..].iter();
+            let replaced = retained.flat_map(|s| s.values_replaced_after(compacted_revision));
+            let live = current_values().chain(replaced);
+            live.filter(|value| value.address < cold_end)
+        };
+        let segment_of = |value: ValueRef| {
+            let next = cold.partition_point(|segment| segment.start() <= value.address);
+            next.saturating_sub(1)
+        };
+        let mut live_bytes = vec![0; cold.len()];
+        live_values().for_each(|value| live_bytes[segment_of(value)] += u64::from(value.bytes));
+        let garbage_divisor = match is_disk_low {
+            true => LOW_DISK_GARBAGE_DIVISOR,
+            false => GARBAGE_DIVISOR,
+        };
+        let mut rewrites = select(cold, &live_bytes, garbage_divisor);
+        if rewrites.iter().any(|rewrite| rewrite.live_bytes > 0) {
+            for value in live_values() {
+                let segment = &cold[segment_of(value)];
+                if let Some(rewrite) = rewrites.iter_mut().find(|rewrite| rewrite.has(segment)) {
+                    rewrite.values.push(value);
+                }
+            }
+        }
+        rewrites
+    }
+
+    /// Replaces the inputs of `rewrite` with its `output`, unless this log has different segments.
+    pub(crate) fn apply_rewrite(&mut self, rewrite: &Rewrite, output: Option<Arc<Segment>>) {
+        if let Some(first) = self.segments.iter().position(|old| rewrite.has(old)) {
+            let segments = Arc::make_mut(&mut self.segments);
+            segments.retain(|old| !rewrite.has(old));
+            segments.splice(first..first, output);
+        }
+    }
+}
+
+/// Groups the segments that are worth rewriting. The group without live values comes first.
+fn select(cold: &[Arc<Segment>], live_bytes: &[u64], garbage_divisor: u64) -> Vec<Rewrite> {
+    let is_wasteful = |file_bytes: u64, live_bytes: u64| {
+        file_bytes.saturating_sub(live_bytes) >= file_bytes / garbage_divisor
+    };
+    let (mut dead, mut groups) = (Rewrite::default(), vec![Rewrite::default()]);
+    for (segment, &live_bytes) in cold.iter().zip(live_bytes) {
+        // Rewriting would not shrink the index of a segment that was already collected.
+        let file_bytes = segment
+            .file()
+            .map_or(0, |file| match segment.last_revision() {
+                0 => file.descriptor().index_offset,
+                _ => file.descriptor().bytes,
+            });
+        if live_bytes == 0 {
+            dead.add(segment, file_bytes, 0);
+            continue;
+        }
+        let is_candidate = file_bytes < SMALL_SEGMENT_BYTES || is_wasteful(file_bytes, live_bytes);
+        // A group must be contiguous, because its output covers one range of addresses.
+        let is_full = |group: &Rewrite| group.live_bytes + live_bytes > SEGMENT_BYTES;
+        if !is_candidate || groups.last().is_some_and(is_full) {
+            groups.push(Rewrite::default());
+        }
+        if let Some(group) = groups.last_mut().filter(|_| is_candidate) {
+            group.add(segment, file_bytes, live_bytes);
+        }
+    }
+    let worthwhile = groups.into_iter().filter(|group| {
+        group.inputs.len() >= MERGED_SEGMENTS_MIN || is_wasteful(group.file_bytes, group.live_bytes)
+    });
+    std::iter::once(dead)
+        .chain(worthwhile)
+        .filter(|rewrite| !rewrite.inputs.is_empty())
+        .take(REWRITES_MAX)
+        .collect()
+}
+
+impl Rewrite {
+    fn add(&mut self, segment: &Arc<Segment>, file_bytes: u64, live_bytes: u64) {
+        self.inputs.push(Arc::clone(segment));
+        self.file_bytes += file_bytes;
+        self.live_bytes += live_bytes;
+    }
+
+    fn has(&self, segment: &Arc<Segment>) -> bool {
+        let found = self
+            .inputs
+            .binary_search_by_key(&segment.start(), |input| input.start());
+        found.is_ok_and(|index| Arc::ptr_eq(&self.inputs[index], segment))
+    }
+
+    /// Returns the number of bytes that the rewrite copies.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.live_bytes
+    }
+
+    /// Returns the files that the rewrite replaces.
+    pub(crate) fn input_files(&self) -> Vec<Arc<ValueFile>> {
+        let files = self.inputs.iter().filter_map(|segment| segment.file());
+        files.cloned().collect()
+    }
+
+    /// Verifies the live values and copies them to a durable file. Returns its segment, or `None`
+    /// if there are no live values. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if a value is corrupt, and any file system error.
+    pub(crate) fn copy_live_values(
+        &mut self,
+        directory: &Arc<ValueDirectory>,
+    ) -> io::Result<Option<Arc<Segment>>> {
+        let mut values = std::mem::take(&mut self.values);
+        // A value that was replaced after the plan's view was taken is listed twice.
+        values.sort_unstable();
+        values.dedup();
+        let mut output = None;
+        let (mut values, mut open_file) = (values.into_iter().peekable(), OpenFile::default());
+        for input in &self.inputs {
+            let end = input.end();
+            while let Some(value) = values.next_if(|value| value.address < end) {
+                let bytes = input.read_value_uncached(value, &mut open_file)?;
+                output
+                    .get_or_insert_with(|| SegmentBuilder::new(directory, input.start()))
+                    .add(value.address, &bytes)?;
+            }
+        }
+        assert!(values.peek().is_none(), "a live value is in no segment");
+        let output = output.map(SegmentBuilder::finish).transpose()?;
+        if output.is_some() {
+            directory.sync()?;
+        }
+        let freed_bytes = self.file_bytes.saturating_sub(self.live_bytes);
+        let collected_bytes = &directory.counters.collected_bytes;
+        collected_bytes.fetch_add(freed_bytes, Ordering::Relaxed);
+        Ok(output)
+    }
+}

@@ -1,0 +1,150 @@
+//! The directory that holds the value files, and the state that all of them share.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::{fmt, io};
+
+use bytes::Bytes;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
+use tokio::sync::watch;
+
+const FILE_PREFIX: &str = "values-";
+/// A value must fit in one shard. With four, the smallest allowed cache holds the largest value.
+const CACHE_SHARDS: usize = 4;
+/// Memory that a cached value needs in addition to its bytes.
+const CACHE_ENTRY_OVERHEAD_BYTES: u64 = 128;
+/// Assumed size of a cached value. It only sizes the cache's record of evicted keys.
+const CACHE_ENTRY_TYPICAL_BYTES: u64 = 4096;
+
+/// The number of a file and the address of a value in it.
+pub(super) type CacheKey = (u64, u64);
+
+/// The location of the value files, their read cache and their health.
+pub(crate) struct ValueDirectory {
+    path: PathBuf,
+    next_number: AtomicU64,
+    /// Verified values that were read from files.
+    pub(super) cache: Cache<CacheKey, Bytes, ValueWeighter>,
+    pub(crate) counters: ValueCounters,
+    /// The number of the first file that was found corrupt.
+    pub(super) corrupt_file: watch::Sender<Option<u64>>,
+    /// Read-locked during every change to the directory.
+    is_closed: RwLock<bool>,
+}
+
+/// Counts since the metrics were last read.
+#[derive(Debug, Default)]
+pub(crate) struct ValueCounters {
+    pub(crate) cache_hits: AtomicU64,
+    pub(crate) cache_misses: AtomicU64,
+    pub(crate) collected_bytes: AtomicU64,
+    pub(crate) scrubbed_bytes: AtomicU64,
+}
+
+#[derive(Clone)]
+pub(super) struct ValueWeighter;
+
+impl Weighter<CacheKey, Bytes> for ValueWeighter {
+    fn weight(&self, _: &CacheKey, value: &Bytes) -> u64 {
+        value.len() as u64 + CACHE_ENTRY_OVERHEAD_BYTES
+    }
+}
+
+/// Returns the name of the value file with this number.
+pub(crate) fn file_name(number: u64) -> String {
+    format!("{FILE_PREFIX}{number:08}")
+}
+
+/// Parses the number of a value file from its name.
+pub(crate) fn parse_file_number(name: &str) -> Option<u64> {
+    name.strip_prefix(FILE_PREFIX)?.parse().ok()
+}
+
+impl ValueDirectory {
+    /// Uses the existing directory `path`, with a cache of at most `cache_bytes`.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be listed.
+    pub(crate) fn new(path: &Path, cache_bytes: u64) -> io::Result<Arc<Self>> {
+        let mut last_number = 0;
+        for entry in fs::read_dir(path)? {
+            let number = entry?.file_name().to_str().and_then(parse_file_number);
+            last_number = last_number.max(number.unwrap_or(0));
+        }
+        let entries = usize::try_from(cache_bytes / CACHE_ENTRY_TYPICAL_BYTES);
+        let options = OptionsBuilder::new()
+            .shards(CACHE_SHARDS)
+            .weight_capacity(cache_bytes)
+            .estimated_items_capacity(entries.unwrap_or(usize::MAX).max(1))
+            .build()
+            .map_err(io::Error::other)?;
+        let (hasher, lifecycle) = (DefaultHashBuilder::default(), DefaultLifecycle::default());
+        Ok(Arc::new(Self {
+            path: path.to_owned(),
+            next_number: AtomicU64::new(last_number + 1),
+            cache: Cache::with_options(options, ValueWeighter, hasher, lifecycle),
+            counters: ValueCounters::default(),
+            corrupt_file: watch::Sender::new(None),
+            is_closed: RwLock::new(false),
+        }))
+    }
+
+    /// Returns an unused file number.
+    pub(crate) fn allocate(&self) -> u64 {
+        self.next_number.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns the path of the file with this number.
+    pub(crate) fn path(&self, number: u64) -> PathBuf {
+        self.path.join(file_name(number))
+    }
+
+    /// Returns the memory that the cache uses, in bytes.
+    pub(crate) fn cache_bytes(&self) -> u64 {
+        self.cache.weight()
+    }
+
+    /// Returns the number of a corrupt file, if one was found.
+    pub(crate) fn corrupt_file(&self) -> Option<u64> {
+        *self.corrupt_file.borrow()
+    }
+
+    /// Waits until a corrupt file is found, and returns its number.
+    pub(crate) async fn wait_for_corruption(&self) -> u64 {
+        let mut corrupt_file = self.corrupt_file.subscribe();
+        // The sender lives in `self`.
+        let found = corrupt_file.wait_for(Option::is_some).await;
+        found.ok().and_then(|number| *number).unwrap_or_default()
+    }
+
+    /// Makes the names of new files durable.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        File::open(&self.path)?.sync_all()
+    }
+
+    /// Returns a guard that delays [`ValueDirectory::close`]. Fails if the directory is closed.
+    pub(super) fn begin_change(&self) -> io::Result<RwLockReadGuard<'_, bool>> {
+        let is_closed = self.is_closed.read();
+        match is_closed.unwrap_or_else(PoisonError::into_inner) {
+            is_closed if *is_closed => Err(io::Error::other("the store is closed")),
+            guard => Ok(guard),
+        }
+    }
+
+    /// Waits for changes in progress and rejects all further ones. Reads still work.
+    pub(crate) fn close(&self) {
+        *self
+            .is_closed
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = true;
+    }
+}
+
+impl fmt::Debug for ValueDirectory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ValueDirectory({})", self.path.display())
+    }
+}

@@ -1,0 +1,294 @@
+//! A value file: the on-disk form of one segment.
+//!
+//! | bytes | contents |
+//! |---|---|
+//! | 8 | magic: `HEARTHV` and the byte 1 |
+//! | … | the bytes of the segment |
+//! | … | its [`SegmentIndex`], in a checksummed frame |
+//!
+//! The manifest records the size and hash of the whole file ([`ValueFileV1`]). A file is opened for
+//! each read, so the number of files does not affect the number of descriptors.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::{fmt, io};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::codec;
+use crate::value_log::directory::ValueDirectory;
+use crate::value_log::index::SegmentIndex;
+
+const MAGIC: &[u8; 8] = b"HEARTHV\x01";
+/// The offset of the segment's first byte.
+pub(super) const DATA_OFFSET: u64 = MAGIC.len() as u64;
+/// Number of bytes between syncs. A single large sync at the end would delay syncs of the Raft log,
+/// which shares the disk.
+const SYNC_BYTES: u64 = 8 << 20;
+/// Size of one read when a whole file is verified.
+const SCRUB_CHUNK_BYTES: usize = 256 << 10;
+
+/// The manifest's description of a finished value file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ValueFileV1 {
+    /// The number in the file's name. The contents do not depend on it.
+    pub(crate) number: u64,
+    pub(crate) bytes: u64,
+    /// The 64-bit XXH3 hash of the contents.
+    pub(crate) hash: u64,
+    /// The offset at which the index begins.
+    pub(crate) index_offset: u64,
+}
+
+/// A handle to a value file. If the file is obsolete, dropping the handle deletes it.
+#[derive(Debug)]
+pub(crate) struct ValueFile {
+    pub(super) directory: Arc<ValueDirectory>,
+    pub(super) number: u64,
+    path: PathBuf,
+    /// Set once the file is complete and synced.
+    descriptor: OnceLock<ValueFileV1>,
+    pub(super) is_obsolete: AtomicBool,
+}
+
+impl ValueFile {
+    fn new(directory: &Arc<ValueDirectory>, number: u64) -> Arc<Self> {
+        Arc::new(Self {
+            directory: Arc::clone(directory),
+            number,
+            path: directory.path(number),
+            descriptor: OnceLock::new(),
+            is_obsolete: AtomicBool::new(false),
+        })
+    }
+
+    /// Checks the size of a finished file and reads its index.
+    pub(super) fn open(
+        directory: &Arc<ValueDirectory>,
+        descriptor: &ValueFileV1,
+    ) -> io::Result<(Arc<Self>, SegmentIndex)> {
+        let this = Self::new(directory, descriptor.number);
+        this.descriptor.get_or_init(|| *descriptor);
+        // A received file that is invalid says nothing about this node's own data, so this does not
+        // report corruption.
+        let file = File::open(&this.path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => this.corruption_error("the file is missing"),
+            _ => this.with_path(&error),
+        })?;
+        let bytes = file.metadata()?.len();
+        let index_bytes = bytes.checked_sub(descriptor.index_offset);
+        let index_bytes = index_bytes.and_then(|bytes| usize::try_from(bytes).ok());
+        let Some(index_bytes) = index_bytes.filter(|_| bytes == descriptor.bytes) else {
+            let expected = descriptor.bytes;
+            return Err(this.corruption_error(format!("has {bytes} bytes, expected {expected}")));
+        };
+        let mut frame = vec![0; index_bytes];
+        file.read_exact_at(&mut frame, descriptor.index_offset)
+            .map_err(|error| this.with_path(&error))?;
+        let index = codec::decode_frame(&frame, 0)
+            .ok_or_else(|| this.corruption_error("the checksum of its index does not match"))?;
+        Ok((this, index))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.descriptor.get().is_some()
+    }
+
+    /// Returns the manifest entry. The file must be finished.
+    pub(crate) fn descriptor(&self) -> ValueFileV1 {
+        assert!(self.is_finished(), "the value file is still being written");
+        self.descriptor.get().copied().unwrap_or_default()
+    }
+
+    /// Schedules the file for deletion when the last handle is dropped. No manifest may list it.
+    pub(crate) fn mark_obsolete(&self) {
+        self.is_obsolete.store(true, Ordering::SeqCst);
+    }
+
+    /// Opens the file for [`ValueFile::read_at`].
+    pub(super) fn open_for_reading(&self) -> io::Result<File> {
+        File::open(&self.path).map_err(|error| self.classify_read_error(&error))
+    }
+
+    /// Fills `buffer` from `offset` on. The caller must verify the bytes.
+    pub(super) fn read_at(&self, file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        file.read_exact_at(buffer, offset)
+            .map_err(|error| self.classify_read_error(&error))
+    }
+
+    /// Verifies the whole of a finished file against its hash. Calls `pause` after each read.
+    ///
+    /// # Errors
+    /// Returns `InvalidData`, and reports corruption, if the file has changed.
+    pub(crate) fn scrub(&self, mut pause: impl FnMut()) -> io::Result<()> {
+        let (file, expected) = (self.open_for_reading()?, self.descriptor());
+        let (mut chunk, mut hasher, mut offset) = (vec![0; SCRUB_CHUNK_BYTES], Xxh3::new(), 0);
+        while offset < expected.bytes {
+            chunk.truncate(usize::try_from(expected.bytes - offset).unwrap_or(usize::MAX));
+            self.read_at(&file, &mut chunk, offset)?;
+            hasher.update(&chunk);
+            offset += chunk.len() as u64;
+            pause();
+        }
+        if hasher.digest() != expected.hash {
+            return Err(self.report_corruption("the checksum does not match the manifest"));
+        }
+        let scrubbed_bytes = &self.directory.counters.scrubbed_bytes;
+        scrubbed_bytes.fetch_add(expected.bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Records that the file is corrupt, which quarantines the node, and returns the error for the
+    /// caller.
+    pub(crate) fn report_corruption(&self, reason: impl fmt::Display) -> io::Error {
+        let error = self.corruption_error(reason);
+        self.directory.corrupt_file.send_if_modified(|first| {
+            let is_first = first.is_none();
+            if is_first {
+                tracing::error!(%error, "a value file is corrupt");
+                *first = Some(self.number);
+            }
+            is_first
+        });
+        error
+    }
+
+    pub(super) fn corruption_error(&self, reason: impl fmt::Display) -> io::Error {
+        let message = format!("{}: {reason}", self.path.display());
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    }
+
+    /// Separates lost data from transient failures, such as a lack of file descriptors.
+    fn classify_read_error(&self, error: &io::Error) -> io::Error {
+        let is_media_error = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
+        match error.kind() {
+            io::ErrorKind::NotFound => self.report_corruption("the file is missing"),
+            io::ErrorKind::UnexpectedEof => self.report_corruption("the file is truncated"),
+            _ if is_media_error => self.report_corruption(error),
+            _ => self.with_path(error),
+        }
+    }
+
+    fn with_path(&self, error: &io::Error) -> io::Error {
+        io::Error::new(error.kind(), format!("{}: {error}", self.path.display()))
+    }
+}
+
+impl Drop for ValueFile {
+    fn drop(&mut self) {
+        // The next startup removes whatever is left behind.
+        if *self.is_obsolete.get_mut()
+            && let Ok(_guard) = self.directory.begin_change()
+            && let Err(error) = fs::remove_file(&self.path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            let error = self.with_path(&error);
+            tracing::warn!(%error, "failed to remove an obsolete value file");
+        }
+    }
+}
+
+/// Returns whether `error` means that the disk or the user's quota is full.
+pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
+}
+
+/// Writes a new value file.
+///
+/// A write that finds the disk full may be repeated, because it loses no earlier data. After any
+/// other failure, and after any failed sync, the kernel may have dropped dirty pages, so every
+/// later call fails (invariant 6).
+pub(super) struct FileWriter {
+    pub(super) handle: Arc<ValueFile>,
+    /// Created by the first write, and closed once the file is finished.
+    file: Option<File>,
+    /// Boxed because its state takes 576 bytes.
+    hasher: Box<Xxh3>,
+    /// Number of bytes written, including the magic.
+    bytes: u64,
+    synced_bytes: u64,
+    failure: Option<String>,
+}
+
+impl FileWriter {
+    pub(super) fn new(directory: &Arc<ValueDirectory>) -> Self {
+        Self {
+            handle: ValueFile::new(directory, directory.allocate()),
+            file: None,
+            hasher: Box::default(),
+            bytes: 0,
+            synced_bytes: 0,
+            failure: None,
+        }
+    }
+
+    /// Appends `bytes`. If the disk is full, nothing counts as written.
+    pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.bytes == 0 {
+            self.write_at_end(MAGIC)?;
+        }
+        self.write_at_end(bytes)?;
+        if self.bytes - self.synced_bytes >= SYNC_BYTES {
+            self.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Appends the index and syncs the file, but not its directory entry.
+    pub(super) fn finish(&mut self, index_frame: &[u8]) -> io::Result<()> {
+        self.write(index_frame)?;
+        self.sync()?;
+        self.file = None;
+        self.handle.descriptor.get_or_init(|| ValueFileV1 {
+            number: self.handle.number,
+            bytes: self.bytes,
+            hash: self.hasher.digest(),
+            index_offset: self.bytes - index_frame.len() as u64,
+        });
+        Ok(())
+    }
+
+    fn write_at_end(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if let Some(failure) = &self.failure {
+            return Err(io::Error::other(failure.clone()));
+        }
+        let written = self.handle.directory.begin_change().and_then(|_guard| {
+            let file = match &self.file {
+                Some(file) => file,
+                None => self.file.insert(File::create(&self.handle.path)?),
+            };
+            file.write_all_at(bytes, self.bytes)
+        });
+        match written {
+            Ok(()) => {}
+            Err(error) if is_out_of_space(&error) => return Err(self.handle.with_path(&error)),
+            Err(error) => return Err(self.fail(&error)),
+        }
+        self.hasher.update(bytes);
+        self.bytes += bytes.len() as u64;
+        Ok(())
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        let synced = self.file.as_ref().map_or(Ok(()), File::sync_data);
+        synced.map_err(|error| self.fail(&error))?;
+        self.synced_bytes = self.bytes;
+        Ok(())
+    }
+
+    fn fail(&mut self, error: &io::Error) -> io::Error {
+        let failure = self.handle.with_path(error).to_string();
+        io::Error::other(self.failure.insert(failure).clone())
+    }
+}

@@ -1,0 +1,145 @@
+//! The index of a segment. It is kept in memory, and stored at the end of the segment's file.
+//!
+//! These layouts are frozen. Changing them requires a new magic in [`super::file`].
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::command::key::Key;
+
+/// Maximum distance between marks, in bytes. A seek scans at most this far.
+const MARK_INTERVAL_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 64 << 10 };
+/// Maximum distance between marks, in milliseconds. This is the precision of compaction by age.
+const MARK_INTERVAL_MS: u64 = 1000;
+
+/// The location and checksum of a value in the value log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ValueRef {
+    /// The address of the first byte.
+    pub(crate) address: u64,
+    /// The length of the value.
+    pub(crate) bytes: u32,
+    /// The 64-bit XXH3 hash of the value.
+    pub(crate) digest: u64,
+}
+
+impl ValueRef {
+    pub(crate) fn new(address: u64, value: &[u8]) -> Self {
+        Self {
+            address,
+            // Commands are validated, and no record of 4 GiB can be decoded.
+            bytes: u32::try_from(value.len()).unwrap_or(u32::MAX),
+            digest: xxh3_64(value),
+        }
+    }
+
+    /// Returns whether `value` has this length and digest.
+    pub(crate) fn matches(self, value: &[u8]) -> bool {
+        value.len() == self.bytes as usize && xxh3_64(value) == self.digest
+    }
+}
+
+/// The description of a segment's contents.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct SegmentIndex {
+    /// The first address.
+    pub(super) start: u64,
+    /// The address after the last byte.
+    pub(super) end: u64,
+    /// The runs of consecutive addresses, in order. There is only one, unless garbage collection
+    /// wrote the segment.
+    pub(super) extents: Vec<Extent>,
+    /// A sample of the changes, including the first. Empty if the segment holds only values.
+    pub(super) marks: Vec<Mark>,
+    /// The last change.
+    pub(super) last_change: Option<Mark>,
+    /// The stored values that the changes replaced, each with the revision of its replacement. Such
+    /// a value is garbage once that revision is compacted.
+    pub(super) replaced_values: Vec<(u64, ValueRef)>,
+    /// The deletions. Kept in memory only until the file is finished.
+    pub(super) deletions: Vec<Deletion>,
+}
+
+/// The start of a run of consecutive addresses in a file.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Extent {
+    pub(super) address: u64,
+    pub(super) offset: u64,
+}
+
+/// The identity, address and time of a change.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Mark {
+    pub(super) revision: u64,
+    /// The number of the change within its revision, starting at 1.
+    pub(super) position: u32,
+    pub(super) address: u64,
+    /// The cluster clock, in milliseconds since the Unix epoch.
+    pub(super) clock_ms: u64,
+}
+
+/// The end of a key's lifetime.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Deletion {
+    pub(crate) key: Key,
+    /// The revision that created the key.
+    pub(crate) created_revision: u64,
+    /// The revision that deleted the key.
+    pub(crate) revision: u64,
+    /// The address of the change that deleted the key.
+    pub(crate) address: u64,
+}
+
+/// The facts about an appended change that the index records.
+pub(crate) struct ChangeSummary<'a> {
+    pub(crate) key: &'a Key,
+    pub(crate) revision: u64,
+    /// The number of the change within its revision, starting at 1.
+    pub(crate) position: u32,
+    pub(crate) address: u64,
+    /// The previous value of the key, if it is stored in the value log.
+    pub(crate) replaced_value: Option<ValueRef>,
+    /// If the change deletes a key that an earlier revision created, that revision.
+    pub(crate) ends_lifetime_from: Option<u64>,
+}
+
+impl ChangeSummary<'_> {
+    pub(crate) fn deletion(&self) -> Option<Deletion> {
+        self.ends_lifetime_from.map(|created_revision| Deletion {
+            key: self.key.clone(),
+            created_revision,
+            revision: self.revision,
+            address: self.address,
+        })
+    }
+}
+
+impl SegmentIndex {
+    pub(super) fn add(&mut self, change: &ChangeSummary<'_>, clock_ms: u64) {
+        let mark = Mark {
+            revision: change.revision,
+            position: change.position,
+            address: change.address,
+            clock_ms,
+        };
+        if self.marks.last().is_none_or(|last| {
+            mark.address >= last.address + MARK_INTERVAL_BYTES
+                || clock_ms >= last.clock_ms.saturating_add(MARK_INTERVAL_MS)
+        }) {
+            self.marks.push(mark);
+        }
+        self.last_change = Some(mark);
+        self.replaced_values
+            .extend(change.replaced_value.map(|value| (change.revision, value)));
+        self.deletions.extend(change.deletion());
+    }
+
+    /// Returns the file offset of `address`.
+    pub(super) fn offset_of(&self, address: u64) -> Option<u64> {
+        let next = self
+            .extents
+            .partition_point(|extent| extent.address <= address);
+        let extent = self.extents.get(next.checked_sub(1)?)?;
+        Some(extent.offset + (address - extent.address))
+    }
+}

@@ -1,0 +1,215 @@
+//! The value log: an append-only byte log that holds the history of all keys and their large
+//! values.
+//!
+//! **Design.** Separating values from the key index follows WiscKey (Lu et al., FAST 2016). The
+//! state machine appends each change of a key at the next *address*, followed by the value if it is
+//! large. The index keeps only a [`ValueRef`] to such a value.
+//!
+//! The log is a sequence of [`Segment`]s, each stored in one file ([`file`]). New bytes are
+//! buffered in memory and written behind the apply loop ([`writer`]). A checkpoint seals the last
+//! segment and syncs all new files before its manifest lists them. After a crash, unlisted files
+//! are deleted, and replaying the Raft log appends their contents again.
+//!
+//! Unlike in WiscKey, addresses are logical. Garbage collection ([`collection`]) copies the live
+//! values of old segments into a file that maps their original addresses to new offsets. It
+//! therefore never touches the index, and does not race with writes.
+//!
+//! **Invariants.**
+//! - A file never changes once it is finished, and is finished before a manifest lists it.
+//! - A segment holds whole revisions. It is replaced only when none of them exceeds the compacted
+//!   revision of a durable checkpoint.
+//! - A file is deleted only when no manifest lists it and no view, reader or transfer holds it.
+//! - Bytes read from a file are verified before they are used.
+//! - Addresses are local to a node. They never enter the state hash or a backup.
+
+pub(crate) mod builder;
+pub(crate) mod collection;
+pub(crate) mod directory;
+pub(crate) mod file;
+pub(crate) mod index;
+pub(crate) mod reader;
+pub(crate) mod segment;
+pub(crate) mod writer;
+
+use std::io;
+use std::sync::Arc;
+
+pub(crate) use crate::value_log::builder::ValueImporter;
+pub(crate) use crate::value_log::directory::{ValueDirectory, parse_file_number};
+pub(crate) use crate::value_log::file::{ValueFile, ValueFileV1};
+use crate::value_log::index::{ChangeSummary, Mark};
+pub(crate) use crate::value_log::index::{Deletion, ValueRef};
+pub(crate) use crate::value_log::segment::Segment;
+
+/// Size at which a segment is sealed. It is the unit of garbage collection.
+const SEGMENT_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 64 << 20 };
+
+/// The value log as of one revision. Cheap to clone. A clone keeps the files that it needs.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ValueLog {
+    /// Segments in address order. Garbage collection leaves gaps between them.
+    segments: Arc<Vec<Arc<Segment>>>,
+    /// The address of the next byte.
+    end: u64,
+    /// Whether the last segment accepts appends.
+    is_open: bool,
+}
+
+impl ValueLog {
+    /// Opens the log that consists of `files` and ends at address `end`. Also returns the deletions
+    /// after `compacted_revision`. Reads only the index of each file.
+    ///
+    /// # Errors
+    /// Returns `InvalidData`, naming the file, if a file is missing, has the wrong size, or has a
+    /// corrupt index. Other errors come from the file system.
+    pub(crate) fn open(
+        directory: &Arc<ValueDirectory>,
+        files: &[ValueFileV1],
+        end: u64,
+        compacted_revision: u64,
+    ) -> io::Result<(Self, Vec<Deletion>)> {
+        let (mut segments, mut deletions) = (Vec::<Arc<Segment>>::new(), Vec::new());
+        for descriptor in files {
+            let (file, mut index) = ValueFile::open(directory, descriptor)?;
+            if index.end > end || segments.last().is_some_and(|last| last.end() > index.start) {
+                return Err(file.corruption_error("its addresses do not match the manifest"));
+            }
+            let retained = std::mem::take(&mut index.deletions).into_iter();
+            deletions.extend(retained.filter(|deletion| deletion.revision > compacted_revision));
+            let segment = Segment::finished(file, index);
+            segment.forget_replaced_values(compacted_revision);
+            segments.push(Arc::new(segment));
+        }
+        let log = Self {
+            segments: Arc::new(segments),
+            end,
+            is_open: false,
+        };
+        Ok((log, deletions))
+    }
+
+    /// Returns the address at which the next byte is appended.
+    pub(crate) fn end(&self) -> u64 {
+        self.end
+    }
+
+    pub(crate) fn segments(&self) -> &[Arc<Segment>] {
+        &self.segments
+    }
+
+    /// Returns the segment that covers `address`.
+    pub(crate) fn segment_at(&self, address: u64) -> Option<&Arc<Segment>> {
+        let next = self
+            .segments
+            .partition_point(|segment| segment.start() <= address);
+        self.segments.get(next.checked_sub(1)?)
+    }
+
+    /// Returns the first address of the segment that receives the next append.
+    pub(crate) fn open_segment_start(&self) -> u64 {
+        match self.segments.last() {
+            Some(last) if self.is_open => last.start(),
+            _ => self.end,
+        }
+    }
+
+    /// Appends the encoded changes of one revision, in memory. `clock_ms` is the cluster clock.
+    pub(crate) fn append<'a>(
+        &mut self,
+        bytes: &[u8],
+        changes: impl Iterator<Item = ChangeSummary<'a>>,
+        clock_ms: u64,
+    ) {
+        // Clones share their segments, so only the first that appends may extend the last one.
+        let last = self.segments.last();
+        if !self.is_open || last.is_none_or(|last| !last.accepts_append_at(self.end)) {
+            Arc::make_mut(&mut self.segments).push(Arc::new(Segment::new(self.end)));
+            self.is_open = true;
+        }
+        if let Some(last) = self.segments.last() {
+            last.append(bytes, changes, clock_ms);
+        }
+        self.end += bytes.len() as u64;
+        if self.end - self.open_segment_start() >= SEGMENT_BYTES {
+            self.seal();
+        }
+    }
+
+    /// Ends the last segment. The next append starts a new one.
+    pub(crate) fn seal(&mut self) {
+        if let Some(last) = self.segments.last()
+            && std::mem::take(&mut self.is_open)
+        {
+            last.seal();
+        }
+    }
+
+    /// Makes the segments from address `from` on durable, and returns their files. The log must be
+    /// sealed. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns any file system error. Only `StorageFull` and `QuotaExceeded` may be retried.
+    pub(crate) fn persist(
+        &self,
+        directory: &Arc<ValueDirectory>,
+        from: u64,
+    ) -> io::Result<Vec<Arc<ValueFile>>> {
+        assert!(!self.is_open, "the value log must be sealed");
+        let new = self
+            .segments
+            .iter()
+            .filter(|segment| segment.start() >= from);
+        let files = new
+            .map(|segment| segment.write(directory))
+            .collect::<io::Result<Vec<_>>>()?;
+        if !files.is_empty() {
+            directory.sync()?;
+        }
+        Ok(files)
+    }
+
+    /// Returns the finished files.
+    pub(crate) fn files(&self) -> Vec<Arc<ValueFile>> {
+        let files = self.segments.iter().filter_map(|segment| segment.file());
+        files.filter(|file| file.is_finished()).cloned().collect()
+    }
+
+    /// Marks all files for deletion, because the state that owns this log was replaced.
+    pub(crate) fn mark_obsolete(&self) {
+        self.segments
+            .iter()
+            .for_each(|segment| segment.mark_obsolete());
+    }
+
+    /// Returns an address from which a scan finds every change from number `position` of `revision`
+    /// on. `revision` must not be compacted.
+    pub(crate) fn seek(&self, revision: u64, position: u32) -> u64 {
+        let next = self
+            .segments
+            .partition_point(|segment| segment.last_revision() < revision.max(1));
+        self.segments.get(next).map_or(self.end, |segment| {
+            let mark =
+                segment.last_mark(|mark| (mark.revision, mark.position) <= (revision, position));
+            mark.map_or(segment.start(), |mark| mark.address.min(self.end))
+        })
+    }
+
+    /// Returns a recent revision among those written at or before `clock_ms`, or 0.
+    pub(crate) fn revision_at_time(&self, clock_ms: u64) -> u64 {
+        self.last_marked_revision(|mark| mark.clock_ms <= clock_ms)
+    }
+
+    /// Returns a recent revision among those that begin at or before `address`, or 0.
+    pub(crate) fn revision_at_address(&self, address: u64) -> u64 {
+        self.last_marked_revision(|mark| mark.address <= address)
+    }
+
+    fn last_marked_revision(&self, is_early: impl Fn(&Mark) -> bool) -> u64 {
+        let mut newest_first = self.segments.iter().rev();
+        let mark = newest_first.find_map(|segment| segment.last_mark(&is_early));
+        mark.map_or(0, |mark| mark.revision)
+    }
+}
+
+#[cfg(test)]
+mod tests;

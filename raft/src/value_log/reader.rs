@@ -1,0 +1,84 @@
+//! Buffered reads of the frames in the value log.
+
+use std::io;
+
+use serde::Deserialize;
+
+use crate::codec::{self, FRAME_HEADER_BYTES};
+use crate::value_log::ValueLog;
+use crate::value_log::segment::OpenFile;
+
+/// Size of a read. It covers a dozen small changes, and wastes little if large values separate
+/// them.
+const WINDOW_BYTES: usize = 8 << 10;
+
+/// Reads frames at given addresses. Blocks on disk I/O.
+pub(crate) struct FrameReader<'a> {
+    log: &'a ValueLog,
+    /// Unverified bytes from `window_address` on.
+    window: Vec<u8>,
+    window_address: u64,
+    open_file: OpenFile,
+}
+
+impl<'a> FrameReader<'a> {
+    pub(crate) fn new(log: &'a ValueLog) -> Self {
+        Self {
+            log,
+            window: Vec::new(),
+            window_address: 0,
+            open_file: OpenFile::default(),
+        }
+    }
+
+    /// Verifies and decodes the frame at `address`. Also returns the address after the frame.
+    ///
+    /// # Errors
+    /// Returns `InvalidData`, naming the file, and reports corruption if the frame is damaged or
+    /// lost. Other errors are transient.
+    pub(crate) fn read<'b, T: Deserialize<'b>>(&'b mut self, address: u64) -> io::Result<(T, u64)> {
+        let log = self.log;
+        let invalid = || report_corruption(log, address, "the change's checksum does not match");
+        let header = self.bytes_at(address, FRAME_HEADER_BYTES)?;
+        let frame_bytes = codec::frame_bytes(header).ok_or_else(invalid)?;
+        let frame = self.bytes_at(address, frame_bytes)?;
+        let record = codec::decode_frame(frame, address).ok_or_else(invalid)?;
+        Ok((record, address + frame_bytes as u64))
+    }
+
+    /// Returns `bytes` bytes from `address` on, or fewer if the segment ends before.
+    fn bytes_at(&mut self, address: u64, bytes: usize) -> io::Result<&[u8]> {
+        let offset = address.checked_sub(self.window_address);
+        let offset = offset.and_then(|offset| usize::try_from(offset).ok());
+        if let Some(offset) = offset.filter(|offset| offset + bytes <= self.window.len()) {
+            return Ok(&self.window[offset..offset + bytes]);
+        }
+        let Some(segment) = self.log.segment_at(address) else {
+            return Err(report_corruption(
+                self.log,
+                address,
+                "the segment is missing",
+            ));
+        };
+        let mut window = std::mem::take(&mut self.window);
+        segment.read(
+            address,
+            bytes.max(WINDOW_BYTES),
+            &mut window,
+            &mut self.open_file,
+        )?;
+        (self.window, self.window_address) = (window, address);
+        Ok(&self.window[..bytes.min(self.window.len())])
+    }
+}
+
+/// Reports that the bytes at `address` are invalid, and returns the error for the caller.
+pub(crate) fn report_corruption(log: &ValueLog, address: u64, reason: &str) -> io::Error {
+    match log.segment_at(address) {
+        Some(segment) => segment.report_corruption(address, reason),
+        None => io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("value log address {address}: {reason}"),
+        ),
+    }
+}

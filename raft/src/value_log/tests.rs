@@ -1,0 +1,353 @@
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::codec;
+use crate::command::key::KeyRange;
+use crate::command::op::Op;
+use crate::mvcc::changes::ChangeReader;
+use crate::state::contents::State;
+use crate::state::event::{Change, Event, EventId};
+use crate::state::tests::disk::{CACHE_BYTES, Disk, descriptors, overwrite, plan};
+use crate::state::tests::{apply_next, dump_state, put, state_after, value_of};
+use crate::testing::golden;
+use crate::testing::seed::seed;
+use crate::value_log::file::DATA_OFFSET;
+use crate::value_log::segment::{BLOCK_BYTES, OpenFile};
+use crate::value_log::writer::BackgroundWriter;
+
+const STORED_VALUE: [u8; 513] = [0xee; 513];
+
+/// Writes file 1, which has every kind of change, previous record and index entry.
+fn small_file(disk: &Disk) -> ValueLog {
+    let mut state = state_after([
+        put("k", b"1"),
+        put("k", &STORED_VALUE),
+        put("k", b"2"),
+        Op::Delete { key: "k".into() },
+    ]);
+    disk.persist(&mut state);
+    state.history.log
+}
+
+/// Reads all changes and values of [`small_file`].
+fn read_small_file(log: &ValueLog) -> io::Result<(Vec<Event>, Vec<Bytes>)> {
+    let batch = ChangeReader::new(log).events(&KeyRange::all(), EventId::end_of(0), 4, 9)?;
+    let values = batch.events.iter().filter_map(|event| match &event.change {
+        Change::Put(record) => Some(record.read_uncached()),
+        Change::Deleted | Change::Expired => None,
+    });
+    let values = values.collect::<io::Result<_>>()?;
+    Ok((batch.events, values))
+}
+
+/// Makes all existing segments cold, and returns the compacted revision. Adds one file.
+fn compact_all(disk: &Disk, state: &mut State) -> u64 {
+    disk.persist(state);
+    apply_next(state, put("newest", b""));
+    let revision = state.revision();
+    apply_next(state, Op::Compact { revision });
+    disk.persist(state);
+    revision
+}
+
+fn assert_corrupt(error: &io::Error) {
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
+    assert!(error.to_string().contains("values-00000001"), "{error}");
+}
+
+#[test]
+fn golden_bytes() {
+    let disk = Disk::new();
+    let descriptor = descriptors(&small_file(&disk))[0];
+    let file = fs::read(disk.directory.path(1)).unwrap();
+    let mut windows = file.windows(STORED_VALUE.len());
+    let start = windows.position(|bytes| bytes == STORED_VALUE).unwrap();
+    let written = [
+        ("before the value", &file[..start]),
+        ("after the value", &file[start + STORED_VALUE.len()..]),
+        (
+            "descriptor",
+            &codec::encode_v2("file", &descriptor).unwrap(),
+        ),
+    ];
+    let written = written.map(|(name, bytes)| (name.to_owned(), bytes.to_vec()));
+    golden::check(golden::VALUES, "", &written);
+}
+
+#[test]
+fn detects_every_bit_flip() {
+    let disk = Disk::new();
+    let (log, path) = (small_file(&disk), disk.directory.path(1));
+    let (original, files) = (fs::read(&path).unwrap(), descriptors(&log));
+    let expected = read_small_file(&log).unwrap();
+    assert_eq!(expected.1, [&b"1"[..], &STORED_VALUE, b"2"]);
+    log.files()[0].scrub(|| ()).unwrap();
+    let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
+    for bit in 0..8 * original.len() {
+        let (mut bytes, offset) = (original.clone(), bit as u64 / 8);
+        bytes[bit / 8] ^= 1 << (bit % 8);
+        file.write_all_at(&bytes, 0).unwrap();
+        let directory = ValueDirectory::new(disk.dir.path(), CACHE_BYTES).unwrap();
+        let opened = ValueLog::open(&directory, &files, log.end(), 0);
+        if offset >= files[0].index_offset {
+            assert_corrupt(&opened.unwrap_err());
+            continue;
+        }
+        let (log, _) = opened.unwrap();
+        if offset < DATA_OFFSET {
+            assert_eq!(read_small_file(&log).unwrap(), expected);
+        } else {
+            assert_corrupt(&read_small_file(&log).unwrap_err());
+            assert_eq!(directory.corrupt_file(), Some(1));
+        }
+        assert_corrupt(&log.files()[0].scrub(|| ()).unwrap_err());
+        assert_eq!(directory.corrupt_file(), Some(1));
+    }
+}
+
+#[test]
+fn detects_every_change_of_size() {
+    let disk = Disk::new();
+    let (log, path) = (small_file(&disk), disk.directory.path(1));
+    let (files, expected) = (descriptors(&log), read_small_file(&log).unwrap());
+    let open = || ValueLog::open(&disk.directory, &files, log.end(), 0);
+    let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
+    file.set_len(files[0].bytes + 1).unwrap();
+    assert_corrupt(&open().unwrap_err());
+    // The invalid file may be part of a snapshot, which must not quarantine its receiver.
+    assert_eq!(disk.directory.corrupt_file(), None);
+    for bytes in (0..files[0].bytes).rev() {
+        file.set_len(bytes).unwrap();
+        assert_corrupt(&open().unwrap_err());
+        assert_corrupt(&log.files()[0].scrub(|| ()).unwrap_err());
+        match bytes >= files[0].index_offset {
+            true => assert_eq!(read_small_file(&log).unwrap(), expected),
+            false => assert_corrupt(&read_small_file(&log).unwrap_err()),
+        }
+    }
+    fs::remove_file(&path).unwrap();
+    assert_corrupt(&open().unwrap_err());
+    assert_corrupt(&read_small_file(&log).unwrap_err());
+}
+
+#[test]
+fn rejects_files_that_do_not_match_the_addresses() {
+    let disk = Disk::new();
+    let log = small_file(&disk);
+    let file = descriptors(&log)[0];
+    for (files, end) in [(&[file][..], log.end() - 1), (&[file, file], log.end())] {
+        assert_corrupt(&ValueLog::open(&disk.directory, files, end, 0).unwrap_err());
+    }
+}
+
+#[test]
+fn collection_bounds_the_garbage_in_cold_files() {
+    let (mut rng, disk) = (StdRng::seed_from_u64(seed()), Disk::new());
+    let mut state = State::default();
+    for round in 0..12 {
+        for _ in 0..rng.random_range(1..300) {
+            let key = rng.random_range(0..200).to_string();
+            let value = vec![rng.random(); rng.random_range(300..3000)];
+            apply_next(&mut state, put(&key, &value));
+            if rng.random_ratio(1, 50) {
+                disk.persist(&mut state);
+            }
+        }
+        let (revision, is_disk_low) = (compact_all(&disk, &mut state), round % 4 == 3);
+        let expected = dump_state(&state);
+        disk.collect(&mut state, revision, is_disk_low);
+        let files = descriptors(&state.history.log);
+        assert_eq!(disk.file_count(), files.len());
+        let cold_bytes: u64 = files.iter().rev().skip(1).map(|f| f.index_offset).sum();
+        let (live_bytes, divisor) = (state.stored_bytes, if is_disk_low { 31 } else { 2 });
+        assert!(
+            cold_bytes <= live_bytes + live_bytes / divisor,
+            "round {round}: {cold_bytes} bytes hold {live_bytes} live bytes"
+        );
+        state.history = disk.reopen(&state.history.log, state.history.log.end(), revision);
+        assert_eq!(dump_state(&state), expected);
+        assert!(plan(&state, revision, is_disk_low).is_empty());
+    }
+}
+
+#[test]
+fn merges_small_files_once_there_are_many() {
+    let (mut state, disk) = (State::default(), Disk::new());
+    for (keys, file_count) in [(0..15, 16), (15..16, 2)] {
+        for key in keys {
+            apply_next(&mut state, put(&key.to_string(), &[key; 600]));
+            disk.persist(&mut state);
+        }
+        let revision = compact_all(&disk, &mut state);
+        disk.collect(&mut state, revision, false);
+        assert_eq!(disk.file_count(), file_count);
+    }
+    for key in 0..16 {
+        assert_eq!(value_of(&state, key.to_string()), vec![key; 600]);
+    }
+}
+
+#[test]
+fn dead_files_are_collected_first_and_without_writing() {
+    let (mut state, disk) = (state_after([put("live", &STORED_VALUE)]), Disk::new());
+    for _ in 0..10 {
+        apply_next(&mut state, put("k", &[7; 30_000]));
+    }
+    apply_next(&mut state, Op::Delete { key: "k".into() });
+    let revision = compact_all(&disk, &mut state);
+    let [mut dead, mut mixed] = <[_; 2]>::try_from(plan(&state, revision, false)).unwrap();
+    assert_eq!((dead.live_bytes(), dead.input_files().len()), (0, 3));
+    disk.directory.close();
+    assert!(dead.copy_live_values(&disk.directory).unwrap().is_none());
+    mixed.copy_live_values(&disk.directory).unwrap_err();
+}
+
+#[test]
+fn collection_does_not_copy_a_corrupt_value() {
+    let ops = [
+        put("a", &[1; 9000]),
+        put("b", &[2; 600]),
+        put("c", &[0; 9000]),
+        put("c", b""),
+    ];
+    let (mut state, disk) = (state_after(ops), Disk::new());
+    let revision = compact_all(&disk, &mut state);
+    let value = state.get("b").unwrap().stored_value().unwrap();
+    overwrite(&state.history.log, value.address, &[9]);
+    let copied = plan(&state, revision, false)[0].copy_live_values(&disk.directory);
+    assert_corrupt(&copied.unwrap_err());
+    assert_eq!(
+        (disk.directory.corrupt_file(), disk.file_count()),
+        (Some(1), 2)
+    );
+}
+
+#[test]
+fn obsolete_file_is_deleted_after_its_last_pin() {
+    let (mut state, disk) = (state_after([put("k", &STORED_VALUE)]), Disk::new());
+    let (view, record) = (state.clone(), state.pin(state.get("k").unwrap()));
+    apply_next(&mut state, put("k", b""));
+    let revision = compact_all(&disk, &mut state);
+    assert_eq!(disk.collect(&mut state, revision, false), 1);
+    assert_eq!(value_of(&view, "k"), STORED_VALUE[..]);
+    drop(view);
+    assert_eq!(record.read_uncached().unwrap(), STORED_VALUE[..]);
+    drop(record);
+    assert!(!disk.directory.path(1).exists());
+    // A file that is not obsolete outlives its handles.
+    drop(state);
+    assert_eq!(disk.file_count(), 1);
+}
+
+#[test]
+fn replaced_log_deletes_files_that_are_written_later() {
+    let (mut state, disk) = (State::default(), Disk::new());
+    apply_next(&mut state, put("a", b""));
+    disk.persist(&mut state);
+    apply_next(&mut state, put("b", b""));
+    state.history.log.mark_obsolete();
+    disk.persist(&mut state);
+    assert_eq!(disk.file_count(), 2);
+    drop(state);
+    assert_eq!(disk.file_count(), 0);
+}
+
+#[test]
+fn imported_values_round_trip() {
+    let disk = Disk::new();
+    let mut abandoned = ValueImporter::new(&disk.directory);
+    for _ in 0..3 {
+        abandoned.add(&[0; BLOCK_BYTES]).unwrap();
+    }
+    drop(abandoned);
+    assert_eq!(disk.file_count(), 0);
+
+    let mut importer = ValueImporter::new(&disk.directory);
+    let value = |number: u8| vec![number; 513 + 200 * usize::from(number)];
+    let references: Vec<_> = (0..60).map(|n| importer.add(&value(n)).unwrap()).collect();
+    let log = importer.finish().unwrap();
+    assert!(log.files().len() > 1 && log.files().len() == disk.file_count());
+    let history = disk.reopen(&log, log.end(), 1);
+    assert_eq!(history.bytes(), 0);
+    for (number, reference) in (0..).zip(references) {
+        let segment = history.log.segment_at(reference.address).unwrap();
+        let read = segment.read_value_uncached(reference, &mut OpenFile::default());
+        assert_eq!(read.unwrap(), value(number));
+    }
+}
+
+#[test]
+fn cache_stays_within_its_limit() {
+    let mut state = state_after((0..200).map(|key| put(&key.to_string(), &[key; 2000])));
+    let disk = Disk::new();
+    let first = state.pin(state.get("0").unwrap());
+    assert!(first.try_read().is_some(), "the value is still buffered");
+    disk.persist(&mut state);
+    first.read_uncached().unwrap();
+    assert_eq!((first.try_read(), disk.directory.cache_bytes()), (None, 0));
+    assert_eq!(Some(first.read_blocking().unwrap()), first.try_read());
+    for key in (0..200).chain(0..200) {
+        let record = state.pin(state.get(key.to_string()).unwrap());
+        assert_eq!(record.read_blocking().unwrap(), vec![key; 2000]);
+        assert!((1..=CACHE_BYTES).contains(&disk.directory.cache_bytes()));
+    }
+}
+
+fn buffered_bytes(log: &ValueLog) -> u64 {
+    log.segments().iter().map(|s| s.buffered_bytes()).sum()
+}
+
+#[tokio::test]
+async fn values_stay_readable_while_they_are_written_in_the_background() {
+    let (mut state, disk) = (State::default(), Disk::new());
+    let mut writer = BackgroundWriter::new(Arc::clone(&disk.directory));
+    for key in 0..=250 {
+        apply_next(&mut state, put(&key.to_string(), &[key; 1500]));
+        writer.write(&state.history.log).await.unwrap();
+        for key in key.saturating_sub(20)..=key {
+            assert_eq!(value_of(&state, key.to_string()), vec![key; 1500]);
+        }
+        // A checkpoint races with the writer.
+        if key % 100 == 99 {
+            disk.persist(&mut state);
+        }
+    }
+    let started = Instant::now();
+    while buffered_bytes(&state.history.log) > BLOCK_BYTES as u64 {
+        assert!(started.elapsed() < Duration::from_secs(60));
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        writer.write(&state.history.log).await.unwrap();
+    }
+    disk.persist(&mut state);
+    let expected = dump_state(&state);
+    state.history = disk.reopen(&state.history.log, state.history.log.end(), 0);
+    assert_eq!(dump_state(&state), expected);
+    for file in state.history.log.files() {
+        file.scrub(|| ()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn writer_waits_for_the_disk_when_its_buffer_is_full() {
+    for is_broken in [false, true] {
+        let (mut log, disk) = (ValueLog::default(), Disk::new());
+        log.append(&vec![0; (64 << 20) + 1], std::iter::empty(), 0);
+        if is_broken {
+            fs::create_dir(disk.directory.path(1)).unwrap();
+        }
+        let mut writer = BackgroundWriter::new(Arc::clone(&disk.directory));
+        assert_eq!(writer.write(&log).await.is_err(), is_broken);
+        assert_eq!(buffered_bytes(&log) > 0, is_broken);
+        if is_broken {
+            // A failed write is never retried, even if its cause is gone.
+            fs::remove_dir(disk.directory.path(1)).unwrap();
+            log.persist(&disk.directory, 0).unwrap_err();
+        }
+    }
+}
