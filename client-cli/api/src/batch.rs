@@ -52,6 +52,10 @@ pub enum BatchOpResult {
         revision: u64,
         /// The revision that created the key.
         created_revision: u64,
+        /// Number of writes to the key since it was created, starting at 1.
+        #[serde(default)]
+        #[cfg_attr(feature = "openapi", schema(required = true, minimum = 1))]
+        version: u64,
         /// The content type that the value was written with, or null if it has none.
         content_type: Option<String>,
         /// Milliseconds until the key expires, or null if it has no TTL.

@@ -1,5 +1,6 @@
 //! Error codes and RFC 9457 problem details. [`Code`] is the only table of codes and statuses.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use http::StatusCode;
@@ -58,6 +59,8 @@ codes! {
         "Invalid query parameter"
     InvalidHeader         "invalid_header"          400 stop
         "Invalid header"
+    FutureRevision        "future_revision"         400 stop
+        "Revision does not exist yet"
     Unauthenticated       "unauthenticated"         401 stop
         "Authentication required"
     Forbidden             "forbidden"               403 stop
@@ -160,6 +163,8 @@ codes! {
         "Revision not yet applied"
     StateDamaged          "state_damaged"           503 retry
         "Node out of service due to data corruption"
+    ReadFailed            "read_failed"             503 retry
+        "Stored data could not be read"
     WaitInterrupted       "wait_interrupted"        503 retry
         "Lock wait interrupted"
     OutcomeUnknown        "outcome_unknown"         504 stop
@@ -190,6 +195,7 @@ impl Code {
             Self::NoLeader
                 | Self::WaitInterrupted
                 | Self::RevisionNotReached
+                | Self::ReadFailed
                 | Self::Overloaded
                 | Self::IdempotencyFull
                 | Self::TooManyAttempts
@@ -247,25 +253,32 @@ pub enum Outcome {
 }
 
 /// The body of every error response (RFC 9457, application/problem+json).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(as = Problem))]
 pub struct ProblemDetails<'a> {
     /// `urn:hearth:problem:` followed by the code.
     pub r#type: String,
     /// A short summary, the same for every problem with this code.
-    pub title: &'a str,
+    pub title: Cow<'a, str>,
     /// The HTTP status code.
     #[cfg_attr(feature = "openapi", schema(minimum = 400, maximum = 599))]
     pub status: u16,
     /// A description of this occurrence, such as the field and its limit, or the remedy.
-    pub detail: &'a str,
+    pub detail: Cow<'a, str>,
     /// The stable, machine-readable error code.
-    pub code: Code,
+    #[cfg_attr(feature = "openapi", schema(value_type = Code))]
+    pub code: Cow<'a, str>,
     /// Whether the same request may succeed later.
     pub retryable: bool,
     /// Whether the request was applied.
     pub outcome: Outcome,
     /// The value of the Hearth-Request-Id header.
-    pub request_id: &'a str,
+    pub request_id: Cow<'a, str>,
+    /// On `compacted` and `future_revision`: the oldest revision that can be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oldest_revision: Option<u64>,
+    /// On `compacted` and `future_revision`: the newest revision that can be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub newest_revision: Option<u64>,
 }

@@ -20,7 +20,9 @@ pub const HEARTH_SESSION: HeaderName = HeaderName::from_static("hearth-session")
 /// Marks the cached response to an earlier request with the same idempotency key.
 pub const HEARTH_IDEMPOTENT_REPLAY: HeaderName =
     HeaderName::from_static("hearth-idempotent-replay");
-/// On 410 `compacted`: the oldest revision after which the node can resume a watch.
+/// Number of writes to a key since it was created, starting at 1.
+pub const HEARTH_VERSION: HeaderName = HeaderName::from_static("hearth-version");
+/// On 410 `compacted`: the oldest revision that can be read, or after which a watch can resume.
 pub const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
 /// On 409 `risky_change`: the name of the risk. The client sends it back to force the change.
 pub const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");

@@ -1,4 +1,4 @@
-//! `/v1/kv`: keys and pages of keys.
+//! `/v1/kv` and `/v1/compact`: keys, pages of keys and their history.
 
 use std::borrow::Cow;
 
@@ -43,6 +43,10 @@ pub struct KeyPage<'a> {
     pub items: Vec<KeyItem<'a>>,
     /// The value of `after` for the next page. Null on the last page.
     pub next: Option<Cow<'a, str>>,
+    /// Number of keys in the whole range, regardless of `after` and `limit`. Present only with
+    /// `count=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
 }
 
 /// A key in a page.
@@ -57,6 +61,10 @@ pub struct KeyItem<'a> {
     /// The revision of the write that created the key.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub created_revision: u64,
+    /// Number of writes to the key since it was created, starting at 1.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(required = true, minimum = 1))]
+    pub version: u64,
     /// The size of the value in bytes.
     pub size: usize,
     /// The stored media type. Null if the key was written without one.
@@ -70,4 +78,23 @@ pub struct KeyItem<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub value: Option<Base64<Cow<'a, [u8]>>>,
+}
+
+/// A request to discard history.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CompactRequest {
+    /// The oldest revision to keep readable.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
+    pub revision: u64,
+}
+
+/// The result of a compaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CompactResponse {
+    /// The oldest readable revision. It exceeds the requested one if the history had already been
+    /// compacted further.
+    pub oldest_revision: u64,
 }

@@ -8,6 +8,7 @@
 
 pub mod age;
 pub mod batch;
+pub mod cluster;
 pub mod diagnosis;
 pub mod encoding;
 pub mod error;

@@ -88,7 +88,7 @@ pub struct MembershipChangeResponse {
     /// Whether this was a dry run, in which case nothing was changed.
     pub dry_run: bool,
     /// Log index of the membership entry, or null if no entry was written.
-    pub revision: Option<u64>,
+    pub log_index: Option<u64>,
     /// Membership before the change.
     pub before: Membership,
     /// Membership after the change.

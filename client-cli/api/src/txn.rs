@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct TxnResponse {
     /// Whether all conditions held, so that `then` was applied.
     pub succeeded: bool,
-    /// The revision of the transaction.
+    /// The store revision after the transaction, which advances it only by changing a key.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub revision: u64,
     /// The result of each applied operation, in order.
@@ -62,6 +62,10 @@ pub struct KeyValue {
     pub revision: u64,
     /// Revision at which the key was created.
     pub created_revision: u64,
+    /// Number of writes to the key since it was created, starting at 1.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(required = true, minimum = 1))]
+    pub version: u64,
     /// The stored media type. Null if the key was written without one.
     pub content_type: Option<String>,
     /// Time until the key expires. Null if it has no TTL.

@@ -13,7 +13,7 @@ pub struct VerifyResponse {
     /// Whether every member was compared.
     pub complete: bool,
     /// The log index at which the members were compared.
-    pub revision: u64,
+    pub log_index: u64,
     /// Results for each member.
     pub members: Vec<MemberVerification>,
 }

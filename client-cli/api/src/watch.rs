@@ -16,6 +16,9 @@ pub struct PutEventData<'a> {
     pub revision: u64,
     /// The revision that created the key.
     pub created_revision: u64,
+    /// Number of writes to the key since it was created, starting at 1.
+    #[serde(default)]
+    pub version: u64,
     /// Whether the write created the key.
     pub created: bool,
     /// The stored media type, if any.
@@ -31,6 +34,28 @@ pub struct PutEventData<'a> {
     /// The value, if requested. The server leaves it unset and streams the value separately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Base64<Bytes>>,
+    /// The key before the write, if requested and the key existed. The server streams it
+    /// separately.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous: Option<PreviousValue<'a>>,
+}
+
+/// A key as it was before an event.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviousValue<'a> {
+    /// The revision that wrote the value.
+    pub revision: u64,
+    /// The revision that created the key.
+    pub created_revision: u64,
+    /// Number of writes to the key since it was created, starting at 1.
+    pub version: u64,
+    /// The stored media type, if any.
+    pub content_type: Option<Cow<'a, str>>,
+    /// The size of the value in bytes.
+    pub size: usize,
+    /// The value, if requested. The server leaves it unset and streams the value separately.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<Base64<Bytes>>,
 }
 
 /// The data of a `delete` or `expire` event.
@@ -40,6 +65,9 @@ pub struct DeleteEventData<'a> {
     pub key: Cow<'a, str>,
     /// The revision of the deletion.
     pub revision: u64,
+    /// The key before the deletion, if requested. The server streams it separately.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous: Option<PreviousValue<'a>>,
 }
 
 /// The data of an `overflow` or `error` event, which ends the stream.

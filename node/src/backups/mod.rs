@@ -203,7 +203,7 @@ pub(crate) fn unavailable_reason(store: &Store) -> String {
     store
         .status()
         .quarantine
-        .map(|difference| difference.to_string())
+        .map(|cause| cause.to_string())
         .unwrap_or_default()
 }
 

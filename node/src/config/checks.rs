@@ -34,6 +34,7 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
         ("http.idle_timeout", s.http_idle_timeout),
         ("http.queue_timeout", s.http_queue_timeout),
         ("storage.checkpoint_interval", s.storage_checkpoint_interval),
+        ("history.retention", s.history_retention),
         ("watch.heartbeat_interval", s.watch_heartbeat_interval),
         (
             "compute.local_program.timeout",
@@ -64,15 +65,14 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
         ("log.recent_bytes_max", s.log_recent_bytes_max.as_u64()),
         ("log.readers_max", s.log_readers_max as u64),
         ("raft.proposals_max", s.raft_proposals_max as u64),
-        ("storage.checkpoint_entries", s.storage_checkpoint_entries),
+        ("storage.checkpoint_commands", s.storage_checkpoint_commands),
         ("idempotency.bytes_max", s.idempotency_bytes_max.as_u64()),
         (
             "idempotency.keys_max",
             s.idempotency_keys_max.unwrap_or(u64::MAX),
         ),
         ("watch.streams_max", s.watch_streams_max as u64),
-        ("watch.history_events", s.watch_history_events as u64),
-        ("watch.history_bytes", s.watch_history_bytes.as_u64()),
+        ("history.bytes_max", s.history_bytes_max.as_u64()),
         (
             "storage.checkpoint_bytes",
             s.storage_checkpoint_bytes.as_u64(),
@@ -84,6 +84,12 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
         if value == 0 {
             return Err(InvalidSetting::new(key, "must be at least 1"));
         }
+    }
+    // A watch fetches a value again for each chunk, so the cache must hold several of the largest.
+    let cache_bytes = s.storage_cache_bytes.as_u64();
+    if cache_bytes < 8 << 20 {
+        let reason = format!("must be at least 8MiB, got {cache_bytes} bytes");
+        return Err(InvalidSetting::new("storage.cache_bytes", reason));
     }
     // hyper and clients need a minimum size. Anything above the maximum is an attack or a mistake.
     let (header_bytes, uri_bytes) = (

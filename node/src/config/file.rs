@@ -93,21 +93,12 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Result<String, String> {
     }
 }
 
-/// Returns `; did you mean …?` if a known key is similar, or else an empty string.
-pub(super) fn did_you_mean(key: &str, keys: &clap::Command) -> String {
-    let closest = keys
-        .get_arguments()
-        .map(|arg| {
-            (
-                strsim::jaro_winkler(key, arg.get_id().as_str()),
-                arg.get_id().as_str(),
-            )
-        })
-        .max_by(|(a, _), (b, _)| a.total_cmp(b));
-    match closest {
-        Some((similarity, name)) if similarity > 0.8 => {
-            format!("; did you mean {}?", documented_name(name))
-        }
-        _ => String::new(),
-    }
+/// Returns the field name of the known key that is most similar to `key`, if any is similar.
+pub(super) fn closest_key<'a>(key: &str, keys: &'a clap::Command) -> Option<&'a str> {
+    keys.get_arguments()
+        .map(|arg| arg.get_id().as_str())
+        .map(|id| (strsim::jaro_winkler(key, id), id))
+        .filter(|(similarity, _)| *similarity > 0.8)
+        .max_by(|(a, _), (b, _)| a.total_cmp(b))
+        .map(|(_, id)| id)
 }

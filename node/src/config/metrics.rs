@@ -30,10 +30,12 @@ pub(crate) fn register_limit_metrics(
             "http.buffer_bytes_max",
             options.admission.buffer_bytes_max as u64,
         ),
+        ("history.bytes_max", store.history_bytes_max),
         ("http.connections_max", options.connections_max as u64),
         ("http.queue_max", options.admission.queue_max as u64),
         ("idempotency.bytes_max", store.idempotency_bytes_max),
         ("idempotency.keys_max", store.idempotency_keys_max),
+        ("storage.cache_bytes", store.cache_bytes),
         ("storage.data_bytes_max", store.data_bytes_max),
         ("storage.disk_free_min", store.disk_free_min),
         (

@@ -6,7 +6,7 @@
 //! file either `heartbeat_interval` under `[raft]` or `raft_heartbeat_interval` at the top level.
 //! Variables and file entries are converted to flags and passed to the same parser, so each key has
 //! one name, one validation and one help text. Errors name the source of the value: the flag, the
-//! variable or the line in the file. Unknown keys are errors.
+//! variable or the line in the file. Unknown keys are errors, and unknown variables are warnings.
 //!
 //! [`load`] builds the [`NodeOptions`] in the same way for startup and for `--check-config`.
 
@@ -18,6 +18,7 @@ mod print;
 mod settings;
 mod sources;
 mod values;
+mod variables;
 
 use std::error::Error as _;
 use std::ffi::{OsStr, OsString};
@@ -126,7 +127,12 @@ const CONFIG_VARIABLE: &str = "HEARTH_CONFIG";
 /// # Errors
 /// Returns a [`ConfigError`] that names the source of the invalid value.
 pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Task, ConfigError> {
-    parse_task(args.into_iter().collect(), |name| std::env::var_os(name))
+    let mut task = parse_task(args.into_iter().collect(), |name| std::env::var_os(name))?;
+    if let Task::Node(options) | Task::CheckConfig(options) = &mut task {
+        let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+        options.warnings.extend(variables::unknown_warnings(names));
+    }
+    Ok(task)
 }
 
 fn parse_task(
@@ -299,7 +305,10 @@ fn read_config_file(path: &Path, label: &str) -> Result<Vec<(String, Entry)>, Co
     for entry in file::read(path).map_err(|reason| ConfigError(format!("{label}: {reason}")))? {
         let Entry { key, line, .. } = &entry;
         if !keys.get_arguments().any(|arg| arg.get_id() == key.as_str()) {
-            let (unknown, suggestion) = (documented_name(key), file::did_you_mean(key, &keys));
+            let unknown = documented_name(key);
+            let suggestion = file::closest_key(key, &keys)
+                .map(|id| format!("; did you mean {}?", documented_name(id)))
+                .unwrap_or_default();
             return Err(ConfigError(format!(
                 "{file}: line {line}: unknown key {unknown}{suggestion}"
             )));

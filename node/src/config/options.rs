@@ -78,7 +78,7 @@ pub struct NodeOptions {
     pub(crate) lock_file: Option<PathBuf>,
     /// The store's options, with `http_advertise` not yet set.
     pub(crate) store: StoreOptions,
-    warnings: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 impl NodeOptions {
@@ -463,18 +463,19 @@ fn store_options(s: &Settings) -> StoreOptions {
         disk_free_min: s.storage_disk_free_min.as_u64(),
         stall_timeout: s.storage_stall_timeout,
         proposals_max: s.raft_proposals_max,
-        checkpoint_entries: s.storage_checkpoint_entries,
+        cache_bytes: s.storage_cache_bytes.as_u64(),
+        scrub_interval: s.storage_scrub_interval,
+        checkpoint_commands: s.storage_checkpoint_commands,
         checkpoint_bytes: s.storage_checkpoint_bytes.as_u64(),
         checkpoint_interval: s.storage_checkpoint_interval,
-        log_keep_entries: s.raft_log_keep_entries,
+        log_keep_bytes: s.raft_log_keep_bytes.as_u64(),
         log_catch_up_bytes: s.raft_log_catch_up_bytes.as_u64(),
         idempotency_window: s.idempotency_window,
         idempotency_bytes_max: s.idempotency_bytes_max.as_u64(),
         idempotency_keys_max: s.idempotency_keys_max.unwrap_or(u64::MAX),
         verify_interval: s.cluster_verify_interval,
-        history_events_max: s.watch_history_events,
-        history_bytes_max: s.watch_history_bytes.as_u64(),
-        backlog_bytes_max: s.watch_backlog_bytes.as_u64(),
+        history_retention: s.history_retention,
+        history_bytes_max: s.history_bytes_max.as_u64(),
         // Created at startup.
         tracer: None,
     }

@@ -22,7 +22,7 @@ use crate::config::values::{
 };
 
 /// The sections of the file, in order. All other keys are at the top level.
-pub(super) const SECTIONS: [&str; 11] = [
+pub(super) const SECTIONS: [&str; 12] = [
     "http",
     "security",
     "log",
@@ -30,6 +30,7 @@ pub(super) const SECTIONS: [&str; 11] = [
     "raft",
     "cluster",
     "storage",
+    "history",
     "idempotency",
     "watch",
     "backup",
@@ -474,12 +475,16 @@ keys! {
             value_parser = parse_duration
         )]
         pub raft_election_timeout_max: Duration,
-        /// Number of log entries to retain behind the latest checkpoint, so that briefly
-        /// disconnected followers can catch up
+        /// Size of the newest part of the log that is retained even after a checkpoint, so that
+        /// briefly disconnected followers can catch up without a snapshot
         #[arg(
-            long, env = "HEARTH_RAFT_LOG_KEEP_ENTRIES", default_value_t = 10_000, value_name = "N"
+            long,
+            env = "HEARTH_RAFT_LOG_KEEP_BYTES",
+            default_value = "32MiB",
+            value_name = "SIZE",
+            value_parser = parse_size
         )]
-        pub raft_log_keep_entries: u64,
+        pub raft_log_keep_bytes: ByteSize,
         /// Maximum size of the log retained for a node that is catching up or receiving a snapshot
         #[arg(
             long,
@@ -540,15 +545,35 @@ keys! {
         )]
         pub cluster_verify_interval: Duration,
 
-        /// Maximum size of the stored keys, values and age lists. The data must fit in memory
+        /// Maximum size of the current keys, values and age lists, excluding history. Values over
+        /// 512 bytes stay on disk; keys and smaller values must fit in memory
         #[arg(
             long,
             env = "HEARTH_STORAGE_DATA_BYTES_MAX",
-            default_value = "4GiB",
+            default_value = "64GiB",
             value_name = "SIZE",
             value_parser = parse_size
         )]
         pub storage_data_bytes_max: ByteSize,
+        /// Memory for caching values over 512 bytes, which are stored on disk. At least 8MiB
+        #[arg(
+            long,
+            env = "HEARTH_STORAGE_CACHE_BYTES",
+            default_value = "64MiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
+        pub storage_cache_bytes: ByteSize,
+        /// Interval at which the value files are checked for corruption in the background, or 0s to
+        /// disable. Every read from disk is checked regardless
+        #[arg(
+            long,
+            env = "HEARTH_STORAGE_SCRUB_INTERVAL",
+            default_value = "24h",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
+        pub storage_scrub_interval: Duration,
         /// Minimum free space on the file system that contains data_dir. Below it, writes that grow
         /// the data are rejected, but deletes still work
         #[arg(
@@ -570,14 +595,14 @@ keys! {
             value_parser = parse_duration
         )]
         pub storage_stall_timeout: Duration,
-        /// Write a checkpoint, which allows log truncation, after this many log entries
+        /// Write a checkpoint, which allows log truncation, after this many commands
         #[arg(
             long,
-            env = "HEARTH_STORAGE_CHECKPOINT_ENTRIES",
+            env = "HEARTH_STORAGE_CHECKPOINT_COMMANDS",
             default_value_t = 500_000,
             value_name = "N"
         )]
-        pub storage_checkpoint_entries: u64,
+        pub storage_checkpoint_commands: u64,
         /// Write a checkpoint, which allows log truncation, after this many bytes of log
         #[arg(
             long,
@@ -596,6 +621,27 @@ keys! {
             value_parser = parse_duration
         )]
         pub storage_checkpoint_interval: Duration,
+
+        /// Time for which past revisions stay readable and watches can resume from them. The
+        /// leader compacts older history. Use the same value on every node
+        #[arg(
+            long,
+            env = "HEARTH_HISTORY_RETENTION",
+            default_value = "15m",
+            value_name = "TIME",
+            value_parser = parse_duration
+        )]
+        pub history_retention: Duration,
+        /// Maximum disk space for history. Above it, the leader compacts revisions that are younger
+        /// than history.retention. Use the same value on every node
+        #[arg(
+            long,
+            env = "HEARTH_HISTORY_BYTES_MAX",
+            default_value = "1GiB",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
+        pub history_bytes_max: ByteSize,
 
         /// Time to cache the response to a write with an Idempotency-Key
         #[arg(
@@ -626,32 +672,6 @@ keys! {
         /// Further requests get 429. Keep it well below http_connections_max
         #[arg(long, env = "HEARTH_WATCH_STREAMS_MAX", default_value_t = 16_384, value_name = "N")]
         pub watch_streams_max: usize,
-        /// Maximum number of recent events kept so that watches can resume
-        #[arg(
-            long, env = "HEARTH_WATCH_HISTORY_EVENTS", default_value_t = 65_536, value_name = "N"
-        )]
-        pub watch_history_events: usize,
-        /// Maximum memory for the recent events kept so that watches can resume, including values.
-        /// Current values are shared with the store
-        #[arg(
-            long,
-            env = "HEARTH_WATCH_HISTORY_BYTES",
-            default_value = "16MiB",
-            value_name = "SIZE",
-            value_parser = parse_size
-        )]
-        pub watch_history_bytes: ByteSize,
-        /// Maximum additional memory for events evicted from the history that a watcher has not
-        /// read yet. The default is large enough for all events from the largest allowed prefix
-        /// delete
-        #[arg(
-            long,
-            env = "HEARTH_WATCH_BACKLOG_BYTES",
-            default_value = "128MiB",
-            value_name = "SIZE",
-            value_parser = parse_size
-        )]
-        pub watch_backlog_bytes: ByteSize,
         /// Send a heartbeat on a watch stream that has been idle for this long
         #[arg(
             long,

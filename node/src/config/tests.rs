@@ -46,7 +46,7 @@ fn flags_override_environment_overrides_file() {
          request_timeout = '2s'\n\
          log.level = 'debug'\n\
          [raft]\n\
-         log_keep_entries = 0x5\n\
+         proposals_max = 0x5\n\
          [compute.local_program]\n\
          args = ['-x', 'y']\n",
     );
@@ -61,10 +61,10 @@ fn flags_override_environment_overrides_file() {
         "name = \"flag\"",
         "level = \"warn\"",
         "request_timeout = \"2s\"",
-        "log_keep_entries = 5",
+        "proposals_max = 5",
         "local_program_args = [\"-x\", \"y\"]",
         "listen = \"127.0.0.1:8080\"",
-        "data_bytes_max = \"4GiB\"",
+        "data_bytes_max = \"64GiB\"",
     ] {
         assert!(
             text.contains(&format!("\n{line}\n")),
@@ -99,7 +99,7 @@ fn name_defaults_to_stored_name_or_hostname() {
         format!("{hostname:?}")
     );
 
-    let identity = r#"{"format":5,"cluster_id":"00000000000000a1","node_id":3,"name":"n3","initial_members":[],"to_found":[]}"#;
+    let identity = r#"{"format":6,"cluster_id":"00000000000000a1","node_id":3,"name":"n3","initial_members":[],"to_found":[]}"#;
     std::fs::write(dir.path().join("identity.json"), identity).unwrap();
     assert_eq!(name_for(&[]), "\"n3\"");
     assert_eq!(name_for(&["--name", "other"]), "\"other\"");
@@ -165,7 +165,7 @@ fn parses_switches_and_lists_from_environment() {
 
 #[test]
 fn errors_name_the_flag() {
-    let cases: [(&[&str], &str); 59] = [
+    let cases: [(&[&str], &str); 61] = [
         (
             &["--idempotency-window", "9s"],
             "--idempotency-window: 9s is less than twice request_timeout (10s)",
@@ -305,8 +305,16 @@ fn errors_name_the_flag() {
             "--http-writes-max: must be at least 1",
         ),
         (
-            &["--watch-history-events", "0"],
-            "--watch-history-events: must be at least 1",
+            &["--history-bytes-max", "0"],
+            "--history-bytes-max: must be at least 1",
+        ),
+        (
+            &["--history-retention", "0s"],
+            "--history-retention: must be at least 10ms",
+        ),
+        (
+            &["--storage-cache-bytes", "4MiB"],
+            "--storage-cache-bytes: must be at least 8MiB",
         ),
         (
             &["--watch-heartbeat-interval", "1ms"],

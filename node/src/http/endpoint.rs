@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use anyhow::Context;
+use axum::extract::Request;
 use axum::http::Method;
-use axum::routing::MethodRouter;
+use axum::response::Response;
+use futures_util::future::BoxFuture;
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::{RefOr, Schema};
 use utoipa_axum::router::UtoipaMethodRouter;
@@ -15,6 +17,9 @@ use crate::http::permissions::Permission;
 /// Path on which even a GET may have side effects, because the local program can do anything.
 pub(crate) const MUTATING_GET_PATH: &str = "/local_program";
 
+/// Runs the extractors of an axum handler, and then the handler.
+pub(crate) type HandlerFn = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;
+
 /// Handler, OpenAPI description and required permission of one method on one path.
 pub(crate) struct Endpoint {
     pub(crate) path: String,
@@ -23,13 +28,14 @@ pub(crate) struct Endpoint {
     /// Schemas that the operation references, by name.
     pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
     pub(crate) permission: Permission,
-    pub(crate) handler: MethodRouter<Arc<App>>,
+    pub(crate) handler: HandlerFn,
 }
 
 impl Endpoint {
-    /// Takes the result of `utoipa_axum::routes!` for a single handler.
+    /// Takes the result of `utoipa_axum::routes!` for a single handler, and that handler.
     pub(crate) fn new(
-        (schemas, mut paths, handler): UtoipaMethodRouter<Arc<App>>,
+        (schemas, mut paths, _): UtoipaMethodRouter<Arc<App>>,
+        handler: HandlerFn,
         permission: Permission,
     ) -> anyhow::Result<Self> {
         let (path, item) = paths.paths.pop_first().context("a handler has no path")?;

@@ -8,6 +8,7 @@ use crate::http::problem::Problem;
 use crate::http::request::parameters::first_value;
 use crate::http::request::path;
 use crate::http::request::preconditions::parse_fences;
+use crate::http::request::range::Selection;
 use crate::security::grant::Role;
 
 /// Permission that a route requires.
@@ -34,6 +35,8 @@ pub(crate) enum KeySource {
     Lock,
     /// The `prefix` parameter selects all keys or names that start with it.
     Prefix,
+    /// The query selects a prefix, a key or a range of keys.
+    Range,
     /// The body, which the handler checks through [`Caller`](crate::http::request::caller::Caller).
     Body,
 }
@@ -85,6 +88,10 @@ impl Permission {
                     "prefix",
                     &first_value(uri, "prefix")?.unwrap_or_default(),
                 ),
+                KeySource::Range => {
+                    let Selection { field, range } = Selection::from_query(uri)?;
+                    access.check_range(identity, field, &range)
+                }
                 KeySource::Body => Ok(()),
             },
             _ => Ok(()),

@@ -34,6 +34,8 @@ pub(crate) struct Problem {
     limit: Option<Limit>,
     /// Time spent waiting at the client's request, such as for a lock.
     requested_wait: RequestedWait,
+    /// The oldest and newest readable revisions, if the request named one outside them.
+    revisions: Option<(u64, u64)>,
 }
 
 impl Problem {
@@ -54,6 +56,7 @@ impl Problem {
             headers: None,
             limit: None,
             requested_wait: RequestedWait::default(),
+            revisions: None,
         }
     }
 
@@ -104,6 +107,28 @@ impl Problem {
         self
     }
 
+    /// Reports the range of readable revisions.
+    fn with_revisions(mut self, oldest: u64, newest: u64) -> Self {
+        self.revisions = Some((oldest, newest));
+        match self.code {
+            Code::Compacted => self.with_headers(HeaderMap::from_iter([(
+                HEARTH_OLDEST_REVISION,
+                oldest.into(),
+            )])),
+            _ => self,
+        }
+    }
+
+    /// Converts the failure to start a watch on a node that is at revision `newest`.
+    pub(crate) fn from_watch_error(error: WatchError, newest: u64) -> Self {
+        match error {
+            WatchError::Read(error) => error.into(),
+            WatchError::Compacted { oldest, .. } => {
+                Self::new(Code::Compacted, format!("after: {error}")).with_revisions(oldest, newest)
+            }
+        }
+    }
+
     /// Returns the limit that caused the problem, if any.
     pub(super) fn limit(&self) -> Option<Limit> {
         self.limit
@@ -130,13 +155,15 @@ impl Problem {
         let code = self.code;
         let details = ProblemDetails {
             r#type: format!("urn:hearth:problem:{}", code.as_str()),
-            title: code.title(),
+            title: code.title().into(),
             status: code.status().as_u16(),
-            detail: &self.detail,
-            code,
+            detail: Cow::Borrowed(&self.detail),
+            code: code.as_str().into(),
             retryable: code.retryable(),
             outcome: code.outcome(),
-            request_id,
+            request_id: request_id.into(),
+            oldest_revision: self.revisions.map(|(oldest, _)| oldest),
+            newest_revision: self.revisions.map(|(_, newest)| newest),
         };
         // Serializing strings and numbers cannot fail.
         serde_json::to_string(&details).unwrap_or_default()
@@ -211,6 +238,7 @@ impl From<Rejection> for Problem {
             Rejection::TooManySessions(_) => Self::new(Code::Overloaded, detail),
             Rejection::TooManyTokens(_) => Self::new(Code::TokensFull, detail),
             Rejection::TokenNameTaken => Self::new(Code::NameTaken, detail),
+            Rejection::FutureRevision { .. } => Self::new(Code::FutureRevision, detail),
         }
     }
 }
@@ -221,20 +249,17 @@ impl From<ReadError> for Problem {
             ReadError::NoLeader { .. } | ReadError::Removed(_) => Code::NoLeader,
             ReadError::RevisionNotReached { .. } => Code::RevisionNotReached,
             ReadError::Quarantined(_) => Code::StateDamaged,
+            ReadError::Compacted { .. } => Code::Compacted,
+            ReadError::FutureRevision { .. } => Code::FutureRevision,
+            ReadError::Io(_) => Code::ReadFailed,
         };
-        Self::new(code, error.to_string())
-    }
-}
-
-impl From<WatchError> for Problem {
-    fn from(error: WatchError) -> Self {
+        let problem = Self::new(code, error.to_string());
         match error {
-            WatchError::Read(error) => error.into(),
-            WatchError::Compacted { oldest, .. } => {
-                let headers =
-                    HeaderMap::from_iter([(HEARTH_OLDEST_REVISION, HeaderValue::from(oldest))]);
-                Self::new(Code::Compacted, format!("after: {error}")).with_headers(headers)
+            ReadError::Compacted { oldest, newest, .. }
+            | ReadError::FutureRevision { oldest, newest, .. } => {
+                problem.with_revisions(oldest, newest)
             }
+            _ => problem,
         }
     }
 }
@@ -303,7 +328,7 @@ impl From<LocalProgramError> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use hearth_raft::Divergence;
+    use hearth_raft::{Divergence, QuarantineCause};
 
     use super::*;
 
@@ -321,6 +346,8 @@ mod tests {
             lag_entries: 5000,
             lag_max: 1000,
         };
+        let unreadable = ReadError::Io("too many open files".to_owned());
+        let unreadable_detail = unreadable.to_string();
         for (problem, status, code, title, detail, is_retryable) in [
             (
                 Problem::from(ChangeError::LevelTooLow(level.to_owned())),
@@ -348,12 +375,22 @@ mod tests {
                 true,
             ),
             (
-                Problem::from(ReadError::Quarantined(divergence)),
+                Problem::from(ReadError::Quarantined(QuarantineCause::Diverged(
+                    divergence,
+                ))),
                 503,
                 "state_damaged",
                 "Node out of service due to data corruption",
                 "this node is out of service: state hash 00000000000000ab differs from the \
                  majority's hash 00000000000000aa at log index 77; replace this node",
+                true,
+            ),
+            (
+                Problem::from(unreadable),
+                503,
+                "read_failed",
+                "Stored data could not be read",
+                unreadable_detail.as_str(),
                 true,
             ),
         ] {

@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use hearth_api::headers::{HEARTH_LEADER, HEARTH_REVISION};
-use hearth_raft::Store;
+use hearth_raft::{Record, Store};
 
 /// Set to `no` on streaming responses, which nginx and similar proxies would otherwise buffer.
 pub(crate) const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// Expected number of headers in a data response. Preallocating them avoids rebuilding the map as
 /// it grows.
-const HEADER_CAPACITY: usize = 12;
+const HEADER_CAPACITY: usize = 16;
+
+/// A page ends with the item that makes it reach this size.
+pub(crate) const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A response extension with the time spent waiting at the client's request, which is excluded from
 /// the node's latency.
@@ -28,6 +31,11 @@ pub(crate) fn data_headers(store: &Store, revision: u64) -> HeaderMap {
         headers.insert(HEARTH_LEADER, leader);
     }
     headers
+}
+
+/// Returns the media type that `record` was written with, if any.
+pub(crate) fn content_type(record: &Record) -> Option<&str> {
+    Some(&*record.content_type).filter(|stored| !stored.is_empty())
 }
 
 /// Returns an upper bound of the length of `text` as a JSON string.
@@ -48,7 +56,6 @@ pub(crate) fn take_page<T>(
     limit: usize,
     size_bytes: impl Fn(&T) -> usize,
 ) -> (Vec<T>, usize) {
-    const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
     let (mut page, mut bytes) = (Vec::new(), 0);
     for item in items.take(limit) {
         bytes += size_bytes(&item);

@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
+use axum::handler::Handler;
 use bytes::Bytes;
 use utoipa_axum::routes;
 
 use crate::backups;
 use crate::http::api::logs::rpc;
 use crate::http::api::{
-    age, backup, batch, cluster, compute, console, diagnose, docs, health, kv, list, locks, logs,
-    metrics, sessions, tokens, txn, watch,
+    age, backup, batch, cluster, compact, compute, console, diagnose, docs, health, kv, list,
+    locks, logs, metrics, sessions, tokens, txn, watch,
 };
 use crate::http::app::App;
 use crate::http::endpoint::Endpoint;
-use crate::http::permissions::KeySource::{Body, Key, Lock, Name, Prefix};
+use crate::http::permissions::KeySource::{Body, Key, Lock, Name, Prefix, Range};
 use crate::http::permissions::Permission::{Keys, Operator, Public, Role};
 use crate::security::grant::Role::{Admin, Read, Write};
 
@@ -25,62 +26,72 @@ pub(crate) const WILDCARD_PATHS: [&str; 4] = [
     "/v1/elections/{name}",
 ];
 
+/// Describes the endpoint of an annotated handler.
+macro_rules! endpoint {
+    ($handler:path, $permission:expr) => {
+        Endpoint::new(
+            routes!($handler),
+            |request, app| Handler::call($handler, request, app),
+            $permission,
+        )
+    };
+}
+
 /// Returns all endpoints with their required permissions. Paths and methods come from the handlers'
 /// annotations. See [`openapi`](crate::http::openapi) for how to add an endpoint.
 pub(crate) fn all() -> anyhow::Result<Vec<Endpoint>> {
-    let endpoints = vec![
-        (routes!(compute::cpu), Role(Read)),
-        (routes!(compute::local_program), Role(Write)),
-        (routes!(age::append), Keys(Write, Body)),
-        (routes!(age::list), Keys(Read, Name)),
-        (routes!(age::delete), Keys(Write, Name)),
-        (routes!(list::list), Keys(Read, Prefix)),
-        (routes!(list::delete), Keys(Write, Prefix)),
-        (routes!(txn::apply), Keys(Write, Body)),
-        (routes!(batch::apply), Keys(Write, Body)),
-        (routes!(kv::get), Keys(Read, Key)),
-        (routes!(kv::put), Keys(Write, Key)),
-        (routes!(kv::delete), Keys(Write, Key)),
-        (routes!(watch::watch), Keys(Read, Prefix)),
-        (routes!(sessions::open), Role(Write)),
-        (routes!(sessions::list), Role(Read)),
-        (routes!(sessions::get), Role(Read)),
-        (routes!(sessions::end), Role(Write)),
-        (routes!(sessions::keepalive), Role(Write)),
-        (routes!(locks::list), Keys(Read, Prefix)),
-        (routes!(locks::get), Keys(Read, Lock)),
-        (routes!(locks::put), Keys(Write, Lock)),
-        (routes!(locks::delete), Keys(Write, Lock)),
-        (routes!(locks::elections::get), Keys(Read, Lock)),
-        (routes!(locks::elections::put), Keys(Write, Lock)),
-        (routes!(locks::elections::delete), Keys(Write, Lock)),
-        (routes!(cluster::status), Role(Read)),
-        (routes!(cluster::members::add), Operator(Admin)),
-        (routes!(cluster::members::remove), Operator(Admin)),
-        (routes!(cluster::members::promote), Operator(Admin)),
-        (routes!(cluster::members::demote), Operator(Admin)),
-        (routes!(cluster::members::update_address), Operator(Admin)),
-        (routes!(cluster::leader::transfer), Operator(Admin)),
-        (routes!(cluster::upgrade::upgrade), Operator(Admin)),
-        (routes!(tokens::create), Operator(Admin)),
-        (routes!(tokens::list), Operator(Admin)),
-        (routes!(tokens::revoke), Operator(Admin)),
-        (routes!(logs::logs), Operator(Admin)),
-        (routes!(diagnose::diagnose), Operator(Admin)),
-        (routes!(backup::backup), Operator(Admin)),
-        (routes!(cluster::verify::verify), Operator(Admin)),
-        (routes!(health::live), Public),
-        (routes!(health::ready), Public),
-        (routes!(health::leader), Public),
-        (routes!(metrics::scrape), Operator(Read)),
-        (routes!(docs::document), Public),
-        (routes!(docs::page), Public),
-        (routes!(console::page), Public),
-    ];
-    endpoints
-        .into_iter()
-        .map(|(routes, permission)| Endpoint::new(routes, permission))
-        .collect()
+    [
+        endpoint!(compute::cpu, Role(Read)),
+        endpoint!(compute::local_program, Role(Write)),
+        endpoint!(age::append, Keys(Write, Body)),
+        endpoint!(age::list, Keys(Read, Name)),
+        endpoint!(age::delete, Keys(Write, Name)),
+        endpoint!(list::list, Keys(Read, Range)),
+        endpoint!(list::delete, Keys(Write, Prefix)),
+        endpoint!(txn::apply, Keys(Write, Body)),
+        endpoint!(batch::apply, Keys(Write, Body)),
+        endpoint!(kv::get, Keys(Read, Key)),
+        endpoint!(kv::put, Keys(Write, Key)),
+        endpoint!(kv::delete, Keys(Write, Key)),
+        endpoint!(watch::watch, Keys(Read, Range)),
+        endpoint!(compact::compact, Operator(Admin)),
+        endpoint!(sessions::open, Role(Write)),
+        endpoint!(sessions::list, Role(Read)),
+        endpoint!(sessions::get, Role(Read)),
+        endpoint!(sessions::end, Role(Write)),
+        endpoint!(sessions::keepalive, Role(Write)),
+        endpoint!(locks::list, Keys(Read, Prefix)),
+        endpoint!(locks::get, Keys(Read, Lock)),
+        endpoint!(locks::put, Keys(Write, Lock)),
+        endpoint!(locks::delete, Keys(Write, Lock)),
+        endpoint!(locks::elections::get, Keys(Read, Lock)),
+        endpoint!(locks::elections::put, Keys(Write, Lock)),
+        endpoint!(locks::elections::delete, Keys(Write, Lock)),
+        endpoint!(cluster::status, Role(Read)),
+        endpoint!(cluster::members::add, Operator(Admin)),
+        endpoint!(cluster::members::remove, Operator(Admin)),
+        endpoint!(cluster::members::promote, Operator(Admin)),
+        endpoint!(cluster::members::demote, Operator(Admin)),
+        endpoint!(cluster::members::update_address, Operator(Admin)),
+        endpoint!(cluster::leader::transfer, Operator(Admin)),
+        endpoint!(cluster::upgrade::upgrade, Operator(Admin)),
+        endpoint!(tokens::create, Operator(Admin)),
+        endpoint!(tokens::list, Operator(Admin)),
+        endpoint!(tokens::revoke, Operator(Admin)),
+        endpoint!(logs::logs, Operator(Admin)),
+        endpoint!(diagnose::diagnose, Operator(Admin)),
+        endpoint!(backup::backup, Operator(Admin)),
+        endpoint!(cluster::verify::verify, Operator(Admin)),
+        endpoint!(health::live, Public),
+        endpoint!(health::ready, Public),
+        endpoint!(health::leader, Public),
+        endpoint!(metrics::scrape, Operator(Read)),
+        endpoint!(docs::document, Public),
+        endpoint!(docs::page, Public),
+        endpoint!(console::page, Public),
+    ]
+    .into_iter()
+    .collect()
 }
 
 /// Handles an RPC from another member.

@@ -1,6 +1,7 @@
 //! Roles and key prefixes granted to an authenticated client.
 
 pub(crate) use hearth_api::tokens::Role;
+use hearth_raft::KeyRange;
 use serde::{Deserialize, Serialize};
 
 /// A client's name and permissions.
@@ -22,6 +23,15 @@ impl Grant {
                 .prefixes
                 .iter()
                 .any(|prefix| key.starts_with(prefix.as_str()))
+    }
+
+    /// Returns whether the grant covers every key that `range` could contain.
+    pub(crate) fn covers_range(&self, range: &KeyRange) -> bool {
+        self.prefixes.is_empty()
+            || self
+                .prefixes
+                .iter()
+                .any(|prefix| KeyRange::prefix(prefix).includes(range))
     }
 }
 
@@ -56,6 +66,23 @@ mod tests {
             ("xapp/", false),
         ] {
             assert_eq!(app.covers(key), is_covered, "{key}");
+            assert_eq!(
+                app.covers_range(&KeyRange::prefix(key)),
+                is_covered,
+                "{key}"
+            );
+        }
+        for (start, end, is_covered) in [
+            ("app/", Some("app0"), true),
+            ("lib/a", Some("lib/b"), true),
+            ("app/", Some("app0\0"), false),
+            ("app", Some("app/b"), false),
+            ("app/a", Some("lib/b"), false),
+            ("lib/a", None, false),
+        ] {
+            let (start, end) = (start.into(), end.map(Into::into));
+            let range = KeyRange { start, end };
+            assert_eq!(app.covers_range(&range), is_covered, "{range:?}");
         }
     }
 }

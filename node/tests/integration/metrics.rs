@@ -151,7 +151,7 @@ fn metrics_reference_is_current() {
     assert!(total("hearth_raft_elections_total") >= 1.0);
     assert!(total("hearth_raft_peer_connections{channel=\"append\"}") >= 1.0);
     assert!(total("hearth_raft_read_index_duration_seconds_count") >= 2.0);
-    assert!(total("hearth_watch_history_events") >= 2.0);
+    assert!(total("hearth_revision") >= 2.0);
 }
 
 /// A rejected client that retries immediately is throttled, and the delay counts toward the request

@@ -78,6 +78,8 @@ fn has_non_schema_constraint(name: &str, input: &str) -> bool {
         "ttl" => input == "101y",
         // At most an hour.
         "wait" => ["101y", "1h30m"].contains(&input),
+        // The revision must exist.
+        "revision" => input.parse::<u64>().is_ok_and(|revision| revision > 1),
         // Requires `wait`.
         "keep" => input == "true",
         // Requires an idempotency key.
@@ -89,7 +91,7 @@ fn has_non_schema_constraint(name: &str, input: &str) -> bool {
 }
 
 /// A condition or a put requires exactly one of these fields.
-const ONE_OF_FIELDS: [&str; 4] = ["exists", "revision", "value", "text"];
+const ONE_OF_FIELDS: [&str; 5] = ["exists", "revision", "version", "value", "text"];
 
 struct OpenApiDocument {
     json: Value,
@@ -297,6 +299,7 @@ fn parameter_validation_matches_schema() {
                     let body = match operation["operationId"].as_str().unwrap() {
                         "age_append" => r#"{"name":"probe","age":1}"#,
                         "txn_apply" => "{}",
+                        "kv_compact" => r#"{"revision":1}"#,
                         "batch_apply" => r#"{"operations":[{"op":"get","key":"k"}]}"#,
                         // These changes fail regardless of the parameters.
                         "cluster_member_add" => r#"{"name":"n1"}"#,
@@ -401,6 +404,12 @@ fn body_validation_matches_schema() {
             "/v1/txn",
             "TxnRequest",
             txn_body("if", json!({"key": "k", "revision": 1})),
+        ),
+        (
+            "POST",
+            "/v1/txn",
+            "TxnRequest",
+            txn_body("if", json!({"key": "k", "version": 1})),
         ),
         (
             "POST",

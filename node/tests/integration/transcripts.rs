@@ -46,8 +46,8 @@
 //!
 //! Revisions are named R1, R2, … in the order in which they appear in responses, and `${R1}` in a
 //! request expands to the number. The following are omitted or shown as `*`: `Date`,
-//! `Hearth-Revision` (which counts more than writes), durations, free disk space, generated request
-//! IDs and, in a multi-node cluster, the leader's name.
+//! `Hearth-Revision`, durations, free disk space, generated request IDs and, in a multi-node
+//! cluster, the leader's name.
 //!
 //! `HEARTH_TRANSCRIPTS=write cargo test --workspace --test integration transcripts` regenerates the
 //! files. Without that variable, any difference fails the test and is printed as a diff.
@@ -117,16 +117,17 @@ fn replay_and_diff(file: &Path) -> String {
 }
 
 /// Error codes that a transcript cannot trigger. The cluster tests cover `wait_interrupted`. The
-/// next five need an internal error, a cluster bootstrapped by the previous release, a member that
-/// is still catching up, concurrent membership changes or corrupted state, so `src/http/problem.rs`
-/// tests their bodies. The last three need too many requests.
-const WITHOUT_TRANSCRIPT: [&str; 9] = [
+/// next six need an internal error, a cluster bootstrapped by the previous release, a member that
+/// is still catching up, concurrent membership changes, corrupted state or a failing disk read, so
+/// `src/http/problem.rs` tests their bodies. The last three need too many requests.
+const WITHOUT_TRANSCRIPT: [&str; 10] = [
     "wait_interrupted",
     "internal",
     "level_too_low",
     "not_caught_up",
     "change_underway",
     "state_damaged",
+    "read_failed",
     "too_many_attempts",
     "tokens_full",
     "session_full",
@@ -399,6 +400,8 @@ impl Transcript {
             "\"revision\":",
             "\"created_revision\":",
             "\"next_revision\":",
+            "\"oldest_revision\":",
+            "\"newest_revision\":",
             "id: ",
             "has revision ",
             "\"session\":",

@@ -1,9 +1,13 @@
 //! Watch streams on a real node: idle, slow and stalled clients, and shutdown.
 
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use hearth_testing::http::raw;
+use serde_json::{Value, json};
 
 use crate::test_node::{TIMEOUT, TestNode};
 
@@ -30,8 +34,8 @@ fn field_values<'a>(text: &'a str, name: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// An idle watch outlives the idle timeout, and its event ID advances with the log even though none
-/// of its keys change.
+/// An idle watch outlives the idle timeout, and its event ID advances with the store even though
+/// none of its keys change.
 #[test]
 fn idle_watch_stays_open_and_advances_its_id() {
     let node = TestNode::start_ready(&[
@@ -82,17 +86,16 @@ fn idle_watch_stays_open_and_advances_its_id() {
 #[test]
 fn slow_reader_receives_overflow_event() {
     const VALUE_BYTES: usize = 64 * 1024;
-    let node = TestNode::start_ready(&[
-        "--watch-history-bytes=2MiB",
-        "--watch-backlog-bytes=2MiB",
-        "--http-write-timeout",
-        "10m",
-    ]);
+    let node = TestNode::start_ready(&["--http-write-timeout", "10m"]);
     let (mut stream, _) = open_watch(&node, "prefix=");
-    // Write more than the history and all intermediate buffers can hold.
+    // Write more than all intermediate buffers can hold.
     for number in 0..400 {
         put(&node, &format!("k{number}"), VALUE_BYTES);
     }
+    let page: Value = raw::parse_json_body(&node.get("/v1/kv?limit=1")).unwrap();
+    let body = json!({"revision": page["revision"]}).to_string();
+    let response = node.request("POST /v1/compact", &[], &body);
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     let rest = raw::read_to_end(&mut stream).unwrap();
     assert!(rest.ends_with("\n\n\r\n0\r\n\r\n"), "{}", rest.len());
     let keys: Vec<usize> = rest
@@ -128,35 +131,39 @@ fn slow_reader_receives_overflow_event() {
     );
     let oldest = field_values(&compacted, "hearth-oldest-revision: ")[0].to_owned();
     assert!(
-        compacted.contains(&format!("the oldest revision to resume after is {oldest}")),
+        compacted.contains(&format!("\"oldest_revision\":{oldest},")),
         "{compacted}"
     );
     let (_, head) = open_watch(&node, &format!("after={oldest}"));
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
 }
 
+/// The values exceed the cache, so a stream that stalled must fetch them from the value files.
 #[test]
-fn overflow_within_large_value_leaves_event_incomplete() {
-    let node = TestNode::start_ready(&[
-        "--watch-history-bytes=1MiB",
-        "--watch-backlog-bytes=8MiB",
-        "--http-write-timeout=10m",
-    ]);
-    let (mut stream, _) = open_watch(&node, "prefix=");
-    for number in 0..32 {
-        put(&node, &format!("k{number}"), 1024 * 1024);
+fn stalled_reader_receives_large_values_intact() {
+    const VALUE_BYTES: usize = 1536 * 1024;
+    let node = TestNode::start_ready(&["--storage-cache-bytes=8MiB", "--http-write-timeout=10m"]);
+    let mut stream = node.send("GET /v1/watch?key=k&previous=true HTTP/1.0\r\nhost: x\r\n\r\n");
+    raw::read_until(&mut stream, "\nid: ").unwrap();
+    let values = ('a'..='l').map(|letter| letter.to_string().repeat(VALUE_BYTES));
+    for value in values.clone() {
+        assert!(node.put_key("k", &value).starts_with("HTTP/1.1 20"));
     }
-    let rest = raw::read_to_end(&mut stream).unwrap();
-    node.await_metric("hearth_watch_dropped_total{reason=\"overflow\"} 1");
-    let (started, complete) = (
-        rest.matches("event: put").count(),
-        rest.matches("==\"}\n\n").count(),
-    );
-    // The client receives the overflow event only if it happened to stall between two events.
-    assert_eq!(
-        started,
-        complete + usize::from(!rest.contains("event: overflow"))
-    );
+    let mut events = BufReader::new(stream).lines().filter_map(|line| {
+        let data = line.unwrap().strip_prefix("data: ")?.to_owned();
+        Some(serde_json::from_str::<Value>(&data).unwrap())
+    });
+    let mut previous = Value::Null;
+    for (version, value) in (1..).zip(values) {
+        let (event, value) = (events.next().unwrap(), json!(BASE64_STANDARD.encode(value)));
+        assert_eq!(event["version"], version);
+        assert!(event["value"] == value, "value {version}");
+        assert!(
+            event["previous"]["value"] == previous,
+            "previous of {version}"
+        );
+        previous = value;
+    }
 }
 
 /// The write timeout applies to a watch just as to any other response.
@@ -198,7 +205,9 @@ fn shutdown_closes_watch_streams() {
     for stream in &mut streams {
         let end = raw::read_to_end(stream).unwrap();
         assert!(
-            end.contains("event: error") && end.ends_with("0\r\n\r\n"),
+            end.contains(": closing\nid: ")
+                && end.contains("event: error")
+                && end.ends_with("0\r\n\r\n"),
             "{end:?}"
         );
     }

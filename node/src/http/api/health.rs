@@ -55,7 +55,7 @@ const CHECK_NAMES: [&str; 8] = [
 ];
 
 /// Maximum number of committed but unapplied entries for a node to count as caught up.
-const APPLY_LAG_MAX: u64 = 10_000;
+const APPLY_LAG_MAX: u64 = 1000;
 
 /// Maximum time since the last response from a leader for this node to count as ready.
 const LEADER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
@@ -254,7 +254,7 @@ fn local_checks(app: &App) -> Vec<Check> {
     checks.push(("fsync", stall));
     let state = status
         .quarantine
-        .map_or(Ok(()), |divergence| Err(divergence.to_string()));
+        .map_or(Ok(()), |cause| Err(cause.to_string()));
     checks.push(("state", state));
     checks.push((
         "disk",

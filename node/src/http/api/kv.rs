@@ -8,17 +8,22 @@ use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
-use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION};
+use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION, HEARTH_VERSION};
 use hearth_api::kv::PutResponse;
 use hearth_api::schema::TimeToLive;
-use hearth_raft::{CONTENT_TYPE_BYTES_MAX, Op, Reply, TTL_MS_MAX, VALUE_BYTES_MAX};
+use hearth_raft::{
+    CONTENT_TYPE_BYTES_MAX, Key, KeyRange, Op, PinnedRecord, RangeRequest, Reply, TTL_MS_MAX,
+    VALUE_BYTES_MAX,
+};
 use utoipa::IntoParams;
 
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{ReceivedBody, receive};
 use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{Consistency, ReadQuery, read_view};
+use crate::http::request::consistency::{
+    Consistency, ReadQuery, RevisionQuery, past_read_view, read_view,
+};
 use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
 use crate::http::request::preconditions::{
     PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
@@ -36,13 +41,14 @@ const VALUE_POLICY: HeaderValue = HeaderValue::from_static("default-src 'none'; 
 /// a script media type in a `<script>` tag.
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
     HeaderName::from_static("cross-origin-resource-policy");
-/// A value up to this size counts as part of the fixed cost of a request, like its headers.
+/// A value up to this size that is already in memory counts as part of the fixed cost of a request,
+/// like its headers.
 const UNCHARGED_BYTES_MAX: usize = 4096;
 /// Maximum TTL: 100 years.
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
 
 errors!(GetErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, PreconditionFailed,
-    KeyTooLong, Overloaded, NoLeader);
+    FutureRevision, Compacted, KeyTooLong, Overloaded, NoLeader, ReadFailed);
 errors!(PutErrors: InvalidKey, InvalidParameter, InvalidHeader, InvalidBody, PreconditionFailed,
     LockLost, BodyTooLarge, SessionNotFound, SessionFull, KeyTooLong, IdempotencyKeyReused,
     IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
@@ -79,13 +85,14 @@ pub(crate) struct PutQuery {
             description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
             min_length = 1, max_length = 1024
         ),
-        ReadQuery, ReadConditions
+        RevisionQuery, ReadQuery, ReadConditions
     ),
     responses(
         (
             status = 200, description = "The value", body = serde_json::Value, content_type = "*/*",
             headers(
                 ("etag" = String, description = "The key's revision in quotes"),
+                ("hearth-version" = u64, description = "Number of writes since the key's creation"),
                 (
                     "hearth-expires-in" = String,
                     description = "Time until the key expires, such as `1500ms`. Absent if the \
@@ -102,6 +109,7 @@ pub(crate) struct PutQuery {
             status = 304, description = "The key's revision matches If-None-Match",
             headers(
                 ("etag" = String, description = "The key's revision in quotes"),
+                ("hearth-version" = u64, description = "Number of writes since the key's creation"),
                 (
                     "hearth-expires-in" = String,
                     description = "Time until the key expires, such as `1500ms`. Absent if the \
@@ -122,18 +130,29 @@ pub(crate) async fn get(
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
-    let consistency = Consistency::from_query(&uri)?;
+    let params = Parameters::parse(&uri, &["revision", "consistency", "max_staleness"])?;
+    let consistency = Consistency::from_parameters(&params)?;
+    let revision = params.number("revision", 1, u64::MAX)?;
     let conditions = ReadPreconditions::new(&headers)?;
     let store = caller.store().await?;
-    let (view, mut headers) = read_view(&caller, consistency).await?;
-    let Some(record) = view.keys.get(key.as_str()) else {
+    // The slow paths are boxed, so that they do not enlarge the future of every read.
+    let (record, mut headers) = match revision {
+        None => {
+            let (view, headers) = read_view(&caller, consistency).await?;
+            (view.get(&*key).map(|record| view.pin(record)), headers)
+        }
+        Some(revision) => Box::pin(past_record(&caller, consistency, &key, revision)).await?,
+    };
+    let Some(record) = record else {
         return Err(not_found(&key, headers));
     };
     headers.insert(ETAG, etag(record.revision));
+    headers.insert(HEARTH_VERSION, HeaderValue::from(record.version));
     if let Some(session) = record.session() {
         headers.insert(HEARTH_SESSION, HeaderValue::from(session));
     }
-    if let Some(expires_in_ms) = record.expires_in_ms(store.clock_ms(&view)) {
+    if let Some(expires_at_ms) = record.expires_at_ms() {
+        let expires_in_ms = expires_at_ms.saturating_sub(store.now_ms());
         let text = HeaderValue::try_from(format!("{expires_in_ms}ms"));
         headers.insert(
             HEARTH_EXPIRES_IN,
@@ -167,23 +186,36 @@ pub(crate) async fn get(
         CROSS_ORIGIN_RESOURCE_POLICY,
         HeaderValue::from_static("same-origin"),
     );
-    let mut value = record.to_value();
-    drop(view);
-    // An unread response keeps its value in memory after the key is overwritten.
-    if value.len() > UNCHARGED_BYTES_MAX {
-        value = store
-            .buffers
-            .reserve_read(caller.principal_name(), value.len())
-            .await?
-            .into_body(value);
-    }
+    let is_small = record.value_bytes() <= UNCHARGED_BYTES_MAX;
+    let value = match is_small.then(|| record.try_read()).flatten() {
+        Some(value) => value,
+        None => Box::pin(caller.read_value(&record)).await?,
+    };
     Ok(build_response(StatusCode::OK, headers, value))
+}
+
+/// Returns the record that `key` had at `revision`, and the response headers.
+async fn past_record(
+    caller: &Caller,
+    consistency: Consistency,
+    key: &str,
+    revision: u64,
+) -> Result<(Option<PinnedRecord>, HeaderMap), Problem> {
+    let store = caller.store().await?;
+    let _permit = store.admit_scan(caller.principal_name()).await?;
+    let (view, headers) = past_read_view(caller, consistency, revision).await?;
+    let request = RangeRequest {
+        revision: Some(revision),
+        ..RangeRequest::new(KeyRange::single(key))
+    };
+    let mut page = store.range(view, request).await?;
+    Ok((page.records.pop().map(|(_, record)| record), headers))
 }
 
 /// Write a key
 ///
-/// The request body is the value: up to 1 MiB of arbitrary bytes. Its Content-Type is stored with
-/// it.
+/// The request body is the value: up to 1.5 MiB of arbitrary bytes. Its Content-Type is stored
+/// with it.
 #[utoipa::path(
     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
     params(
@@ -240,19 +272,19 @@ pub(crate) async fn put(
     } = receive(&caller, "value", &headers, body, VALUE_BYTES_MAX).await?;
     let op = match (session_id, ttl_ms, only_if.as_slice()) {
         (Some(session), ..) => Op::PutInSession {
-            key: key.as_str().into(),
+            key: Key::from(&*key),
             value,
             content_type,
             session,
             only_if,
         },
         (None, None, []) => Op::Put {
-            key: key.as_str().into(),
+            key: Key::from(&*key),
             value,
             content_type,
         },
         _ => Op::PutWithOptions {
-            key: key.as_str().into(),
+            key: Key::from(&*key),
             value,
             content_type,
             ttl_ms,
@@ -279,7 +311,7 @@ pub(crate) async fn put(
     headers.insert(ETAG, etag(written.revision));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     let body = PutResponse {
-        key,
+        key: key.into_owned(),
         revision: written.revision,
         created,
     };
@@ -318,10 +350,10 @@ pub(crate) async fn delete(
     let only_if = preconditions::write_preconditions(&headers)?;
     let op = match only_if.is_empty() {
         true => Op::Delete {
-            key: key.as_str().into(),
+            key: Key::from(&*key),
         },
         false => Op::DeleteIf {
-            key: key.as_str().into(),
+            key: Key::from(&*key),
             only_if,
         },
     };

@@ -1,38 +1,51 @@
-//! `/v1/kv?prefix=`: paginated listing and deletion of keys by prefix.
+//! `/v1/kv`: paginated listing of a range of keys, and deletion of keys by prefix.
 
 use axum::Json;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use hearth_api::encoding::Base64;
 use hearth_api::headers::HEARTH_REVISION;
 use hearth_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX};
-use hearth_raft::{INTERNAL_KEY_PREFIX, Op, PREFIX_KEYS_MAX, Record, Reply};
+use hearth_raft::{
+    Key, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage, RangeRequest, Reply, Store, View,
+};
 use utoipa::IntoParams;
 
+use crate::http::api::txn::read_memory_bytes;
+use crate::http::app::buffers::Reservation;
 use crate::http::app::pacer::Cost;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{Consistency, ReadQuery, read_view};
+use crate::http::request::consistency::{
+    Consistency, ReadQuery, RevisionQuery, past_read_view, read_view,
+};
 use crate::http::request::parameters::{Parameters, invalid_parameter};
+use crate::http::request::range::{RangeQuery, Selection};
 use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::request::{RequestHead, path};
-use crate::http::response::{data_headers, json_string_bytes, take_page};
+use crate::http::response::{PAGE_BYTES_MAX, content_type, data_headers, json_string_bytes};
 
 const LIMIT_DEFAULT: u64 = 100;
 /// Upper bounds on the JSON size of a page without its items, and of an item without its key, media
 /// type and value.
-const PAGE_JSON_BYTES: usize = 64;
-const ITEM_JSON_BYTES: usize = 200;
+const PAGE_JSON_BYTES: usize = 96;
+const ITEM_JSON_BYTES: usize = 232;
 /// Maximum number of keys that a prefix delete counts before it is paced.
 const UNPACED_COUNT_KEYS_MAX: usize = 2048;
+/// Maximum number of keys visited to estimate the cost of `count=true`.
+const COUNT_PROBE_KEYS_MAX: usize = 8192;
+/// Number of keys that can be counted for the cost of one operation.
+const COUNTED_KEYS_PER_COST: usize = 32;
 
-errors!(ListErrors: InvalidParameter, KeyTooLong, Overloaded, NoLeader, RevisionNotReached);
+errors!(ListErrors: InvalidParameter, FutureRevision, Compacted, KeyTooLong, Overloaded, NoLeader,
+    RevisionNotReached, ReadFailed);
 errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge, KeyTooLong,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
-/// The query parameters of a list request, in addition to [`ReadQuery`].
+/// The query parameters of a list request, in addition to the shared ones.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(
@@ -40,9 +53,6 @@ errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge,
     reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct ListQuery {
-    /// The key prefix, up to 1,024 bytes. If omitted, all keys are listed.
-    #[param(max_length = 1024)]
-    prefix: Option<String>,
     /// List only the keys after this key, in list order. Pass the previous page's `next`.
     after: Option<String>,
     /// Maximum number of keys to return. A page also ends once it exceeds 4 MiB.
@@ -54,8 +64,11 @@ pub(crate) struct ListQuery {
     /// Whether to list the keys in descending order.
     #[param(default = false)]
     reverse: Option<bool>,
-    /// Minimum revision that the response must reflect. Pass the first page's revision so that no
-    /// later page is older, regardless of which node serves it.
+    /// Whether to return `count`, the exact number of selected keys.
+    #[param(default = false)]
+    count: Option<bool>,
+    /// Minimum revision that the response must reflect. Unlike `revision`, it permits newer data
+    /// and is not affected by compaction.
     at: Option<u64>,
 }
 
@@ -72,134 +85,157 @@ pub(crate) struct DeleteQuery {
     prefix: String,
 }
 
-/// Returns an upper bound on the page's size as JSON.
-fn page_json_bytes(page: &KeyPage<'_>) -> usize {
-    let item = |item: &KeyItem<'_>| {
-        let texts = json_string_bytes(&*item.key)
-            + item.content_type.as_deref().map_or(0, json_string_bytes);
-        ITEM_JSON_BYTES + texts + item.value.as_ref().map_or(0, Base64::json_len)
-    };
-    PAGE_JSON_BYTES
-        + page.next.as_deref().map_or(0, json_string_bytes)
-        + page.items.iter().map(item).sum::<usize>()
-}
-
 /// List keys
 ///
-/// Returns the keys that start with `prefix`, in byte order, starting after `after`. To paginate,
-/// pass each page's `next` as `after`. Every key that exists throughout the pagination is returned
-/// exactly once.
+/// Returns the selected keys in byte order, starting after `after`. To paginate, pass each page's
+/// `next` as `after`. Every key that exists throughout the pagination is returned exactly once. For
+/// a consistent snapshot, also pass the first page's `revision` as `revision`.
 #[utoipa::path(
     get, path = "/v1/kv", tag = "keys", operation_id = "kv_list",
-    params(ListQuery, ReadQuery),
+    params(RangeQuery, ListQuery, RevisionQuery, ReadQuery),
     responses((status = 200, description = "A page of keys", body = KeyPage<'static>), ListErrors),
 )]
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    const LIST_PARAMETERS: [&str; 6] = ["prefix", "after", "limit", "values", "reverse", "at"];
+    const LIST_PARAMETERS: [&str; 10] = [
+        "prefix", "start", "end", "after", "limit", "values", "reverse", "count", "revision", "at",
+    ];
     let known = [&LIST_PARAMETERS[..], &Consistency::PARAMETERS].concat();
     let params = Parameters::parse(&uri, &known)?;
-    let request = PageRequest {
-        prefix: path::validate_key(
-            "prefix",
-            params.get("prefix").unwrap_or_default().to_owned(),
-        )?,
-        after: params.get("after"),
-        limit: usize::try_from(
-            params
-                .number("limit", 1, PAGE_KEYS_MAX.into())?
-                .unwrap_or(LIMIT_DEFAULT),
-        )
-        .unwrap_or(1),
-        values: params.flag("values")?,
+    let limit = params.number("limit", 1, PAGE_KEYS_MAX.into())?;
+    let values = params.flag("values")?;
+    let request = RangeRequest {
+        range: Selection::from_query(&uri)?.range,
+        after: params.get("after").map(Key::from),
+        revision: params.number("revision", 1, u64::MAX)?,
+        limit: usize::try_from(limit.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1),
+        bytes_max: PAGE_BYTES_MAX,
+        count_values: values,
         reverse: params.flag("reverse")?,
+        count: params.flag("count")?,
     };
     let min_revision = params.number("at", 0, u64::MAX)?.unwrap_or(0);
+    let consistency = Consistency::from_parameters(&params)?;
     let store = caller.store().await?;
-    let (mut view, mut headers) =
-        read_view(&caller, Consistency::from_parameters(&params)?).await?;
+    caller.pace(scan_cost(store, &request)).await?;
+    let scan_permit = match request.count || request.revision.is_some() {
+        true => Some(store.admit_scan(caller.principal_name()).await?),
+        false => None,
+    };
+    let (mut view, mut headers) = match request.revision {
+        Some(revision) => past_read_view(&caller, consistency, revision).await?,
+        None => read_view(&caller, consistency).await?,
+    };
     if view.revision() < min_revision {
         drop(view);
         view = caller.view_at_least(min_revision).await?;
     }
-    let (view, reservation) = caller
-        .reserve_response(view, |view| page_json_bytes(&build_page(view, 0, &request)))
-        .await?;
-    headers.insert(HEARTH_REVISION, view.revision().into());
-    let page = build_page(&view, store.clock_ms(&view), &request);
-    Ok((headers, reservation.into_response(&page, Format::Json)?).into_response())
-}
-
-/// The validated parameters of a list request.
-struct PageRequest<'a> {
-    prefix: String,
-    after: Option<&'a str>,
-    limit: usize,
-    values: bool,
-    reverse: bool,
-}
-
-fn build_page<'a>(
-    view: &'a hearth_raft::State,
-    clock_ms: u64,
-    request: &'a PageRequest<'_>,
-) -> KeyPage<'a> {
-    /// Sorts after all internal keys. They are skipped by seeking, because there may be millions.
-    const INTERNAL_KEYS_END: &str = "\u{0}hearth/\u{10ffff}";
-    let prefix = &request.prefix;
-    let keys: Box<dyn Iterator<Item = _>> = if request.reverse {
-        let keys: Box<dyn Iterator<Item = _>> = match request.after {
-            Some(before) => Box::new(view.scan_prefix_before(prefix, before)),
-            None => Box::new(view.scan_prefix_reversed(prefix)),
-        };
-        let rest = view.scan_prefix_before(
-            prefix,
-            request
-                .after
-                .unwrap_or(INTERNAL_KEY_PREFIX)
-                .min(INTERNAL_KEY_PREFIX),
-        );
-        Box::new(
-            keys.take_while(|(key, _)| key.as_str() > INTERNAL_KEYS_END)
-                .chain(rest),
-        )
-    } else {
-        let after = request.after.unwrap_or_default();
-        let rest = view.scan_prefix_after(prefix, after.max(INTERNAL_KEYS_END));
-        Box::new(
-            view.scan_prefix_after(prefix, after)
-                .take_while(|(key, _)| key.as_str() < INTERNAL_KEY_PREFIX)
-                .chain(rest),
-        )
+    let (page, reservation) = reserve_page(&caller, view, &request).await?;
+    drop(scan_permit);
+    let values = match values {
+        true => {
+            let records = page.records.iter().map(|(_, record)| record.clone());
+            store.read_values(records.collect()).await?
+        }
+        false => Vec::new(),
     };
-    let mut keys = keys.map(|(key, record)| to_key_item(key, record, clock_ms, request.values));
-    let (items, _) = take_page(&mut keys, request.limit, |item| {
-        item.key.len()
-            + item.content_type.as_deref().map_or(0, str::len)
-            + if request.values { item.size } else { 0 }
-    });
-    let next = keys
-        .next()
-        .and_then(|_| items.last())
-        .map(|last| last.key.clone());
-    KeyPage {
-        revision: view.revision(),
-        items,
-        next,
+    headers.insert(HEARTH_REVISION, page.revision.into());
+    let body = to_key_page(&page, &values, store.now_ms());
+    Ok((headers, reservation.into_response(&body, Format::Json)?).into_response())
+}
+
+/// Estimates the cost of a count and of reading past records, from the local state.
+fn scan_cost(store: &Store, request: &RangeRequest) -> Cost {
+    // Each key of the page that changed since the revision needs a read from disk.
+    let newer_revisions = request
+        .revision
+        .map_or(0, |past| store.revision().saturating_sub(past));
+    let mut cost = usize::try_from(newer_revisions)
+        .unwrap_or(usize::MAX)
+        .min(request.limit);
+    if request.count {
+        let view = store.unchecked_view();
+        cost += view
+            .range(&request.range)
+            .take(COUNT_PROBE_KEYS_MAX)
+            .count()
+            / COUNTED_KEYS_PER_COST;
+    }
+    Cost(cost)
+}
+
+/// Reads a page, without its stored values, and reserves the memory for responding with it.
+///
+/// If no memory is available, the page is dropped and read again after the wait, so that waiting
+/// requests hold nothing.
+async fn reserve_page(
+    caller: &Caller,
+    mut view: View,
+    request: &RangeRequest,
+) -> Result<(RangePage, Reservation), Problem> {
+    let (store, principal) = (caller.store().await?, caller.principal_name());
+    let (revision, mut reserved) = (view.revision(), None);
+    loop {
+        let page = store.range(view, request.clone()).await?;
+        let needed = page_memory_bytes(&page, request.count_values);
+        let (reservation, next_bytes) = match reserved.take() {
+            None => (store.buffers.try_reserve_read(principal, needed), needed),
+            // Doubling ends the loop even if the page keeps growing.
+            Some((reservation, bytes)) => ((needed <= bytes).then_some(reservation), 2 * needed),
+        };
+        if let Some(reservation) = reservation {
+            caller.pace(Cost::of_bytes(needed)).await?;
+            return Ok((page, reservation));
+        }
+        drop(page);
+        let reservation = store.buffers.reserve_read(principal, next_bytes).await?;
+        reserved = Some((reservation, next_bytes));
+        view = caller.view_at_least(revision).await?;
     }
 }
 
-fn to_key_item<'a>(key: &'a str, record: &'a Record, clock_ms: u64, values: bool) -> KeyItem<'a> {
-    KeyItem {
-        key: key.into(),
-        revision: record.revision,
-        created_revision: record.created_revision,
-        size: record.value().len(),
-        content_type: Some(&*record.content_type)
-            .filter(|stored| !stored.is_empty())
-            .map(Into::into),
-        expires_in_ms: record.expires_in_ms(clock_ms),
-        session: record.session(),
-        value: values.then_some(Base64(record.value().into())),
+/// Returns an upper bound on the page's size as JSON, plus the values to be read for it.
+fn page_memory_bytes(page: &RangePage, include_values: bool) -> usize {
+    let item = |(key, record): &(Key, PinnedRecord)| {
+        let value_bytes = if include_values {
+            record.value_bytes()
+        } else {
+            0
+        };
+        ITEM_JSON_BYTES
+            + json_string_bytes(key)
+            + json_string_bytes(&*record.content_type)
+            + read_memory_bytes(value_bytes as u64)
+    };
+    let next = page
+        .records
+        .last()
+        .map_or(0, |(key, _)| json_string_bytes(key));
+    PAGE_JSON_BYTES + next + page.records.iter().map(item).sum::<usize>()
+}
+
+/// `values` has one entry per record, or is empty if the values were not requested.
+fn to_key_page<'a>(page: &'a RangePage, values: &'a [Bytes], now_ms: u64) -> KeyPage<'a> {
+    let items = page
+        .records
+        .iter()
+        .enumerate()
+        .map(|(index, (key, record))| KeyItem {
+            key: key.to_string_lossy(),
+            revision: record.revision,
+            created_revision: record.created_revision,
+            version: record.version,
+            size: record.value_bytes(),
+            content_type: content_type(record).map(Into::into),
+            expires_in_ms: record.expires_in_ms(now_ms),
+            session: record.session(),
+            value: values.get(index).map(|value| Base64(value[..].into())),
+        });
+    let last = page.records.last().filter(|_| page.has_more);
+    KeyPage {
+        revision: page.revision,
+        items: items.collect(),
+        next: last.map(|(key, _)| key.to_string_lossy()),
+        count: page.count,
     }
 }
 
@@ -262,7 +298,7 @@ pub(crate) async fn delete(
         .write(
             &caller,
             &Op::DeletePrefix {
-                prefix: prefix.clone(),
+                prefix: Key::from(&prefix),
             },
         )
         .await?;

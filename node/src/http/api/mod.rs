@@ -4,6 +4,7 @@ pub(crate) mod age;
 pub(crate) mod backup;
 pub(crate) mod batch;
 pub(crate) mod cluster;
+pub(crate) mod compact;
 pub(crate) mod compute;
 pub(crate) mod console;
 pub(crate) mod diagnose;

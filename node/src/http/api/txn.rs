@@ -66,6 +66,9 @@ pub(crate) struct TxnCondition {
     /// The expected revision of the key's last write. 0 means that the key must not exist.
     #[schema(value_type = Option<u64>)]
     revision: Option<JsonInteger<u64>>,
+    /// The expected number of writes since the key was created. 0 means that it must not exist.
+    #[schema(value_type = Option<u64>)]
+    version: Option<JsonInteger<u64>>,
     /// The expected value, in base64.
     #[schema(inline, value_type = Option<Base64Text>)]
     value: Option<Binary>,
@@ -196,18 +199,18 @@ pub(crate) async fn apply(
     } = receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
     let (txn, keys) = parse(&bytes)?;
     // A condition reveals information about its key, so it needs authorization too.
-    let conditions = txn
-        .conditions
-        .iter()
-        .map(|condition| ("if", condition.key.as_str()));
-    let operation_keys = [("then", &keys.then), ("else", &keys.or_else)];
-    let operation_keys = operation_keys
+    let accessed = [
+        ("if", &keys.conditions),
+        ("then", &keys.then),
+        ("else", &keys.or_else),
+    ];
+    let accessed = accessed
         .into_iter()
         .flat_map(|(branch, keys)| keys.iter().map(move |key| (branch, key.as_str())));
-    caller.authorize_keys(conditions.chain(operation_keys))?;
+    caller.authorize_keys(accessed)?;
 
     let operations = || txn.then.iter().chain(&txn.or_else);
-    let gets: Vec<&str> = operations()
+    let gets: Vec<&[u8]> = operations()
         .filter_map(|op| {
             if let TxnOp::Get { key } = op {
                 Some(&**key)
@@ -311,7 +314,7 @@ pub(crate) async fn apply(
 
 /// Estimates the total size of the values of `keys` from the local state, capped at the maximum
 /// that one request may read.
-pub(crate) fn expected_read_bytes(store: &Store, keys: &[&str]) -> usize {
+pub(crate) fn expected_read_bytes(store: &Store, keys: &[impl AsRef<[u8]>]) -> usize {
     if keys.is_empty() {
         // Taking a view makes the next writes copy parts of the state.
         return 0;
@@ -319,15 +322,16 @@ pub(crate) fn expected_read_bytes(store: &Store, keys: &[&str]) -> usize {
     let view = store.unchecked_view();
     let bytes: usize = keys
         .iter()
-        .filter_map(|key| view.keys.get(*key))
-        .map(|record| record.value().len())
+        .filter_map(|key| view.get(key))
+        .map(|record| record.value_bytes())
         .sum();
     bytes.min(usize::try_from(TXN_READ_BYTES_MAX).unwrap_or(usize::MAX))
 }
 
-/// The keys of the operations, kept for the response.
+/// The keys of a transaction as text, for the permission check and the response.
 #[derive(Debug)]
 struct BranchKeys {
+    conditions: Vec<String>,
     then: Vec<String>,
     or_else: Vec<String>,
 }
@@ -380,6 +384,7 @@ fn op_result(key: String, result: TxnResult) -> TxnOpResult {
             let record = KeyValue {
                 revision: stored.revision,
                 created_revision: stored.created_revision,
+                version: stored.version,
                 content_type: Some(stored.content_type.to_string())
                     .filter(|media_type| !media_type.is_empty()),
                 expires_in_ms: stored.expires_in_ms,
@@ -411,6 +416,12 @@ fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
         }
     }
     let keys = BranchKeys {
+        conditions: request
+            .conditions
+            .items
+            .iter()
+            .map(|condition| condition.key.clone())
+            .collect(),
         then: operation_keys_of(&request.then.items),
         or_else: operation_keys_of(&request.or_else.items),
     };
@@ -443,28 +454,30 @@ fn operation_keys_of(ops: &[TxnOperation]) -> Vec<String> {
 impl TxnCondition {
     fn validate(self, location: &str) -> Result<Condition, Problem> {
         let value = decode_value(location, self.value, self.text)?;
-        let test = match (self.exists, self.revision, value, self.token) {
-            (Some(true), None, None, None) => Predicate::Precondition(Precondition::Exists),
-            (Some(false), None, None, None) | (None, Some(JsonInteger(0)), None, None) => {
-                Predicate::Precondition(Precondition::Absent)
+        let precondition = Predicate::Precondition;
+        let predicate = match (self.exists, self.revision, self.version, value, self.token) {
+            (Some(true), None, None, None, None) => precondition(Precondition::Exists),
+            (Some(false), None, None, None, None)
+            | (None, Some(JsonInteger(0)), None, None, None) => precondition(Precondition::Absent),
+            (None, Some(JsonInteger(revision)), None, None, None) => {
+                precondition(Precondition::Revisions(vec![revision]))
             }
-            (None, Some(JsonInteger(revision)), None, None) => {
-                Predicate::Precondition(Precondition::Revisions(vec![revision]))
-            }
-            (None, None, Some(value), None) => Predicate::Value(value),
-            (None, None, None, Some(JsonInteger(token))) => {
+            (None, None, Some(JsonInteger(version)), None, None) => Predicate::Version(version),
+            (None, None, None, Some(value), None) => Predicate::Value(value),
+            (None, None, None, None, Some(JsonInteger(token))) => {
                 let lock = path::validate_lock_name(&format!("{location}: key"), self.key.clone())?;
-                Predicate::Precondition(Precondition::LockHeld { lock, token })
+                precondition(Precondition::LockHeld { lock, token })
             }
             _ => {
                 return Err(invalid_body(format!(
-                    "{location}: expected exactly one of exists, revision, value, text and token"
+                    "{location}: expected exactly one of exists, revision, version, value, text \
+                     and token"
                 )));
             }
         };
         Ok(Condition {
-            key: validate_key(location, self.key)?,
-            predicate: test,
+            key: validate_key(location, self.key)?.into(),
+            predicate,
         })
     }
 }
@@ -489,7 +502,7 @@ impl TxnOperation {
                 ttl,
                 session,
             } => TxnOp::Put {
-                key: validate_key(location, key)?,
+                key: validate_key(location, key)?.into(),
                 value: decode_value(location, binary, text)?.ok_or_else(|| {
                     invalid_body(format!("{location}: either value or text is required"))
                 })?,
@@ -500,16 +513,16 @@ impl TxnOperation {
                 session: session.map(|JsonInteger(id)| id),
             },
             Self::Delete { key } => TxnOp::Delete {
-                key: validate_key(location, key)?,
+                key: validate_key(location, key)?.into(),
             },
             Self::Get { key } => TxnOp::Get {
-                key: validate_key(location, key)?,
+                key: validate_key(location, key)?.into(),
             },
             Self::Add {
                 key,
                 by: JsonInteger(by),
             } => TxnOp::Add {
-                key: validate_key(location, key)?,
+                key: validate_key(location, key)?.into(),
                 by,
             },
         })
@@ -576,7 +589,7 @@ mod tests {
     fn parses_complete_transaction() {
         let body = r#"{
             "if": [{"key":"a","exists":true},{"key":"b","revision":7},{"key":"c","revision":0},
-                {"key":"d","text":"x"},{"key":"jobs","token":17}],
+                {"key":"d","text":"x"},{"key":"e","version":3},{"key":"jobs","token":17}],
             "then": [
                 {"op":"put","key":"a","value":"AP8=","content_type":"x/y","ttl":"1500ms"},
                 {"op":"put","key":"b","text":""},
@@ -596,6 +609,7 @@ mod tests {
             Predicate::Precondition(Precondition::Revisions(vec![7])),
             Predicate::Precondition(Precondition::Absent),
             Predicate::Value(Bytes::from_static(b"x")),
+            Predicate::Version(3),
             Predicate::Precondition(Precondition::LockHeld {
                 lock: "jobs".into(),
                 token: 17,

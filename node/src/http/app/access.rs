@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use arc_swap::ArcSwap;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
-use hearth_raft::{Principal, Rejection};
+use hearth_raft::{KeyRange, Principal, Rejection};
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use tokio::time::Instant;
 
@@ -291,17 +291,33 @@ impl AccessControl {
         field: &str,
         prefix: &str,
     ) -> Result<(), Problem> {
-        let grant = &identity.grant;
-        if grant.covers(prefix) {
-            return Ok(());
+        match identity.grant.covers(prefix) {
+            true => Ok(()),
+            false => Err(self.deny_keys(&identity.grant, field)),
         }
+    }
+
+    /// Like [`AccessControl::check_prefix`], for a range, which must lie within one prefix.
+    pub(crate) fn check_range(
+        &self,
+        identity: &ClientIdentity,
+        field: &str,
+        range: &KeyRange,
+    ) -> Result<(), Problem> {
+        match identity.grant.covers_range(range) {
+            true => Ok(()),
+            false => Err(self.deny_keys(&identity.grant, field)),
+        }
+    }
+
+    fn deny_keys(&self, grant: &Grant, field: &str) -> Problem {
         self.denials[AuthFailure::Forbidden as usize].inc();
         let prefixes = grant.prefixes.join(", ");
         let detail = format!(
             "{field}: access for {} is restricted to these prefixes: {prefixes}",
             grant.name
         );
-        Err(Problem::new(Code::Forbidden, detail))
+        Problem::new(Code::Forbidden, detail)
     }
 
     /// Returns the ID, grant and remaining lifetime of each configured token.

@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 /// single closed-loop client on a slow disk.
 const ACTIVE_WINDOW: Duration = Duration::from_millis(20);
 
-/// Tracks when the revision was last seen to increase. It is updated only when queried, so it costs
-/// nothing otherwise.
+/// Tracks when the log index was last seen to increase. It is updated only when queried, so it
+/// costs nothing otherwise.
 ///
 /// Two concurrent callers may overwrite each other's timestamps. The error is less than the time
 /// between their calls.
 pub(crate) struct WriteActivity {
     started: Instant,
-    /// The last observed revision.
-    revision: AtomicU64,
-    /// The time at which that revision was first observed, in µs since `started`. Startup counts as
+    /// The last observed log index.
+    index: AtomicU64,
+    /// The time at which that index was first observed, in µs since `started`. Startup counts as
     /// activity.
     changed_at_us: AtomicU64,
 }
@@ -25,21 +25,21 @@ impl WriteActivity {
     pub(crate) fn new() -> Self {
         Self {
             started: Instant::now(),
-            revision: AtomicU64::new(0),
+            index: AtomicU64::new(0),
             changed_at_us: AtomicU64::new(0),
         }
     }
 
-    /// Returns whether a write was applied recently, given the store's current `revision`.
-    pub(crate) fn is_writing(&self, revision: u64) -> bool {
-        self.is_writing_at(revision, self.started.elapsed())
+    /// Returns whether a write was applied recently, given the store's applied log `index`.
+    pub(crate) fn is_writing(&self, index: u64) -> bool {
+        self.is_writing_at(index, self.started.elapsed())
     }
 
-    fn is_writing_at(&self, revision: u64, now: Duration) -> bool {
+    fn is_writing_at(&self, index: u64, now: Duration) -> bool {
         let now_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
         // Avoid writing when nothing has changed, because all runtime threads read these values.
-        if self.revision.load(Ordering::Relaxed) != revision {
-            self.revision.store(revision, Ordering::Relaxed);
+        if self.index.load(Ordering::Relaxed) != index {
+            self.index.store(index, Ordering::Relaxed);
             self.changed_at_us.store(now_us, Ordering::Relaxed);
             return true;
         }
@@ -55,9 +55,8 @@ mod tests {
     #[test]
     fn stays_active_for_window_after_last_write() {
         let activity = WriteActivity::new();
-        let is_writing_at =
-            |revision, ms| activity.is_writing_at(revision, Duration::from_millis(ms));
-        // (revision, at ms, writing)
+        let is_writing_at = |index, ms| activity.is_writing_at(index, Duration::from_millis(ms));
+        // (index, at ms, writing)
         let cases = [
             (0, 30, false),
             (7, 1000, true),
@@ -69,11 +68,11 @@ mod tests {
             (9, 5039, true),
             (9, 5040, false),
         ];
-        for (revision, ms, writing) in cases {
+        for (index, ms, writing) in cases {
             assert_eq!(
-                is_writing_at(revision, ms),
+                is_writing_at(index, ms),
                 writing,
-                "revision {revision} at {ms} ms"
+                "index {index} at {ms} ms"
             );
         }
     }

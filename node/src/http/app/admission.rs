@@ -28,11 +28,14 @@ use crate::http::problem::{Code, Problem};
 use crate::http::rejections::Limit;
 use crate::limits::AdmissionLimits;
 
-/// Maximum number of concurrent backup downloads. Each keeps overwritten values in memory.
+/// Maximum number of concurrent backup downloads. Each keeps overwritten values from being freed.
 const BACKUPS_MAX: usize = 2;
 /// Maximum number of batch operations in flight. They are proposed together, so each costs less
 /// than a single write.
 const BATCH_OPERATIONS_MAX: usize = 4096;
+/// Maximum number of counts and past reads in flight. Each holds a view while it waits for one of
+/// the store's scan threads.
+const SCANS_MAX: usize = 64;
 
 /// The store, wrapped with admission limits. All other store methods are reachable through `Deref`,
 /// without limits.
@@ -43,6 +46,7 @@ pub(crate) struct AdmissionGate {
     reads: Budget,
     queue: Budget,
     batch_operations: Budget,
+    scans: Budget,
     pacer: Pacer,
     /// The memory budget for request bodies and large responses.
     pub(crate) buffers: Buffers,
@@ -72,6 +76,7 @@ impl AdmissionGate {
             reads: Budget::new(limits.reads_max),
             queue: Budget::new(limits.queue_max),
             batch_operations: Budget::new(BATCH_OPERATIONS_MAX),
+            scans: Budget::new(SCANS_MAX),
             buffers: Buffers::new(limits.buffer_bytes_max, limits.queue_timeout),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
         }
@@ -106,6 +111,20 @@ impl AdmissionGate {
                  (http.queue_timeout). Retry later"
             );
             Problem::new(Code::Overloaded, detail).with_limit(Limit::Writes)
+        })
+    }
+
+    /// Admits a count or a past read. Call it before taking the view.
+    pub(crate) async fn admit_scan(&self, principal: Option<&str>) -> Result<Permit, Problem> {
+        let timeout = self.limits.queue_timeout;
+        let acquire = self.scans.acquire(principal, 1);
+        tokio::time::timeout(timeout, acquire).await.map_err(|_| {
+            let limit = self.scans.limit(principal);
+            let detail = format!(
+                "{limit} counts and past reads are in flight and none finished within {timeout:?} \
+                 (http.queue_timeout). Retry later"
+            );
+            Problem::new(Code::Overloaded, detail).with_limit(Limit::Reads)
         })
     }
 

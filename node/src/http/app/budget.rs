@@ -7,18 +7,19 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use hearth_raft::principal_share;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// A fixed number of units, granted in FIFO order.
 pub(crate) struct Budget {
     capacity: u32,
-    total: Arc<Semaphore>,
+    /// Leaked, so that permits need no reference count. A node creates its budgets once.
+    total: &'static Semaphore,
     shares: Mutex<HashMap<String, Arc<Semaphore>>>,
 }
 
 /// Units of a [`Budget`]. Dropping the permit returns them.
 pub(crate) struct Permit {
-    total: OwnedSemaphorePermit,
+    total: SemaphorePermit<'static>,
     share: Option<OwnedSemaphorePermit>,
 }
 
@@ -27,7 +28,7 @@ impl Budget {
         let capacity = u32::try_from(capacity).unwrap_or(u32::MAX);
         Self {
             capacity,
-            total: Arc::new(Semaphore::new(capacity as usize)),
+            total: Box::leak(Box::new(Semaphore::new(capacity as usize))),
             shares: Mutex::default(),
         }
     }
@@ -57,7 +58,7 @@ impl Budget {
             .ok()?;
         Some(Permit {
             share,
-            total: Arc::clone(&self.total).try_acquire_many_owned(units).ok()?,
+            total: self.total.try_acquire_many(units).ok()?,
         })
     }
 
@@ -79,10 +80,7 @@ impl Budget {
         };
         Permit {
             share,
-            total: Arc::clone(&self.total)
-                .acquire_many_owned(units)
-                .await
-                .expect("never closed"),
+            total: self.total.acquire_many(units).await.expect("never closed"),
         }
     }
 

@@ -129,7 +129,7 @@ impl App {
     /// them.
     pub(crate) fn cpu_priority(&self) -> CpuPriority {
         match self.store.get() {
-            Some(store) if self.write_activity.is_writing(store.revision()) => {
+            Some(store) if self.write_activity.is_writing(store.applied_index()) => {
                 CpuPriority::Background
             }
             _ => CpuPriority::Immediate,

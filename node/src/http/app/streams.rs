@@ -14,7 +14,7 @@ pub(crate) struct Streams {
     limits: StreamLimits,
     budget: Budget,
     open_streams: IntGauge,
-    /// Streams dropped because events left the history before the client received them.
+    /// Streams dropped because events were compacted before the client received them.
     overflows: IntCounter,
     /// Streams closed because the client stopped reading.
     write_timeouts: IntCounter,
@@ -45,8 +45,8 @@ impl Streams {
             Opts::new(
                 "hearth_watch_dropped_total",
                 "Number of watch streams dropped because the client was too slow, by reason: \
-                 overflow (undelivered events were evicted from the history) or write_timeout \
-                 (the client read no data for http.write_timeout).",
+                 overflow (undelivered events were compacted) or write_timeout (the client read no \
+                 data for http.write_timeout).",
             ),
             &["reason"],
         )?;
@@ -61,7 +61,7 @@ impl Streams {
         })
     }
 
-    /// Records a stream whose undelivered events were evicted from the history.
+    /// Records a stream whose undelivered events were compacted.
     pub(crate) fn record_overflow(&self) {
         self.overflows.inc();
     }

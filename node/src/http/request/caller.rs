@@ -8,7 +8,8 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use hearth_raft::{Principal, State, View};
+use bytes::Bytes;
+use hearth_raft::{PinnedRecord, Principal, State, View};
 
 use crate::http::app::App;
 use crate::http::app::access::ClientIdentity;
@@ -141,6 +142,16 @@ impl Caller {
 
     pub(crate) fn is_bulk(&self) -> bool {
         self.bulk_permit.get().is_some()
+    }
+
+    /// Reads a value. Its memory is reserved from before the read until the result is dropped.
+    pub(crate) async fn read_value(&self, record: &PinnedRecord) -> Result<Bytes, Problem> {
+        let store = self.store().await?;
+        let reservation = store
+            .buffers
+            .reserve_read(self.principal_name(), record.value_bytes())
+            .await?;
+        Ok(reservation.into_body(store.read_value(record).await?))
     }
 
     /// Reserves memory for a response of `size_bytes(view)`, and returns the view to build it from.

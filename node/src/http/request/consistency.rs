@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderValue, Uri};
-use hearth_api::headers::HEARTH_STALENESS_MS;
+use hearth_api::headers::{HEARTH_REVISION, HEARTH_STALENESS_MS};
 use hearth_raft::View;
 use utoipa::IntoParams;
 
@@ -30,6 +30,19 @@ pub(crate) struct ReadQuery {
     /// combined with `consistency`.
     #[param(pattern = "^((0*[1-9][0-9]{0,11}|0+)(ms|s|m|h|d|w|y))+$")]
     max_staleness: Option<String>,
+}
+
+/// OpenAPI description of the parameter that selects a past revision.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(
+    dead_code,
+    reason = "only documents the parameter, which is parsed separately"
+)]
+pub(crate) struct RevisionQuery {
+    /// Read the store exactly as it was at this revision, which must not have been compacted.
+    #[param(minimum = 1)]
+    revision: Option<u64>,
 }
 
 /// Consistency level of a read.
@@ -97,6 +110,23 @@ pub(crate) async fn read_view(
         // Round up, because this is an upper bound.
         headers.insert(HEARTH_STALENESS_MS, HeaderValue::from(ms.saturating_add(1)));
     }
+    Ok((view, headers))
+}
+
+/// Returns a view from which to read at `revision`, and the headers of that read. The view lacks
+/// the revision only if it does not exist yet: a stale local view is replaced by a linearizable
+/// one.
+pub(crate) async fn past_read_view(
+    caller: &Caller,
+    consistency: Consistency,
+    revision: u64,
+) -> Result<(View, HeaderMap), Problem> {
+    let (mut view, mut headers) = read_view(caller, consistency).await?;
+    if view.revision() < revision && consistency != Consistency::Linearizable {
+        drop(view);
+        (view, headers) = read_view(caller, Consistency::Linearizable).await?;
+    }
+    headers.insert(HEARTH_REVISION, revision.into());
     Ok((view, headers))
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod operation;
 pub(crate) mod parameters;
 pub(crate) mod path;
 pub(crate) mod preconditions;
+pub(crate) mod range;
 pub(crate) mod session;
 pub(crate) mod write;
 

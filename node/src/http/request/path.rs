@@ -1,6 +1,7 @@
 //! Parses keys and names from paths and queries: percent-encoded UTF-8 of limited length.
 
 use std::borrow::Cow;
+use std::ops::Deref;
 
 use axum::http::Uri;
 use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, NAME_BYTES_MAX};
@@ -9,7 +10,7 @@ use percent_encoding::percent_decode_str;
 use crate::http::problem::{Code, Problem};
 
 /// Returns the percent-decoded key that follows `/v1/kv/` in the path.
-pub(crate) fn key(uri: &Uri) -> Result<String, Problem> {
+pub(crate) fn key(uri: &Uri) -> Result<Cow<'_, str>, Problem> {
     validate_key(
         "key",
         decode_path_suffix("key", Code::InvalidKey, uri, "/v1/kv/")?,
@@ -18,16 +19,16 @@ pub(crate) fn key(uri: &Uri) -> Result<String, Problem> {
 
 /// Validates a key or key prefix. It must be at most [`KEY_BYTES_MAX`] bytes long and must not
 /// overlap the internal keys.
-pub(crate) fn validate_key(field: &str, key: String) -> Result<String, Problem> {
+pub(crate) fn validate_key<K: Deref<Target = str>>(field: &str, key: K) -> Result<K, Problem> {
     if key.len() > KEY_BYTES_MAX {
         let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
         return Err(Problem::new(Code::KeyTooLong, detail));
     }
     // Also reject a prefix of the reserved prefix, since it would match the internal keys.
     if key.starts_with('\0')
-        && (key.starts_with(INTERNAL_KEY_PREFIX) || INTERNAL_KEY_PREFIX.starts_with(key.as_str()))
+        && (key.starts_with(INTERNAL_KEY_PREFIX) || INTERNAL_KEY_PREFIX.starts_with(&*key))
     {
-        let code = if field == "prefix" {
+        let code = if matches!(field, "prefix" | "start" | "end") {
             Code::InvalidParameter
         } else {
             Code::InvalidKey
@@ -47,7 +48,7 @@ pub(crate) fn validate_key(field: &str, key: String) -> Result<String, Problem> 
 pub(crate) fn name(uri: &Uri) -> Result<String, Problem> {
     validate_name(
         "name",
-        decode_path_suffix("name", Code::InvalidName, uri, "/age/")?,
+        decode_path_suffix("name", Code::InvalidName, uri, "/age/")?.into_owned(),
     )
 }
 
@@ -60,7 +61,7 @@ pub(crate) fn lock(uri: &Uri) -> Result<String, Problem> {
     };
     validate_lock_name(
         "name",
-        decode_path_suffix("name", Code::InvalidName, uri, prefix)?,
+        decode_path_suffix("name", Code::InvalidName, uri, prefix)?.into_owned(),
     )
 }
 
@@ -87,14 +88,19 @@ pub(crate) fn validate_name(field: &str, name: String) -> Result<String, Problem
     Err(Problem::new(Code::InvalidName, detail))
 }
 
-fn decode_path_suffix(field: &str, code: Code, uri: &Uri, prefix: &str) -> Result<String, Problem> {
+fn decode_path_suffix<'a>(
+    field: &str,
+    code: Code,
+    uri: &'a Uri,
+    prefix: &str,
+) -> Result<Cow<'a, str>, Problem> {
     match percent_decode(
         field,
         code,
         uri.path().strip_prefix(prefix).unwrap_or_default(),
     )? {
         text if text.is_empty() => Err(Problem::new(code, format!("{field}: must not be empty"))),
-        text => Ok(text.into_owned()),
+        text => Ok(text),
     }
 }
 
@@ -131,9 +137,9 @@ mod tests {
 
     use super::*;
 
-    fn detail(result: Result<String, Problem>) -> String {
+    fn detail(result: Result<impl Into<String>, Problem>) -> String {
         match result {
-            Ok(text) => text,
+            Ok(text) => text.into(),
             Err(problem) => format!("{problem:?}"),
         }
     }

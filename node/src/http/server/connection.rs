@@ -1,12 +1,17 @@
 //! State shared by the stream, requests and responses of one client connection.
 
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use axum::Router;
+use axum::extract::Request;
+use axum::routing::future::RouteFuture;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tower::Service;
 
 use crate::http::server::HttpServer;
 use crate::http::server::body::UnreadBodySlot;
@@ -36,6 +41,9 @@ pub(super) enum Phase {
 /// State shared by the stream, the service and the response body of one connection.
 pub(super) struct Connection {
     pub(super) server: Arc<HttpServer>,
+    /// A handle to the server's router. Calling it needs `&mut`, and this uncontended lock is
+    /// cheaper than a clone per request, whose reference count all threads share.
+    router: Mutex<Router>,
     /// Remote address, which is that of the load balancer if there is one.
     pub(super) client: IpAddr,
     /// Connection permits. The number available shows whether the server is near its limit.
@@ -72,6 +80,7 @@ impl Connection {
     ) -> Arc<Self> {
         server.app.http_metrics.connections.inc();
         Arc::new(Self {
+            router: Mutex::new(server.router.clone()),
             server,
             client,
             permits,
@@ -87,6 +96,15 @@ impl Connection {
             read_delay,
             client_identity: OnceLock::new(),
         })
+    }
+
+    /// Routes a request. The returned future handles it.
+    pub(super) fn route(&self, request: Request) -> RouteFuture<Infallible> {
+        // A router is always ready.
+        self.router
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .call(request)
     }
 
     /// Delays a rejection if the client retried before the previous `retry_after` elapsed. Called

@@ -25,7 +25,7 @@ const REQUEST_HEADERS: HeaderValue = HeaderValue::from_static(
 const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static(
     "allow, etag, retry-after, hearth-cluster-id, hearth-expires-in, hearth-idempotent-replay, \
      hearth-leader, hearth-node, hearth-oldest-revision, hearth-request-id, hearth-revision, \
-     hearth-source, hearth-staleness-ms",
+     hearth-source, hearth-staleness-ms, hearth-version",
 );
 /// Time for which a browser may cache a preflight response, in seconds.
 const MAX_AGE: HeaderValue = HeaderValue::from_static("600");

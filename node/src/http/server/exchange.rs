@@ -2,7 +2,7 @@
 //! log.
 //!
 //! This is the hot path, so it allocates little: metric handles and header values are cached, IDs
-//! come from a thread-local generator, and [`handle_request`] is the only middleware.
+//! come from a thread-local generator, and there are no tower layers.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -11,14 +11,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::header::{CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, ETAG, EXPECT, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use hearth_monitoring::traces::{self, Span};
 use hyper::body::{Body as _, Incoming};
-use tower::ServiceExt;
 
 use crate::audit::AuditRecord;
 use crate::http::app::streams::IsStream;
@@ -91,7 +89,7 @@ pub(super) async fn handle_http1(
 /// Passes a request from `connection` to the router.
 pub(super) async fn dispatch(connection: &Arc<Connection>, mut request: Request) -> Response {
     request.extensions_mut().insert(Arc::clone(connection));
-    let Ok(mut response) = connection.server.router.clone().oneshot(request).await;
+    let Ok(mut response) = connection.route(request).await;
     // axum adds `Content-Length: 0`, which RFC 9110, section 8.6, forbids for these statuses.
     if let StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED = response.status() {
         response.headers_mut().remove(CONTENT_LENGTH);
@@ -99,13 +97,9 @@ pub(super) async fn dispatch(connection: &Arc<Connection>, mut request: Request)
     response
 }
 
-/// Middleware that handles a routed request, adds the standard response headers, and records
-/// metrics and the access log entry.
-pub(super) async fn handle_request(
-    State(route): State<Arc<Route>>,
-    mut request: Request,
-    handler: Next,
-) -> Response {
+/// Handles a routed request, adds the standard response headers, and records metrics and the access
+/// log entry.
+pub(super) async fn handle_request(route: &Route, mut request: Request) -> Response {
     let Some(connection) = request.extensions_mut().remove::<Arc<Connection>>() else {
         // Unreachable: `dispatch` is the only caller of the router.
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
@@ -145,13 +139,13 @@ pub(super) async fn handle_request(
     let mut response = match trace {
         None => {
             server
-                .authorize_and_handle(client_identity, &mut audit, &route, request, handler)
+                .authorize_and_handle(client_identity, &mut audit, route, request)
                 .await
         }
         // Boxed so that this branch does not enlarge the future of untraced requests.
         Some(trace) => {
             let response_future =
-                server.authorize_and_handle(client_identity, &mut audit, &route, request, handler);
+                server.authorize_and_handle(client_identity, &mut audit, route, request);
             Box::pin(traces::with_context(trace, response_future)).await
         }
     };

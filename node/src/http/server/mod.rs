@@ -31,7 +31,6 @@ use std::time::{Duration, SystemTime};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
@@ -90,15 +89,14 @@ impl HttpServer {
         });
     }
 
-    /// Validates and authorizes a request, fills in `audit` and runs `handler`. `client_cert` is
-    /// the result of verifying the connection's client certificate.
+    /// Validates and authorizes a request, fills in `audit` and runs its handler. `client_cert`
+    /// is the result of verifying the connection's client certificate.
     async fn authorize_and_handle(
         &self,
         client_cert: &ClientCertIdentity,
         audit: &mut AuditRecord<'_>,
         route: &Route,
         mut request: Request,
-        handler: Next,
     ) -> Response {
         if let Err(problem) = self.validate_headers(&request) {
             return problem.into_response();
@@ -110,7 +108,7 @@ impl HttpServer {
             return cors::preflight_response(allow.clone());
         }
         let Some(requirements) = &route.requirements else {
-            return handler.run(request).await;
+            return route.respond_without_endpoint(request.method(), request.uri());
         };
         let (permission, headers, uri) =
             (requirements.permission, request.headers(), request.uri());
@@ -121,11 +119,11 @@ impl HttpServer {
         };
         audit.object = permission.is_audited().then(|| redact(&uri.to_string()));
         let Some(identity) = identity else {
-            return requirements.check_and_run(request, handler).await;
+            return requirements.check_and_run(request, &self.app).await;
         };
         request.extensions_mut().insert(identity.clone());
         let request = revocable::wrap_request(request, &self.app, &identity);
-        let response = requirements.check_and_run(request, handler).await;
+        let response = requirements.check_and_run(request, &self.app).await;
         revocable::wrap_response(response, &self.app, &identity)
     }
 

@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use axum::body::HttpBody;
 use axum::extract::Request;
-use axum::http::HeaderValue;
-use axum::http::header::CONTENT_TYPE;
-use axum::middleware::Next;
+use axum::http::header::{ALLOW, CONTENT_TYPE};
+use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use utoipa::openapi::RefOr;
 
+use crate::http::app::App;
 use crate::http::app::metrics::RouteMetrics;
-use crate::http::endpoint::Endpoint;
+use crate::http::endpoint::{Endpoint, HandlerFn};
 use crate::http::format::{CBOR, Format};
 use crate::http::permissions::Permission;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{check_json_type, reject_body};
 use crate::http::request::preconditions::SupportedPreconditions;
 
@@ -26,8 +27,32 @@ pub(super) struct Route {
     pub(super) requirements: Option<Requirements>,
 }
 
-/// The permission that an endpoint requires, and the input that its annotation declares.
+impl Route {
+    /// Responds to a request that has no endpoint.
+    pub(super) fn respond_without_endpoint(&self, method: &Method, uri: &Uri) -> Response {
+        let allow = match &self.allow {
+            Some(allow) => allow.clone(),
+            None if method == Method::OPTIONS && uri.path() == "*" => {
+                HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE, OPTIONS")
+            }
+            None => {
+                let detail = format!("no endpoint at {}", uri.path());
+                return Problem::new(Code::NotFound, detail).into_response();
+            }
+        };
+        if method == Method::OPTIONS {
+            return (StatusCode::NO_CONTENT, [(ALLOW, allow)]).into_response();
+        }
+        let detail = format!("{} does not support {method}", uri.path());
+        let mut response = Problem::new(Code::MethodNotAllowed, detail).into_response();
+        response.headers_mut().insert(ALLOW, allow);
+        response
+    }
+}
+
+/// An endpoint's handler, the permission that it requires, and the input that it declares.
 pub(super) struct Requirements {
+    handler: HandlerFn,
     pub(super) permission: Permission,
     preconditions: SupportedPreconditions,
     takes_body: bool,
@@ -43,6 +68,7 @@ impl Requirements {
             _ => false,
         };
         Self {
+            handler: endpoint.handler,
             permission: endpoint.permission,
             preconditions: SupportedPreconditions::from_declared(|name| {
                 let mut parameters = operation.parameters.iter().flatten();
@@ -54,8 +80,8 @@ impl Requirements {
         }
     }
 
-    /// Checks the body and the preconditions of an authorized request, then runs `handler`.
-    pub(super) async fn check_and_run(&self, mut request: Request, handler: Next) -> Response {
+    /// Checks the body and the preconditions of an authorized request, then runs the handler.
+    pub(super) async fn check_and_run(&self, mut request: Request, app: &Arc<App>) -> Response {
         if !self.takes_body
             && !request.body().is_end_stream()
             && let Err(problem) = Box::pin(reject_body(std::mem::take(request.body_mut()))).await
@@ -75,7 +101,7 @@ impl Requirements {
             }
         });
         match checked {
-            Ok(()) => handler.run(request).await,
+            Ok(()) => (self.handler)(request, Arc::clone(app)).await,
             Err(problem) => problem.into_response(),
         }
     }

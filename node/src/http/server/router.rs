@@ -1,25 +1,27 @@
 //! Builds the server and its axum router. Paths and methods come from the handlers' OpenAPI
 //! annotations, so the router and the document cannot disagree.
 //!
-//! Every handler, including the fallbacks, has exactly one layer: [`handle_request`]. It must run
-//! inside the router, because it renders problem bodies, and axum then sets `Content-Length` and
-//! removes the body of a HEAD response.
+//! Every route, including the fallbacks, is a plain service that calls [`handle_request`]. A tower
+//! layer would clone and box services for each request. The call must happen inside the router,
+//! because it renders problem bodies, and axum then sets `Content-Length` and removes the body of a
+//! HEAD response.
 
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::{Arc, Once};
 
 use axum::Router;
-use axum::http::header::ALLOW;
-use axum::http::{HeaderValue, Method, StatusCode, Uri};
-use axum::middleware::from_fn_with_state;
-use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, any};
+use axum::extract::Request;
+use axum::http::HeaderValue;
+use axum::response::Response;
+use axum::routing::{MethodFilter, MethodRouter, any_service};
+use futures_util::FutureExt;
+use tower::Service;
 
 use crate::addresses::TrustConfig;
 use crate::http::app::App;
 use crate::http::app::metrics::RouteMetrics;
 use crate::http::endpoint::{Endpoint, allowed_methods};
-use crate::http::problem::{Code, Problem};
 use crate::http::routes::WILDCARD_PATHS;
 use crate::http::server::cors::Cors;
 use crate::http::server::exchange::handle_request;
@@ -82,25 +84,23 @@ fn build(
     mut endpoints: Vec<Endpoint>,
     unknown_route_metrics: Arc<RouteMetrics>,
 ) -> anyhow::Result<Router> {
-    let layer = |metrics: &Arc<RouteMetrics>, allow: Option<&HeaderValue>, requirements| {
-        let route = Route {
-            metrics: Arc::clone(metrics),
-            allow: allow.cloned(),
-            requirements,
-        };
-        from_fn_with_state(Arc::new(route), handle_request)
-    };
-    let mut router = Router::new().fallback_service(any(handle_unknown_path).layer(layer(
-        &unknown_route_metrics,
-        None,
-        None,
-    )));
+    let mut router = Router::new().fallback_service(any_service(service(Route {
+        metrics: unknown_route_metrics,
+        allow: None,
+        requirements: None,
+    })));
     endpoints.sort_by(|a, b| a.path.cmp(&b.path));
     for endpoints in endpoints.chunk_by(|a, b| a.path == b.path) {
         let template = route_template(&endpoints[0].path);
         let metrics = Arc::new(app.http_metrics.for_route(&template));
         let allow = HeaderValue::try_from(allowed_methods(endpoints))?;
-        let fallback_layer = layer(&metrics, Some(&allow), None);
+        let route = |requirements| {
+            service(Route {
+                metrics: Arc::clone(&metrics),
+                allow: Some(allow.clone()),
+                requirements,
+            })
+        };
         let mut methods = MethodRouter::new();
         for endpoint in endpoints {
             if LATENCY_ALERT_PREFIXES
@@ -109,16 +109,22 @@ fn build(
             {
                 metrics.initialize(&endpoint.method);
             }
-            let layer = layer(&metrics, Some(&allow), Some(Requirements::new(endpoint)));
-            methods = methods.merge(endpoint.handler.clone().route_layer(layer));
+            let filter = MethodFilter::try_from(endpoint.method.clone())?;
+            methods = methods.on_service(filter, route(Some(Requirements::new(endpoint))));
         }
-        // Unlike `fallback`, `any` stops axum from adding its own `Allow`, which omits OPTIONS.
-        let fallback =
-            any(async move |method: Method, uri: Uri| handle_other_method(&method, &uri, allow));
-        router = router.route(&template, methods.merge(fallback.layer(fallback_layer)));
+        // Unlike a fallback, `any_service` stops axum from adding an `Allow` that omits OPTIONS.
+        router = router.route(&template, methods.merge(any_service(route(None))));
     }
-    // Applying the state here converts each handler to a service once, not on every request.
-    Ok(router.with_state(Arc::clone(app)))
+    Ok(router)
+}
+
+/// Returns the service of a route. Routes are built once per listener and leaked, because axum
+/// clones the service for each request and a reference count would be contended.
+fn service(
+    route: Route,
+) -> impl Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone {
+    let route: &'static Route = Box::leak(Box::new(route));
+    tower::service_fn(move |request| handle_request(route, request).map(Ok))
 }
 
 /// Converts an OpenAPI path to axum's syntax. OpenAPI has no wildcard parameters.
@@ -127,23 +133,4 @@ fn route_template(path: &str) -> String {
         Some((start, name)) if WILDCARD_PATHS.contains(&path) => format!("{start}{{*{name}"),
         _ => path.to_owned(),
     }
-}
-
-/// Responds to a method that has no endpoint on a known path.
-fn handle_other_method(method: &Method, uri: &Uri, allow: HeaderValue) -> Response {
-    if method == Method::OPTIONS {
-        return (StatusCode::NO_CONTENT, [(ALLOW, allow)]).into_response();
-    }
-    let detail = format!("{} does not support {method}", uri.path());
-    let mut response = Problem::new(Code::MethodNotAllowed, detail).into_response();
-    response.headers_mut().insert(ALLOW, allow);
-    response
-}
-
-async fn handle_unknown_path(method: Method, uri: Uri) -> Response {
-    if method == Method::OPTIONS && uri.path() == "*" {
-        let allow = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE, OPTIONS");
-        return handle_other_method(&method, &uri, allow);
-    }
-    Problem::new(Code::NotFound, format!("no endpoint at {}", uri.path())).into_response()
 }

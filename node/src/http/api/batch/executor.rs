@@ -1,8 +1,8 @@
 //! Executes the operations of a batch.
 //!
 //! Unconditional puts and deletes that are the only operation on their key are combined into one
-//! transaction, so they share a log entry and a revision. For any single key, the effect is the
-//! same as with separate entries.
+//! transaction, so they share a command and a revision. For any single key, the effect is the
+//! same as with separate commands.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,6 +25,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
 use crate::http::request::session;
 use crate::http::request::write::WriteOptions;
+use crate::http::response::content_type;
 
 /// Maximum total size of the values that a batch reads, in bytes.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -73,13 +74,11 @@ impl ValidatedOp {
                 only_if,
             } if only_if.is_empty() => (key, value, content_type, *ttl_ms),
             Op::Delete { key } => {
-                return Some(TxnOp::Delete {
-                    key: key.to_string(),
-                });
+                return Some(TxnOp::Delete { key: key.clone() });
             }
             _ => return None,
         };
-        let (key, value, content_type) = (key.to_string(), value.clone(), content_type.clone());
+        let (key, value, content_type) = (key.clone(), value.clone(), content_type.clone());
         Some(TxnOp::Put {
             key,
             value,
@@ -162,7 +161,7 @@ impl<'a> BatchExecutor<'a> {
         results.into_iter().map(|(_, result)| result).collect()
     }
 
-    /// Writes distinct keys in a single log entry.
+    /// Writes distinct keys in a single command.
     async fn run_combined(
         &self,
         combinable: Vec<(usize, TxnOp)>,
@@ -253,7 +252,7 @@ impl<'a> BatchExecutor<'a> {
         results
     }
 
-    /// Performs a write and raises `min_revision` to its revision, even if it changed nothing.
+    /// Performs a write and raises `min_revision` to the revision that it observed or created.
     async fn write(
         &self,
         op: &Op,
@@ -305,16 +304,14 @@ impl<'a> BatchExecutor<'a> {
     async fn read(&self, key: &str, min_revision: u64) -> Result<BatchOpResult, Problem> {
         let linearize = || async { Ok(self.caller.linearizable_view().await?.revision()) };
         let revision = self.read_revision.get_or_init(linearize).await.clone()?;
-        let record = self
+        let view = self
             .caller
             .view_at_least(revision.max(min_revision))
-            .await?
-            .keys
-            .get(key)
-            .cloned()
-            .ok_or_else(not_found)?;
-        let value = record.to_value();
-        let read_bytes = self.read_bytes.fetch_add(value.len(), Ordering::Relaxed) + value.len();
+            .await?;
+        let record = view.pin(view.get(key).ok_or_else(not_found)?);
+        drop(view);
+        let value_bytes = record.value_bytes();
+        let read_bytes = self.read_bytes.fetch_add(value_bytes, Ordering::Relaxed) + value_bytes;
         if read_bytes > READ_BYTES_MAX {
             let detail = format!(
                 "the values read by this batch exceed the maximum of {READ_BYTES_MAX} bytes in \
@@ -328,7 +325,7 @@ impl<'a> BatchExecutor<'a> {
                 .buffers
                 .reserve_read(
                     self.caller.principal_name(),
-                    txn::read_memory_bytes(value.len() as u64),
+                    txn::read_memory_bytes(value_bytes as u64),
                 )
                 .await?;
             self.reservation
@@ -340,10 +337,10 @@ impl<'a> BatchExecutor<'a> {
             status: StatusCode::OK.as_u16(),
             revision: record.revision,
             created_revision: record.created_revision,
-            content_type: Some(record.content_type.to_string())
-                .filter(|media_type| !media_type.is_empty()),
+            version: record.version,
+            content_type: content_type(&record).map(str::to_owned),
             expires_in_ms: record.expires_in_ms(store.now_ms()),
-            value,
+            value: store.read_value(&record).await?,
         })
     }
 }

@@ -1,9 +1,9 @@
 //! `POST /v1/batch`: many independent operations in one request.
 //!
 //! **Design.** Handling an HTTP request costs a node several times as much as the write that it
-//! carries, so up to 1,000 operations can share one request. Unconditional writes share log
-//! entries. All other writes are sent to the leader together and proposed as one batch. Reads share
-//! a single read index. Operations on the same key run sequentially in request order, and all
+//! carries, so up to 1,000 operations can share one request. Unconditional writes share
+//! commands. All other writes are sent to the leader together and proposed as one batch. Reads
+//! share a single read index. Operations on the same key run sequentially in request order, and all
 //! others run concurrently.
 //!
 //! A batch is not a transaction: each operation succeeds or fails on its own. For atomicity, use
@@ -381,7 +381,7 @@ impl BatchOperation {
                 else {
                     return Err(Problem::unexpected_response());
                 };
-                let (target, key) = (OpTarget::Key(key.clone()), key.into());
+                let target = OpTarget::Key(key.to_string());
                 let only_if: Vec<Precondition> = condition.into_iter().collect();
                 let op = match session {
                     Some(session) => Op::PutInSession {
@@ -439,7 +439,7 @@ impl BatchOperation {
                     target,
                     Some((
                         Op::Add {
-                            key,
+                            key: key.into(),
                             by: by.0,
                             only_if,
                         },

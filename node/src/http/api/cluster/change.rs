@@ -79,7 +79,7 @@ fn change_response(change: String, mode: ChangeMode, outcome: ChangeOutcome) -> 
     let body = MembershipChangeResponse {
         change,
         dry_run,
-        revision: outcome.revision,
+        log_index: outcome.log_index,
         before: summarize_membership(outcome.leader_before, outcome.before),
         after: summarize_membership(outcome.leader_after, outcome.after),
     };

@@ -13,79 +13,14 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use hearth_raft::{ClusterStatus, MemberStatus, Role, quorum};
-use serde::Serialize;
-use utoipa::ToSchema;
+use hearth_api::cluster::{ClusterStatus, Member, MemberState};
+use hearth_api::membership::MemberRole;
+use hearth_raft::{MemberStatus, Role, quorum};
 
 use crate::http::app::App;
 use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::parameters::reject_query;
-
-/// The status of the cluster.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Cluster {
-    /// The cluster ID, as 32 hexadecimal digits.
-    cluster_id: String,
-    /// Name of the responding node.
-    node: String,
-    /// The leader's name. Null if no leader is known, and always null on a removed node.
-    leader: Option<String>,
-    term: u64,
-    /// Log index of the last entry that this node applied.
-    revision: u64,
-    /// The cluster's feature level, which every member supports. `POST /v1/cluster/upgrade` raises
-    /// it.
-    level: u16,
-    /// Number of voters required to commit a write.
-    quorum: usize,
-    /// Number of additional voter failures that the cluster can tolerate before writes become
-    /// unavailable. Voters that this node cannot reach count as failed.
-    failures_left: usize,
-    /// Whether a change to the set of voters is in progress.
-    changing: bool,
-    /// The reason why the responding node is no longer a member, or null if it still is. If set,
-    /// the information about other members is stale.
-    removed: Option<String>,
-    members: Vec<Member>,
-}
-
-/// The status of one member. Fields that only the member itself can report are null if it did not
-/// respond in time.
-#[derive(Debug, Default, Serialize, ToSchema)]
-pub(crate) struct Member {
-    id: u64,
-    name: String,
-    /// `voter` or `learner`.
-    role: &'static str,
-    /// The target role. A new member becomes a voter only after it has caught up.
-    wanted_role: &'static str,
-    /// Whether the member ID is reserved for a node that has not joined yet.
-    awaited: bool,
-    /// The member that this one will replace once it has caught up.
-    replaces: Option<String>,
-    /// `leader`, `follower`, `candidate`, `learner`, `shutdown` or `unreachable`.
-    state: String,
-    peer: String,
-    http: Option<String>,
-    version: Option<String>,
-    /// The highest feature level that the member's binary supports, or null if unknown.
-    level_max: Option<u16>,
-    term: Option<u64>,
-    last_log_index: Option<u64>,
-    applied_index: Option<u64>,
-    /// Number of entries by which this member's applied index trails the most advanced member's.
-    lag: Option<u64>,
-    /// Milliseconds since the member last responded to the leader. Only reported by the leader.
-    last_contact_ms: Option<u64>,
-    disk_free_bytes: Option<u64>,
-    data_bytes: Option<u64>,
-    keys: Option<u64>,
-    /// Hash of the member's state, as 16 hexadecimal digits. Equal on members with the same
-    /// `applied_index`.
-    state_hash: Option<String>,
-    error: Option<String>,
-}
 
 errors!(StatusErrors: InvalidParameter, NoLeader);
 
@@ -95,15 +30,18 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
 /// half a second.
 #[utoipa::path(
     get, path = "/v1/cluster", tag = "cluster", operation_id = "cluster_status",
-    responses((status = 200, description = "The cluster status", body = Cluster), StatusErrors),
+    responses(
+        (status = 200, description = "The cluster status", body = ClusterStatus),
+        StatusErrors
+    ),
 )]
 pub(crate) async fn status(
     State(app): State<Arc<App>>,
     uri: Uri,
-) -> Result<Json<Cluster>, Problem> {
+) -> Result<Json<ClusterStatus>, Problem> {
     reject_query(&uri)?;
     let store = app.store().await?;
-    let ClusterStatus {
+    let hearth_raft::ClusterStatus {
         node,
         feature_level: level,
         is_change_in_progress: is_changing,
@@ -124,7 +62,7 @@ pub(crate) async fn status(
         .filter_map(|member| member.report.as_ref().ok())
         .map(|report| report.applied_index)
         .max();
-    Ok(Json(Cluster {
+    Ok(Json(ClusterStatus {
         cluster_id: format!("{:032x}", store.identity().cluster_id),
         node: app.name.clone(),
         leader: node.leader.map(|(_, name)| name),
@@ -148,43 +86,43 @@ fn to_member_json(
     names: &BTreeMap<u64, String>,
 ) -> Member {
     let name = |id: u64| names.get(&id).cloned().unwrap_or_else(|| id.to_string());
-    let base = Member {
+    let role = |is_voter| match is_voter {
+        true => MemberRole::Voter,
+        false => MemberRole::Learner,
+    };
+    let report = status.report.as_ref().ok();
+    Member {
         id: status.id,
         name: status.member.name,
-        role: if status.is_voter { "voter" } else { "learner" },
-        wanted_role: match status.member.role {
-            Role::Voter => "voter",
-            Role::Learner => "learner",
-        },
+        role: role(status.is_voter),
+        wanted_role: role(status.member.role == Role::Voter),
         awaited: status.member.reserved,
         replaces: status.member.replaces.map(name),
-        level_max: status.feature_level_max,
+        state: match report.map(|report| report.state.as_str()) {
+            None => MemberState::Unreachable,
+            Some("leader") => MemberState::Leader,
+            Some("follower") => MemberState::Follower,
+            Some("candidate") => MemberState::Candidate,
+            Some("learner") => MemberState::Learner,
+            Some(_) => MemberState::Shutdown,
+        },
         peer: status.member.peer,
+        http: report.map(|report| report.http.clone()),
+        version: report.map(|report| report.version.clone()),
+        level_max: status.feature_level_max,
+        term: report.map(|report| report.term),
+        last_log_index: report.map(|report| report.last_log_index),
+        applied_index: report.map(|report| report.applied_index),
+        lag: highest_applied
+            .zip(report)
+            .map(|(highest, report)| highest.saturating_sub(report.applied_index)),
         last_contact_ms: status
             .last_contact
             .map(|contact| u64::try_from(contact.as_millis()).unwrap_or(u64::MAX)),
-        ..Member::default()
-    };
-    match status.report {
-        Err(error) => Member {
-            state: "unreachable".to_owned(),
-            error: Some(error),
-            ..base
-        },
-        Ok(report) => Member {
-            lag: highest_applied
-                .map(|highest_applied| highest_applied.saturating_sub(report.applied_index)),
-            state: report.state,
-            http: Some(report.http),
-            version: Some(report.version),
-            term: Some(report.term),
-            last_log_index: Some(report.last_log_index),
-            applied_index: Some(report.applied_index),
-            disk_free_bytes: Some(report.disk_free_bytes),
-            data_bytes: Some(report.data_bytes),
-            keys: Some(report.keys),
-            state_hash: Some(format!("{:016x}", report.state_hash)),
-            ..base
-        },
+        disk_free_bytes: report.map(|report| report.disk_free_bytes),
+        data_bytes: report.map(|report| report.data_bytes),
+        keys: report.map(|report| report.keys),
+        state_hash: report.map(|report| format!("{:016x}", report.state_hash)),
+        error: status.report.err(),
     }
 }

@@ -14,9 +14,9 @@ errors!(VerifyErrors: InvalidParameter, Overloaded, NoLeader);
 
 /// Verify that all members have the same data
 ///
-/// Every member hashes its entire state at the same log index, in the background. This takes about
-/// one second per GiB, and at most five minutes. A member whose hash differs from the majority's
-/// quarantines itself.
+/// Every member hashes its entire state at the same log index, in the background. Values on disk
+/// contribute their stored digests. This takes at most five minutes. A member whose hash differs
+/// from the majority's quarantines itself.
 #[utoipa::path(
     post, path = "/v1/cluster/verify", tag = "cluster", operation_id = "cluster_verify",
     responses(
@@ -36,7 +36,7 @@ fn verify_response(verification: Verification) -> VerifyResponse {
     VerifyResponse {
         complete: compared.clone().count() == verification.members.len(),
         equal: compared.all(|member| member.finding == Finding::Equal),
-        revision: verification.index,
+        log_index: verification.index,
         members: verification
             .members
             .into_iter()
@@ -62,12 +62,7 @@ fn member_verification(member: VerifiedMember) -> MemberVerification {
             FindingKind::Disputed,
             Some("no majority agrees on a hash".to_owned()),
         ),
-        Finding::Quarantined(index) => {
-            let detail = format!(
-                "quarantined after a hash mismatch at log index {index}: replace the member"
-            );
-            (FindingKind::Quarantined, Some(detail))
-        }
+        Finding::Quarantined(cause) => (FindingKind::Quarantined, Some(cause)),
         Finding::NotCompared(reason) => (FindingKind::NotCompared, Some(reason)),
     };
     let hash = member.hash.map(|hash| format!("{hash:016x}"));

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_raft::{CommittedWrite, Op, Reply, Store, WatchOutcome, WriteError, lock_entry_key};
+use hearth_raft::{
+    CommittedWrite, KeyRange, Op, Reply, Store, WatchOutcome, WriteError, lock_entry_key,
+};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -209,7 +211,9 @@ impl Waiter {
             ref lock, session, ..
         } = self.request;
         loop {
-            let watcher = store.watch(&lock_entry_key(lock, token), None).await;
+            let watcher = store
+                .watch(KeyRange::single(lock_entry_key(lock, token)), None)
+                .await;
             let mut watcher = watcher.map_err(|error| wait_interrupted(&error.to_string()))?;
             if store.unchecked_view().holds_lock(lock, token) != Some(false) {
                 // The local state may be stale. Waiters are bounded as streams, not by the read

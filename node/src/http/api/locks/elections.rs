@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use hearth_api::locks::{AcquiredLock, ElectionLeader};
 use hearth_api::schema::TimeToLive;
-use hearth_raft::{LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_prefix};
+use hearth_raft::{KeyRange, LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_prefix};
 use utoipa::IntoParams;
 
 use crate::http::api::locks::{AcquireErrors, ReleaseErrors, ReleaseQuery, request_lock};
@@ -183,7 +183,10 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
             }
         };
     };
-    let watcher = store.watch(&lock_prefix(&name), None).await?;
+    let watcher = store
+        .watch(KeyRange::prefix(lock_prefix(&name)), None)
+        .await
+        .map_err(|error| Problem::from_watch_error(error, store.revision()))?;
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
     let leaders = LeaderStream {
@@ -237,7 +240,10 @@ impl LeaderStream {
                 Ok(WatchOutcome::Events) => {}
                 // Missed events are harmless, because only the current leader matters.
                 Ok(WatchOutcome::Overflow) => {
-                    match store.watch(&lock_prefix(&self.name), None).await {
+                    match store
+                        .watch(KeyRange::prefix(lock_prefix(&self.name)), None)
+                        .await
+                    {
                         Ok(new) => watcher = new,
                         Err(_) => return Some(INTERRUPTED_EVENT.to_owned()),
                     }

@@ -1,14 +1,12 @@
-//! `/v1/watch?prefix=`: streams key changes as server-sent events.
+//! `/v1/watch`: streams key changes as server-sent events.
 //!
 //! A stream has no queue. It reads the store's history at the client's pace, and ends with an
-//! `overflow` event if unread events are evicted. The cost of a client is therefore bounded, and
+//! `overflow` event if unread events are compacted. The cost of a client is therefore bounded, and
 //! the events that it receives have no gaps. Streams are mostly idle, so they do not count as
 //! in-flight requests ([`admission`](crate::http::app::admission)) and have their own limit,
 //! `watch.streams_max`.
 
 mod stream;
-
-use std::sync::Arc;
 
 use axum::Extension;
 use axum::body::Body;
@@ -19,17 +17,18 @@ use hearth_api::headers::LAST_EVENT_ID;
 use hearth_raft::EventId;
 use utoipa::IntoParams;
 
-use crate::http::api::watch::stream::EventStream;
+use crate::http::api::watch::stream::{EventContents, EventStream};
 use crate::http::app::streams::IsStream;
 use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
+use crate::http::request::RequestHead;
 use crate::http::request::caller::Caller;
 use crate::http::request::parameters::{Parameters, invalid_parameter};
-use crate::http::request::{RequestHead, path};
+use crate::http::request::range::{RangeQuery, Selection};
 use crate::http::response::{X_ACCEL_BUFFERING, data_headers};
 
-errors!(WatchErrors: InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Overloaded, NoLeader,
-    RevisionNotReached);
+errors!(WatchErrors: InvalidKey, InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Overloaded,
+    NoLeader, RevisionNotReached);
 
 /// The query parameters of a watch.
 #[derive(IntoParams)]
@@ -39,9 +38,9 @@ errors!(WatchErrors: InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Ove
     reason = "only documents the parameters, which are parsed separately"
 )]
 pub(crate) struct WatchQuery {
-    /// Key prefix to watch, up to 1,024 bytes. If omitted, all keys are watched.
-    #[param(max_length = 1024)]
-    prefix: Option<String>,
+    /// Selects a single key. Cannot be combined with `prefix`, `start` or `end`.
+    #[param(min_length = 1, max_length = 1024)]
+    key: Option<String>,
     /// Revision or event ID after which the stream starts. If omitted, the stream starts with the
     /// next write.
     #[param(pattern = "^[0-9]{1,19}(\\.[1-9][0-9]{0,8})?$")]
@@ -49,6 +48,11 @@ pub(crate) struct WatchQuery {
     /// Whether to include values in the events.
     #[param(default = true)]
     values: Option<bool>,
+    /// Whether to add `previous` to each event that overwrites or removes a key: an object with
+    /// the key's earlier `revision`, `created_revision`, `version`, `content_type`, `size` and,
+    /// unless `values=false`, `value`.
+    #[param(default = false)]
+    previous: Option<bool>,
 }
 
 /// The header that resumes a stream.
@@ -66,15 +70,16 @@ pub(crate) struct LastEventId {
 
 /// Watch keys
 ///
-/// Streams one server-sent event (`text/event-stream`) for each change to a key that starts with
-/// `prefix`. Events arrive in log order, without gaps or duplicates.
+/// Streams one server-sent event (`text/event-stream`) for each change to a selected key. Events
+/// arrive in revision order, without gaps or duplicates.
 ///
-/// - `put`: an object with `key`, `revision`, `created_revision`, `created`, `content_type`,
-///   `size`, `expires_in_ms` and `value`. The value is base64-encoded. `expires_in_ms` is omitted
-///   if the key has no TTL, and `session` is added if the key is attached to a session.
+/// - `put`: an object with `key`, `revision`, `created_revision`, `version`, `created`,
+///   `content_type`, `size`, `expires_in_ms` and `value`. The value is base64-encoded.
+///   `expires_in_ms` is omitted if the key has no TTL, and `session` is added if the key is
+///   attached to a session.
 /// - `delete` and `expire`: `{"key","revision"}`.
 /// - `overflow`: `{"code","detail","resume_after"}`. The client was too slow, and events were
-///   evicted before it read them. The stream ends.
+///   compacted before it read them. The stream ends.
 /// - `error`: `{"code","retryable","detail"}`. The node is stopping or cannot confirm that it is up
 ///   to date. The stream ends. Resume on another node.
 ///
@@ -82,7 +87,7 @@ pub(crate) struct LastEventId {
 /// `Last-Event-ID` or as `after`. An idle stream sends a comment and a new `id` every 15 seconds.
 #[utoipa::path(
     get, path = "/v1/watch", tag = "keys", operation_id = "watch",
-    params(WatchQuery, LastEventId),
+    params(RangeQuery, WatchQuery, LastEventId),
     responses(
         (
             status = 200,
@@ -103,31 +108,31 @@ pub(crate) async fn watch(
     caller: Caller,
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
-    let parameters = Parameters::parse(&uri, &["prefix", "after", "values"])?;
-    let prefix = path::validate_key(
-        "prefix",
-        parameters.get("prefix").unwrap_or_default().to_owned(),
-    )?;
+    let known = [
+        "prefix", "key", "start", "end", "after", "values", "previous",
+    ];
+    let parameters = Parameters::parse(&uri, &known)?;
+    let range = Selection::from_query(&uri)?.range;
     let after = resume_after(&parameters, &headers)?;
-    let include_values = parameters.get("values").is_none() || parameters.flag("values")?;
+    let contents = EventContents {
+        values: parameters.get("values").is_none() || parameters.flag("values")?,
+        previous: parameters.flag("previous")?,
+    };
     let permit = caller.app.streams.acquire(caller.principal_name())?;
     let store = caller.store().await?;
     if after.is_none() {
         caller.linearizable_view().await?;
     }
-    let mut watcher = store.watch(&prefix, after).await?;
+    let mut watcher = store
+        .watch(range, after)
+        .await
+        .map_err(|error| Problem::from_watch_error(error, store.revision()))?;
     caller.revalidate()?;
     let after = watcher.position();
     let mut headers = data_headers(store, after.last_complete_revision());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
-    let stream = EventStream::new(
-        Arc::clone(&caller.app),
-        watcher,
-        after,
-        include_values,
-        permit,
-    );
+    let stream = EventStream::new(caller, watcher, after, contents, permit);
     Ok((headers, Extension(IsStream), Body::new(stream)).into_response())
 }
 

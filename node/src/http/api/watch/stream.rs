@@ -2,9 +2,10 @@
 //!
 //! hyper polls for the next chunk when it has buffer space, that is, once the client has read the
 //! earlier data. A chunk is at most about 40 KiB, and a long value is encoded chunk by chunk. A
-//! stream therefore holds only one chunk plus hyper's own bounded buffer. A large value stays in
-//! the history, which has a memory limit, and is fetched again for each chunk.
+//! stream therefore holds only one chunk plus hyper's own bounded buffer. A stored value is fetched
+//! again for each chunk, normally from the value cache, so a stalled stream does not retain it.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt::Write;
@@ -15,39 +16,41 @@ use std::task::{Context, Poll, ready};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use hearth_api::watch::{DeleteEventData, ErrorEventData, PutEventData};
-use hearth_raft::{Change, Event, EventId, Record, WatchOutcome, Watcher};
+use futures_util::future::BoxFuture;
+use hearth_api::watch::{DeleteEventData, ErrorEventData, PreviousValue, PutEventData};
+use hearth_raft::{Change, Event, EventId, PinnedRecord, Record, WatchOutcome, Watcher};
 use hyper::body::{Body, Frame};
 use serde::Serialize;
 use tokio::time::{Instant, Sleep};
 
-use crate::http::app::App;
 use crate::http::app::streams::{INTERRUPTED_EVENT, StreamPermit};
+use crate::http::problem::Problem;
+use crate::http::request::caller::Caller;
+use crate::http::response::content_type;
 
-/// Maximum number of events read from the history at once. They keep their values in memory.
+/// Maximum number of events read from the history at once. They keep inline values in memory.
 const EVENT_BATCH_MAX: usize = 64;
 /// Delay before a browser reconnects an interrupted stream.
 const RETRY_MS: u32 = 1000;
-/// A chunk ends after the event or value part that makes it reach this size.
+/// A chunk ends after the fragment or value part that makes it reach this size.
 const CHUNK_BYTES: usize = 16 * 1024;
 /// Number of value bytes encoded at once. A multiple of three, so that the base64 parts can be
 /// concatenated.
 const VALUE_PART_BYTES: usize = 12 * 1024;
 const _: () = assert!(VALUE_PART_BYTES.is_multiple_of(3));
 
-/// An event that has been read but not completely written.
-struct PendingEvent {
-    /// The text before the value, or the entire event if it has no value. Empty once written.
-    preamble: String,
-    value: Option<ValueSource>,
-    /// Number of value bytes written so far.
-    written_bytes: usize,
+/// The optional contents of events.
+#[derive(Clone, Copy)]
+pub(super) struct EventContents {
+    pub(super) values: bool,
+    pub(super) previous: bool,
 }
 
-enum ValueSource {
-    Retained(Record),
-    /// The ID and the key of a large put.
-    History(EventId, String),
+/// A piece of an event that has not been written yet.
+enum Fragment {
+    Text(Cow<'static, str>),
+    /// The value of a record from this offset on, to be written as base64.
+    Value(PinnedRecord, usize),
 }
 
 /// The lifecycle of a stream.
@@ -62,126 +65,122 @@ enum Phase {
 
 /// A stream of server-sent events.
 pub(super) struct EventStream {
-    app: Arc<App>,
+    caller: Arc<Caller>,
     watcher: Watcher,
-    include_values: bool,
+    contents: EventContents,
     phase: Phase,
-    /// Events that have been read but not yet written.
-    events: VecDeque<PendingEvent>,
+    /// The events that have been read but not yet written.
+    fragments: VecDeque<Fragment>,
+    /// A read of the first fragment's value from disk.
+    read: Option<BoxFuture<'static, Result<Bytes, Problem>>>,
     heartbeat: Pin<Box<Sleep>>,
     _permit: StreamPermit,
 }
 
 impl EventStream {
     pub(super) fn new(
-        app: Arc<App>,
+        caller: Caller,
         watcher: Watcher,
         after: EventId,
-        include_values: bool,
+        contents: EventContents,
         permit: StreamPermit,
     ) -> Self {
-        let heartbeat = Box::pin(tokio::time::sleep(app.streams.heartbeat_interval()));
-        let (phase, events) = (Phase::Opening(after), VecDeque::new());
         Self {
-            app,
+            heartbeat: Box::pin(tokio::time::sleep(caller.app.streams.heartbeat_interval())),
+            caller: Arc::new(caller),
             watcher,
-            include_values,
-            phase,
-            events,
-            heartbeat,
+            contents,
+            phase: Phase::Opening(after),
+            fragments: VecDeque::new(),
+            read: None,
             _permit: permit,
         }
     }
 
-    fn prepare_event(&self, Event { id, key, change }: Event) -> PendingEvent {
-        let (mut preamble, mut value) = (String::new(), None);
-        let deletion = DeleteEventData {
-            key: (&*key).into(),
-            revision: id.revision(),
+    fn queue_event(&mut self, event: Event) {
+        let (id, key) = (event.id, event.key.to_string_lossy());
+        let deletion = |key| {
+            open_object(&DeleteEventData {
+                key,
+                revision: id.revision(),
+                previous: None,
+            })
         };
-        match &change {
-            Change::Put { record, created } => {
-                write_event_fields(
-                    &mut preamble,
-                    "put",
-                    id,
-                    &self.put_event_data(&key, record, *created),
-                );
-                value = self.include_values.then(|| match change.is_large() {
-                    true => ValueSource::History(id, key.to_string()),
-                    false => ValueSource::Retained(record.clone()),
-                });
+        let (name, data, record) = match event.change {
+            Change::Put(record) => {
+                let data = self.put_event_data(key, &record, event.previous.is_none());
+                ("put", open_object(&data), Some(record))
             }
-            Change::Deleted => write_event_fields(&mut preamble, "delete", id, &deletion),
-            Change::Expired => write_event_fields(&mut preamble, "expire", id, &deletion),
+            Change::Deleted => ("delete", deletion(key), None),
+            Change::Expired => ("expire", deletion(key), None),
+        };
+        self.queue_text(format!("event: {name}\nid: {id}\ndata: {data}"));
+        if let Some(record) = record {
+            self.queue_value(record);
         }
-        if value.is_some() {
-            // Reopens the JSON object for one more field.
-            preamble.pop();
-            preamble.push_str(",\"value\":\"");
-        } else {
-            preamble.push_str("\n\n");
+        if let Some(record) = event.previous.filter(|_| self.contents.previous) {
+            let data = open_object(&PreviousValue {
+                revision: record.revision,
+                created_revision: record.created_revision,
+                version: record.version,
+                content_type: content_type(&record).map(Into::into),
+                size: record.value_bytes(),
+                value: None,
+            });
+            self.queue_text(format!(",\"previous\":{data}"));
+            self.queue_value(record);
+            self.queue_text("}");
         }
-        PendingEvent {
-            preamble,
-            value,
-            written_bytes: 0,
-        }
+        self.queue_text("}\n\n");
     }
 
-    /// Writes `event` with the next part of its value, and requeues it if more remains.
-    fn write_event(&mut self, mut event: PendingEvent, out: &mut String) {
-        out.push_str(&std::mem::take(&mut event.preamble));
-        let record = match &event.value {
-            None => return,
-            Some(ValueSource::Retained(record)) => Some(record.clone()),
-            Some(ValueSource::History(id, key)) => self.watcher.large_record(*id, key),
-        };
-        let Some(record) = record else {
-            // No event can follow a partial one. The client discards the partial event, resumes,
-            // and gets `compacted`.
-            self.app.streams.record_overflow();
-            self.events.clear();
-            self.phase = Phase::Closed;
-            return;
-        };
-        let rest = &record.value()[event.written_bytes..];
-        BASE64_STANDARD.encode_string(&rest[..rest.len().min(VALUE_PART_BYTES)], out);
-        if rest.len() > VALUE_PART_BYTES {
-            event.written_bytes += VALUE_PART_BYTES;
-            self.events.push_front(event);
-        } else {
-            out.push_str("\"}\n\n");
+    fn queue_text(&mut self, text: impl Into<Cow<'static, str>>) {
+        self.fragments.push_back(Fragment::Text(text.into()));
+    }
+
+    /// Adds the `value` field to the open JSON object, if values were requested.
+    fn queue_value(&mut self, record: PinnedRecord) {
+        if self.contents.values {
+            self.queue_text(",\"value\":\"");
+            self.fragments.push_back(Fragment::Value(record, 0));
+            self.queue_text("\"");
         }
     }
 
     fn put_event_data<'a>(
         &self,
-        key: &'a str,
+        key: Cow<'a, str>,
         record: &'a Record,
         created: bool,
     ) -> PutEventData<'a> {
-        let now_ms = || self.app.store.get().map_or(0, |store| store.now_ms());
+        let now_ms = || {
+            self.caller
+                .app
+                .store
+                .get()
+                .map_or(0, |store| store.now_ms())
+        };
         PutEventData {
-            key: key.into(),
+            key,
             revision: record.revision,
             created_revision: record.created_revision,
+            version: record.version,
             created,
-            content_type: Some(&*record.content_type)
-                .filter(|content_type| !content_type.is_empty())
-                .map(Into::into),
-            size: record.value().len(),
+            content_type: content_type(record).map(Into::into),
+            size: record.value_bytes(),
             expires_in_ms: record
                 .expires_at_ms()
                 .map(|at_ms| at_ms.saturating_sub(now_ms())),
             session: record.session(),
             value: None,
+            previous: None,
         }
     }
 
     /// Writes the next chunk: the opening comment, pending events and the final event, as
-    /// applicable.
-    fn write_chunk(&mut self, out: &mut String) {
+    /// applicable. Stops early at a value that is not in memory. `loaded` is the value of the first
+    /// fragment, if it was just read from disk.
+    fn write_chunk(&mut self, mut loaded: Option<Bytes>, out: &mut String) {
         if let Phase::Opening(after) = self.phase {
             // Send an ID immediately, so that a client that disconnects before the first event can
             // still resume.
@@ -189,14 +188,29 @@ impl EventStream {
             write_comment(out, "watching", after);
             self.phase = Phase::Open;
         }
-        while out.len() < CHUNK_BYTES
-            && let Some(event) = self.events.pop_front()
-        {
-            self.write_event(event, out);
+        while let Some(fragment) = self.fragments.front_mut() {
+            match fragment {
+                _ if out.len() >= CHUNK_BYTES => return,
+                Fragment::Text(text) => out.push_str(text),
+                Fragment::Value(record, offset) => {
+                    let stored = match record.inline_value() {
+                        Some(_) => None,
+                        None => loaded.take().or_else(|| record.try_read()),
+                    };
+                    let Some(value) = record.inline_value().or(stored.as_deref()) else {
+                        return;
+                    };
+                    let end = value.len().min(*offset + VALUE_PART_BYTES);
+                    BASE64_STANDARD.encode_string(&value[*offset..end], out);
+                    *offset = end;
+                    if end < value.len() {
+                        continue;
+                    }
+                }
+            }
+            self.fragments.pop_front();
         }
-        if out.len() < CHUNK_BYTES
-            && let Phase::Closing(outcome) = self.phase
-        {
+        if let Phase::Closing(outcome) = self.phase {
             self.write_final_event(outcome, out);
             self.phase = Phase::Closed;
         }
@@ -205,17 +219,21 @@ impl EventStream {
     fn write_final_event(&mut self, outcome: WatchOutcome, out: &mut String) {
         match outcome {
             WatchOutcome::Overflow => {
-                self.app.streams.record_overflow();
+                self.caller.app.streams.record_overflow();
                 let data = ErrorEventData {
                     code: "overflow".into(),
-                    detail: "events were evicted before the client read them. Read faster, or \
-                        raise watch.history_bytes or watch.backlog_bytes"
+                    detail: "events were compacted before the client read them. Read faster, or \
+                        raise history.retention and history.bytes_max"
                         .into(),
                     resume_after: Some(self.watcher.position().to_string()),
                 };
                 let _ = write!(out, "event: overflow\ndata: {}\n\n", to_json(&data));
             }
-            WatchOutcome::Stopped | WatchOutcome::Stale => out.push_str(INTERRUPTED_EVENT),
+            WatchOutcome::Stopped | WatchOutcome::Stale => {
+                // The ID of the last event may have been compacted if the watched keys are quiet.
+                write_comment(out, "closing", self.watcher.position());
+                out.push_str(INTERRUPTED_EVENT);
+            }
             // This outcome does not end the stream.
             WatchOutcome::Events => {}
         }
@@ -224,19 +242,38 @@ impl EventStream {
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<String>> {
         let mut out = String::new();
         loop {
-            self.write_chunk(&mut out);
+            let mut loaded = None;
+            if let Some(read) = &mut self.read {
+                let result = ready!(read.as_mut().poll(cx));
+                self.read = None;
+                let Ok(value) = result else {
+                    // No event can follow a partial one. The client discards it and resumes.
+                    self.fragments.clear();
+                    self.phase = Phase::Closed;
+                    return Poll::Ready(None);
+                };
+                loaded = Some(value);
+            }
+            self.write_chunk(loaded, &mut out);
             if !out.is_empty() {
                 return Poll::Ready(Some(out));
             }
             if let Phase::Closed = self.phase {
                 return Poll::Ready(None);
             }
+            // A read starts only while hyper waits for data, so its result is consumed promptly.
+            if let Some(Fragment::Value(record, _)) = self.fragments.front() {
+                let (caller, record) = (Arc::clone(&self.caller), record.clone());
+                self.read = Some(Box::pin(async move { caller.read_value(&record).await }));
+                continue;
+            }
             let mut events = VecDeque::new();
             let outcome = self.watcher.poll_events(cx, EVENT_BATCH_MAX, &mut events);
-            self.events = events
-                .into_iter()
-                .map(|event| self.prepare_event(event))
-                .collect();
+            // A new queue, so that an idle stream does not keep the capacity of a burst.
+            self.fragments = VecDeque::new();
+            for event in events.into_iter().filter(|event| !event.key.is_internal()) {
+                self.queue_event(event);
+            }
             match outcome {
                 Poll::Ready(WatchOutcome::Events) => {}
                 Poll::Ready(final_outcome) => self.phase = Phase::Closing(final_outcome),
@@ -261,7 +298,7 @@ impl Body for EventStream {
         let chunk = ready!(this.poll_chunk(cx));
         this.heartbeat
             .as_mut()
-            .reset(Instant::now() + this.app.streams.heartbeat_interval());
+            .reset(Instant::now() + this.caller.app.streams.heartbeat_interval());
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
     }
 
@@ -270,10 +307,11 @@ impl Body for EventStream {
     }
 }
 
-/// Writes the lines of an event, without the newline after its data.
-fn write_event_fields(out: &mut String, event: &str, id: EventId, data: &impl Serialize) {
-    // Writing to a `String` cannot fail.
-    let _ = write!(out, "event: {event}\nid: {id}\ndata: {}", to_json(data));
+/// Serializes `data` as a JSON object without its closing brace, so that more fields can follow.
+fn open_object(data: &impl Serialize) -> String {
+    let mut json = to_json(data);
+    json.pop();
+    json
 }
 
 /// Writes a comment, which clients ignore, and an ID that they can resume after.

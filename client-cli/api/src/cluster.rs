@@ -1,0 +1,126 @@
+//! `GET /v1/cluster`: the status of every member as seen from one node.
+
+use serde::{Deserialize, Serialize};
+
+use crate::membership::MemberRole;
+use crate::open_enum::open_enum;
+
+/// The status of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Cluster))]
+pub struct ClusterStatus {
+    /// The cluster ID, as 32 hexadecimal digits.
+    pub cluster_id: String,
+    /// Name of the responding node.
+    pub node: String,
+    /// The leader's name. Null if no leader is known, and always null on a removed node.
+    pub leader: Option<String>,
+    /// The Raft term.
+    pub term: u64,
+    /// The store revision on the responding node.
+    pub revision: u64,
+    /// The cluster's feature level, which every member supports. `POST /v1/cluster/upgrade` raises
+    /// it.
+    pub level: u16,
+    /// Number of voters required to commit a write.
+    pub quorum: usize,
+    /// Number of additional voter failures that the cluster can tolerate before writes become
+    /// unavailable. Voters that this node cannot reach count as failed.
+    pub failures_left: usize,
+    /// Whether a change to the set of voters is in progress.
+    pub changing: bool,
+    /// The reason why the responding node is no longer a member, or null if it still is. If set,
+    /// the information about other members is stale.
+    pub removed: Option<String>,
+    /// All voters and learners.
+    pub members: Vec<Member>,
+}
+
+/// The status of one member. Fields that only the member itself can report are null if it did not
+/// respond in time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Member {
+    /// The member ID, unique within the cluster.
+    pub id: u64,
+    /// The member name.
+    pub name: String,
+    /// The current role.
+    pub role: MemberRole,
+    /// The target role. A new member becomes a voter only after it has caught up.
+    pub wanted_role: MemberRole,
+    /// Whether the member ID is reserved for a node that has not joined yet.
+    pub awaited: bool,
+    /// The member that this one will replace once it has caught up.
+    pub replaces: Option<String>,
+    /// The Raft state.
+    pub state: MemberState,
+    /// The peer address, as `host:port`.
+    pub peer: String,
+    /// The client address, as `host:port`.
+    pub http: Option<String>,
+    /// The server version.
+    pub version: Option<String>,
+    /// The highest feature level that the member's binary supports, or null if unknown.
+    pub level_max: Option<u16>,
+    /// The Raft term.
+    pub term: Option<u64>,
+    /// Index of the member's last log entry.
+    pub last_log_index: Option<u64>,
+    /// Index of the member's last applied log entry.
+    pub applied_index: Option<u64>,
+    /// Number of entries by which this member's applied index trails the most advanced member's.
+    pub lag: Option<u64>,
+    /// Milliseconds since the member last responded to the leader. Only reported by the leader.
+    pub last_contact_ms: Option<u64>,
+    /// Free space on the member's data disk.
+    pub disk_free_bytes: Option<u64>,
+    /// Size of the member's current data, without its history.
+    pub data_bytes: Option<u64>,
+    /// Number of keys.
+    pub keys: Option<u64>,
+    /// Hash of the member's state, as 16 hexadecimal digits. Equal on members with the same
+    /// `applied_index`.
+    pub state_hash: Option<String>,
+    /// The reason why the member is unreachable.
+    pub error: Option<String>,
+}
+
+open_enum! {
+    /// The Raft state of a member.
+    pub enum MemberState {
+        /// Accepts writes.
+        Leader,
+        /// Follows the leader.
+        Follower,
+        /// Is campaigning for leadership.
+        Candidate,
+        /// Receives the log but does not vote.
+        Learner,
+        /// Is stopping.
+        Shutdown,
+        /// Cannot be reached by the responding node.
+        Unreachable,
+    }
+}
+
+impl ClusterStatus {
+    /// Returns the number of voters.
+    pub fn voter_count(&self) -> usize {
+        self.voters().count()
+    }
+
+    /// Returns the number of voters that the responding node can reach, including itself.
+    pub fn reachable_voter_count(&self) -> usize {
+        self.voters()
+            .filter(|member| member.state != MemberState::Unreachable)
+            .count()
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members
+            .iter()
+            .filter(|member| member.role == MemberRole::Voter)
+    }
+}
