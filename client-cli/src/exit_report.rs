@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use hearth_client::error::{Error, Outcome};
+use hearth_client::error::{Code, Error, Outcome};
 use serde::Serialize;
 
 use crate::commands::Cli;
@@ -15,6 +15,10 @@ use crate::support::output::{Colour, Format, colourize, colours_enabled};
 const EXIT_KEY_NOT_FOUND: u8 = 3;
 /// Exit code when a write may or may not have been applied.
 const EXIT_OUTCOME_UNKNOWN: u8 = 4;
+/// Exit code when the requested revision, or the next event of a watch, has been compacted.
+const EXIT_COMPACTED: u8 = 5;
+/// Exit code when the requested revision does not exist yet.
+const EXIT_FUTURE_REVISION: u8 = 6;
 
 /// Turns the result of a command into an error message and an exit code.
 #[derive(Debug, Clone, Copy, Default)]
@@ -80,6 +84,8 @@ impl ExitReport {
             Failure::KeyNotFound(_) => EXIT_KEY_NOT_FOUND,
             Failure::LockTaken(_) | Failure::LockLost(_) => EXIT_LOCK_UNAVAILABLE,
             Failure::Exit(status) => *status,
+            _ if failure.code() == Code::Compacted.as_str() => EXIT_COMPACTED,
+            _ if failure.code() == Code::FutureRevision.as_str() => EXIT_FUTURE_REVISION,
             _ if self.outcome(failure) == Some(Outcome::Unknown) => EXIT_OUTCOME_UNKNOWN,
             _ => 1,
         }
@@ -193,6 +199,7 @@ mod tests {
             retry_after: None,
             current_revision: None,
             oldest_revision: None,
+            newest_revision: None,
             risk: None,
         })))
     }
@@ -294,6 +301,18 @@ mod tests {
                 true,
                 1,
                 r#"{"code":"no_leader","message":"Title: two\nlines (status 503, no_leader, request r7)","hint":"try again in a moment","outcome":"not_applied","status":503,"request_id":"r7","retryable":true}"#,
+            ),
+            (
+                problem(410, "compacted", false, Outcome::NotApplied),
+                false,
+                5,
+                "",
+            ),
+            (
+                problem(400, "future_revision", false, Outcome::NotApplied),
+                true,
+                6,
+                "",
             ),
             (protocol(), true, 4, ""),
             (protocol(), false, 1, ""),

@@ -163,6 +163,7 @@ mod tests {
             retry_after: None,
             current_revision: None,
             oldest_revision: None,
+            newest_revision: None,
             risk: None,
         })
     }
@@ -208,7 +209,10 @@ mod tests {
             }
             let first_attempt =
                 FailedAttempts::default().into_rejection_error(problem(status, code), None);
-            assert!(first_attempt.has_code(code), "{first_attempt:?}");
+            assert!(
+                matches!(&first_attempt, Error::Api(found) if found.code == code),
+                "{first_attempt:?}"
+            );
         }
     }
 

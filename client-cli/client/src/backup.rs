@@ -20,7 +20,7 @@ use crate::retry::{RequestKind, RetryDecision};
 
 const MAGIC: &str = "hearth-backup ";
 /// The newest supported backup format.
-const FORMAT_VERSION_MAX: u32 = 1;
+const FORMAT_VERSION_MAX: u32 = 2;
 /// Upper bound on the combined size of the first two lines.
 const HEADER_BYTES_MAX: usize = 8192;
 /// The start of the checksum line, including the preceding newline. It is followed by 32 hex digits
@@ -40,9 +40,9 @@ pub struct Header {
     pub cluster_id: String,
     /// The node that wrote the backup.
     pub node: String,
-    /// Log index of the last entry included.
+    /// The store revision that the backup contains.
     pub revision: u64,
-    /// The term of that entry.
+    /// The Raft term of the last log entry included.
     pub term: u64,
     /// The cluster clock when the backup started, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
@@ -233,8 +233,8 @@ mod tests {
 
     #[test]
     fn accepts_intact_backup_with_any_chunk_size() {
-        for chunk_bytes in [1, 7, 40, 1000] {
-            let header = check(&sample_backup(1), chunk_bytes).unwrap();
+        for (format, chunk_bytes) in [(1, 1), (2, 7), (1, 40), (2, 1000)] {
+            let header = check(&sample_backup(format), chunk_bytes).unwrap();
             assert_eq!(
                 (header.node.as_str(), header.revision, header.keys),
                 ("n2", 9, 2)
@@ -274,8 +274,8 @@ mod tests {
             ),
             (&flipped, InvalidBackup::Damaged),
             (
-                &sample_backup(2),
-                InvalidBackup::UnsupportedFormat { found: 2 },
+                &sample_backup(3),
+                InvalidBackup::UnsupportedFormat { found: 3 },
             ),
         ] {
             assert_eq!(check(bytes, 64), Err(expected));

@@ -3,17 +3,15 @@
 use std::fmt;
 use std::time::Duration;
 
+use hearth_api::error::ProblemDetails;
 pub use hearth_api::error::{Code, Outcome};
 use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK, PROBLEM_JSON};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, RETRY_AFTER};
-use serde::Deserialize;
+use serde_json::{Map, Value};
 
 use crate::endpoint::Endpoint;
 use crate::idempotency::IdempotencyKey;
-
-/// Error code for a lock that is held by another session.
-pub const LOCK_TAKEN: &str = Code::LockTaken.as_str();
 
 /// An error from a client call.
 #[derive(Debug, thiserror::Error)]
@@ -39,8 +37,8 @@ pub enum Error {
         /// The write's idempotency key, if any. Retrying with the same key is safe.
         idempotency_key: Option<IdempotencyKey>,
     },
-    /// No reachable node still has the history needed to resume a watch. Events were missed, and
-    /// the watch must be restarted.
+    /// The history needed to resume a watch has been compacted. Events were missed, and the watch
+    /// must be restarted. A read at a compacted revision fails with [`Error::Api`] instead.
     #[error("events were missed: {}", .problem.detail)]
     Compacted {
         /// The oldest revision after which a watch can resume, if a node reported it.
@@ -91,22 +89,13 @@ pub struct Problem {
     pub retry_after: Option<Duration>,
     /// For `precondition_failed`, the key's current revision, or `None` if the key does not exist.
     pub current_revision: Option<u64>,
-    /// For `compacted`, the oldest revision after which a watch can resume on the responding node.
+    /// For `compacted` and `future_revision`, the oldest revision that can be read, or after which
+    /// a watch can resume.
     pub oldest_revision: Option<u64>,
+    /// For `compacted` and `future_revision`, the newest revision that can be read.
+    pub newest_revision: Option<u64>,
     /// For `risky_change`, the name with which to accept the risk.
     pub risk: Option<String>,
-}
-
-/// A problem document on the wire. Every field is optional, because a proxy may have generated it.
-#[derive(Deserialize)]
-struct ProblemDocument {
-    status: Option<u16>,
-    title: Option<String>,
-    detail: Option<String>,
-    code: Option<String>,
-    retryable: Option<bool>,
-    outcome: Option<Outcome>,
-    request_id: Option<String>,
 }
 
 impl Error {
@@ -123,8 +112,8 @@ impl Error {
     }
 
     /// Returns whether the server responded with this error code.
-    pub fn has_code(&self, code: &str) -> bool {
-        matches!(self, Self::Api(problem) if problem.code == code)
+    pub fn has_code(&self, code: Code) -> bool {
+        matches!(self, Self::Api(problem) if problem.has_code(code))
     }
 }
 
@@ -146,25 +135,43 @@ impl Problem {
         if !media_type.eq_ignore_ascii_case(PROBLEM_JSON) {
             return None;
         }
-        let document: ProblemDocument = serde_json::from_slice(body).ok()?;
+        // A proxy may have generated the document, so every field has a default.
+        let mut fields = serde_json::json!({
+            "type": "about:blank",
+            "title": format!("status {status}"),
+            "status": status,
+            "detail": "",
+            "code": "",
+            "retryable": false,
+            "outcome": if status < 500 { Outcome::NotApplied } else { Outcome::Unknown },
+            "request_id": "",
+        });
+        let sent: Map<String, Value> = serde_json::from_slice(body).ok()?;
+        let sent = sent.into_iter().filter(|(_, value)| !value.is_null());
+        fields.as_object_mut()?.extend(sent);
+        let details: ProblemDetails<'_> = serde_json::from_value(fields).ok()?;
         Some(Self {
-            status: document.status.unwrap_or(status),
-            title: document.title.unwrap_or_else(|| format!("status {status}")),
-            detail: document.detail.unwrap_or_default(),
-            code: document.code.unwrap_or_default(),
-            retryable: document.retryable.unwrap_or(false),
-            outcome: document.outcome.unwrap_or(if status < 500 {
-                Outcome::NotApplied
-            } else {
-                Outcome::Unknown
-            }),
-            request_id: document.request_id.unwrap_or_default(),
+            status: details.status,
+            title: details.title.into(),
+            detail: details.detail.into(),
+            code: details.code.into(),
+            retryable: details.retryable,
+            outcome: details.outcome,
+            request_id: details.request_id.into(),
             // HTTP also allows a date here, but nodes never send one.
             retry_after: header(RETRY_AFTER).parse().ok().map(Duration::from_secs),
             current_revision: header(ETAG).trim_matches('"').parse().ok(),
-            oldest_revision: header(HEARTH_OLDEST_REVISION).parse().ok(),
+            oldest_revision: details
+                .oldest_revision
+                .or(header(HEARTH_OLDEST_REVISION).parse().ok()),
+            newest_revision: details.newest_revision,
             risk: Some(header(HEARTH_RISK).to_owned()).filter(|risk| !risk.is_empty()),
         })
+    }
+
+    /// Returns whether the problem has this error code.
+    pub fn has_code(&self, code: Code) -> bool {
+        self.code == code.as_str()
     }
 
     /// Returns whether this rejection also determines the outcome of all earlier attempts with the
@@ -184,7 +191,7 @@ impl Problem {
                 Code::LockTaken,
             ]
             .iter()
-            .any(|code| code.status() == self.status && code.as_str() == self.code),
+            .any(|code| code.status() == self.status && self.has_code(*code)),
             _ => false,
         }
     }
@@ -243,7 +250,8 @@ mod tests {
     fn parses_problems_with_defaults_for_missing_fields() {
         let full =
             br#"{"type":"about:blank","title":"No leader","status":503,"detail":"no leader within 5 s",
-            "code":"no_leader","retryable":true,"outcome":"not_applied","request_id":"r1","extra":1}"#;
+            "code":"no_leader","retryable":true,"outcome":"not_applied","request_id":"r1","extra":1,
+            "newest_revision":9}"#;
         let fields = [
             (CONTENT_TYPE, "application/problem+json; charset=utf-8"),
             (RETRY_AFTER, "2"),
@@ -265,6 +273,7 @@ mod tests {
                 retry_after: Some(Duration::from_secs(2)),
                 current_revision: Some(7),
                 oldest_revision: Some(5),
+                newest_revision: Some(9),
                 risk: Some("quorum".into()),
             }
         );

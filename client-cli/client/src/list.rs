@@ -1,4 +1,4 @@
-//! Paginated listing of keys by prefix: `GET /v1/kv?prefix=`.
+//! Paginated listing of keys by prefix or range: `GET /v1/kv`.
 
 use std::time::Duration;
 use std::vec;
@@ -18,6 +18,14 @@ use crate::retry::RequestKind;
 pub struct ListOptions {
     /// Key prefix. An empty prefix matches all keys.
     pub prefix: String,
+    /// The first key of a range, inclusive. A range cannot be combined with a prefix.
+    pub start: Option<String>,
+    /// The end of a range, exclusive.
+    pub end: Option<String>,
+    /// The revision to read. Defaults to the current revision.
+    pub revision: Option<u64>,
+    /// Whether to count all keys in the prefix or range. A [`Paginator`] counts only once.
+    pub count: bool,
     /// The key after which to start, in listing order.
     pub after: Option<String>,
     /// Maximum number of keys per page, from 1 to [`PAGE_KEYS_MAX`], or `None` for the server's
@@ -27,7 +35,7 @@ pub struct ListOptions {
     pub values: bool,
     /// Whether to list keys in descending order.
     pub reverse: bool,
-    /// Read consistency of the first page. Later pages are at least as recent.
+    /// Read consistency, which determines the revision if none is given.
     pub consistency: Consistency,
 }
 
@@ -40,6 +48,8 @@ pub struct Page {
     pub items: Vec<Item>,
     /// The value of [`ListOptions::after`] for the next page, or `None` on the last page.
     pub next: Option<String>,
+    /// Number of keys in the whole prefix or range, if requested.
+    pub count: Option<u64>,
 }
 
 /// A key in a page.
@@ -51,6 +61,8 @@ pub struct Item {
     pub revision: u64,
     /// The revision that created the key.
     pub created_revision: u64,
+    /// Number of writes to the key since it was created, starting at 1.
+    pub version: u64,
     /// The size of the value in bytes.
     pub size: u64,
     /// The stored media type.
@@ -63,14 +75,13 @@ pub struct Item {
 
 /// Iterates over all pages of a listing.
 ///
-/// A key that exists throughout the listing is returned exactly once. Each page reflects the store
-/// at the time it is fetched, may come from any node, and is never older than the previous pages.
+/// All pages are read at the revision of the first one, so they form a consistent snapshot even if
+/// they come from different nodes. If that revision is compacted in the meantime, the next page
+/// fails with 410 `compacted`.
 pub struct Paginator {
     client: Client,
     /// The options for the next page.
     options: ListOptions,
-    /// Minimum revision of the next page.
-    min_revision: u64,
     /// Remaining items of the current page.
     items: vec::IntoIter<Item>,
     /// Whether the last page has been fetched.
@@ -78,9 +89,19 @@ pub struct Paginator {
 }
 
 impl Client {
-    /// Returns the first page of a listing.
+    /// Returns the first page of a listing. Fails with 410 `compacted` or 400 `future_revision` if
+    /// the requested revision is not available.
     pub async fn kv_list(&self, list: &ListOptions) -> Result<Page, Error> {
-        self.kv_page(list, 0).await
+        let page: KeyPage<'_> = self
+            .call(Call::get(RequestKind::Read, list.path()))
+            .await?
+            .json()?;
+        Ok(Page {
+            revision: page.revision,
+            items: page.items.into_iter().map(Item::from).collect(),
+            next: page.next.map(Into::into),
+            count: page.count,
+        })
     }
 
     /// Returns a paginator that fetches pages on demand.
@@ -88,44 +109,34 @@ impl Client {
         Paginator {
             client: self.clone(),
             options: list,
-            min_revision: 0,
             items: Vec::new().into_iter(),
             is_done: false,
         }
     }
-
-    /// Fetches a page that reflects at least `min_revision`.
-    async fn kv_page(&self, list: &ListOptions, min_revision: u64) -> Result<Page, Error> {
-        let page: KeyPage<'_> = self
-            .call(Call::get(RequestKind::Read, list.path(min_revision)))
-            .await?
-            .json()?;
-        Ok(Page {
-            revision: page.revision,
-            items: page.items.into_iter().map(Item::from).collect(),
-            next: page.next.map(Into::into),
-        })
-    }
 }
 
 impl ListOptions {
-    fn path(&self, min_revision: u64) -> String {
-        let mut query = self
-            .consistency
-            .add_to_query(Query::new("/v1/kv").with("prefix", &self.prefix));
+    fn path(&self) -> String {
+        let bounds = [("start", &self.start), ("end", &self.end)];
+        let query = Query::new("/v1/kv").with_keys(&self.prefix, &bounds);
+        let mut query = self.consistency.add_to_query(query);
         if let Some(after) = &self.after {
             query = query.with("after", after);
         }
         if let Some(limit) = self.page_keys_max {
             query = query.with("limit", &limit.to_string());
         }
-        for (name, enabled) in [("values", self.values), ("reverse", self.reverse)] {
+        for (name, enabled) in [
+            ("values", self.values),
+            ("reverse", self.reverse),
+            ("count", self.count),
+        ] {
             if enabled {
                 query = query.with(name, "true");
             }
         }
-        if min_revision > 0 {
-            query = query.with("at", &min_revision.to_string());
+        if let Some(revision) = self.revision {
+            query = query.with("revision", &revision.to_string());
         }
         query.finish()
     }
@@ -152,11 +163,9 @@ impl Paginator {
         if self.is_done {
             return Ok(None);
         }
-        let page = self
-            .client
-            .kv_page(&self.options, self.min_revision)
-            .await?;
-        self.min_revision = self.min_revision.max(page.revision);
+        let page = self.client.kv_list(&self.options).await?;
+        self.options.revision = Some(page.revision);
+        self.options.count = false;
         match &page.next {
             Some(next) => self.options.after = Some(next.clone()),
             None => self.is_done = true,
@@ -171,6 +180,7 @@ impl From<KeyItem<'_>> for Item {
             key: body.key.into(),
             revision: body.revision,
             created_revision: body.created_revision,
+            version: body.version,
             size: body.size as u64,
             content_type: body.content_type.map(Into::into),
             expires_in: body.expires_in_ms.map(Duration::from_millis),
@@ -189,7 +199,7 @@ mod tests {
 
     #[test]
     fn encodes_options_in_query() {
-        assert_eq!(ListOptions::default().path(0), "/v1/kv?prefix=");
+        assert_eq!(ListOptions::default().path(), "/v1/kv?prefix=");
         let list = ListOptions {
             prefix: "a/".into(),
             after: Some("a/b c".into()),
@@ -197,37 +207,42 @@ mod tests {
             values: true,
             reverse: true,
             consistency: Consistency::MaxStaleness(Duration::from_millis(1500)),
+            revision: Some(7),
+            ..ListOptions::default()
         };
         assert_eq!(
-            list.path(7),
-            "/v1/kv?prefix=a%2F&max_staleness=1500ms&after=a%2Fb%20c&limit=1000&values=true&reverse=true&at=7"
+            list.path(),
+            "/v1/kv?prefix=a%2F&max_staleness=1500ms&after=a%2Fb%20c&limit=1000&values=true&reverse=true&revision=7"
         );
         let local = ListOptions {
             consistency: Consistency::Local,
             ..ListOptions::default()
         };
-        assert_eq!(local.path(0), "/v1/kv?prefix=&consistency=local");
+        assert_eq!(local.path(), "/v1/kv?prefix=&consistency=local");
     }
 
     #[tokio::test]
-    async fn paginator_never_requests_older_revision() {
+    async fn paginator_reads_all_pages_at_one_revision() {
         let item = |key: &str| {
             format!(
                 r#"{{"key":"{key}","revision":3,"created_revision":2,"size":2,"content_type":null,"expires_in_ms":null}}"#
             )
         };
-        let last = r#"{"key":"c","revision":4,"created_revision":4,"size":2,"content_type":"x/y","expires_in_ms":1500,"value":"AP8="}"#;
+        let last = r#"{"key":"c","revision":4,"created_revision":4,"version":1,"size":2,"content_type":"x/y","expires_in_ms":1500,"value":"AP8="}"#;
         let server = MockServer::start(vec![
             json(&format!(
                 r#"{{"revision":9,"items":[{},{}],"next":"b"}}"#,
                 item("a"),
                 item("b")
             )),
-            json(r#"{"revision":10,"items":[],"next":"bb"}"#),
+            json(r#"{"revision":9,"items":[],"next":"bb"}"#),
             json(&format!(r#"{{"revision":9,"items":[{last}],"next":null}}"#)),
         ])
         .await;
-        let mut paginator = server.client().kv_paginate(ListOptions::default());
+        let mut paginator = server.client().kv_paginate(ListOptions {
+            count: true,
+            ..ListOptions::default()
+        });
         let mut keys = Vec::new();
         let mut found = None;
         while let Some(item) = paginator.next().await.unwrap() {
@@ -239,6 +254,7 @@ mod tests {
             key: "c".into(),
             revision: 4,
             created_revision: 4,
+            version: 1,
             size: 2,
             content_type: Some("x/y".into()),
             expires_in: Some(Duration::from_millis(1500)),
@@ -249,9 +265,9 @@ mod tests {
         assert_eq!(
             server.request_lines(),
             [
-                "GET /v1/kv?prefix=",
-                "GET /v1/kv?prefix=&after=b&at=9",
-                "GET /v1/kv?prefix=&after=bb&at=10"
+                "GET /v1/kv?prefix=&count=true",
+                "GET /v1/kv?prefix=&after=b&revision=9",
+                "GET /v1/kv?prefix=&after=bb&revision=9"
             ]
         );
     }

@@ -12,7 +12,7 @@ use hyper::Method;
 use tokio::time::Instant;
 
 use crate::client::{Call, Client};
-use crate::error::{Code, Error, LOCK_TAKEN};
+use crate::error::{Code, Error};
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
 use crate::sessions::Session;
@@ -119,7 +119,7 @@ impl Client {
         let deadline = Instant::now() + wait + self.options().request_timeout;
         match self.call_until(call, deadline).await {
             Ok(response) => Ok(Some(response.json()?)),
-            Err(error) if error.has_code(LOCK_TAKEN) => Ok(None),
+            Err(error) if error.has_code(Code::LockTaken) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -132,7 +132,7 @@ impl Client {
             .finish();
         match self.write_idempotent(Method::DELETE, path).await {
             Ok(_) => Ok(true),
-            Err(error) if error.has_code(Code::LockLost.as_str()) => Ok(false),
+            Err(error) if error.has_code(Code::LockLost) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -163,7 +163,7 @@ impl Session {
                 Ok(None) => {}
                 // Another request cancelled the queue entry. If the session has expired or was
                 // closed, the next attempt reports that.
-                Err(error) if error.has_code(Code::LockLost.as_str()) && !wait.is_zero() => {
+                Err(error) if error.has_code(Code::LockLost) && !wait.is_zero() => {
                     continue;
                 }
                 result => return result,

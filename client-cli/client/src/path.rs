@@ -54,6 +54,20 @@ impl Query {
         self
     }
 
+    /// Appends the parameters that select keys: each of `bounds` that is set, and `prefix` unless
+    /// it is empty and a bound is set.
+    pub(crate) fn with_keys(mut self, prefix: &str, bounds: &[(&str, &Option<String>)]) -> Self {
+        if !prefix.is_empty() || bounds.iter().all(|(_, bound)| bound.is_none()) {
+            self = self.with("prefix", prefix);
+        }
+        for (name, bound) in bounds {
+            if let Some(bound) = bound {
+                self = self.with(name, bound);
+            }
+        }
+        self
+    }
+
     /// Returns the path and query string.
     pub fn finish(self) -> String {
         self.0

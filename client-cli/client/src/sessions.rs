@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Call, Client};
-use crate::error::Error;
+use crate::error::{Code, Error};
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
 use crate::wire::format_ms;
@@ -64,7 +64,7 @@ impl Client {
         };
         match self.call_until(call, deadline).await {
             Ok(_) => Ok(true),
-            Err(error) if error.has_code("session_not_found") => Ok(false),
+            Err(error) if error.has_code(Code::SessionNotFound) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -75,7 +75,7 @@ impl Client {
         let path = resource_path(SESSIONS_PATH, "session", &id.to_string())?;
         match self.write_idempotent(Method::DELETE, path).await {
             Ok(_) => Ok(true),
-            Err(error) if error.has_code("session_not_found") => Ok(false),
+            Err(error) if error.has_code(Code::SessionNotFound) => Ok(false),
             Err(error) => Err(error),
         }
     }

@@ -9,7 +9,7 @@ use crate::attempts::FailedAttempts;
 use crate::client::{AttemptError, Call, Client};
 use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, Problem};
+use crate::error::{Code, Error, Problem};
 use crate::retry::{EndpointBackoff, RequestKind, RetryDecision};
 
 /// Classification of a stream that has ended.
@@ -124,7 +124,7 @@ impl StreamOpener {
     /// Returns the index of the next endpoint and the time at which to try it, or `None` to give
     /// up.
     pub(crate) fn next_attempt(&mut self) -> Option<(usize, Instant)> {
-        // Another node may retain more history, so try each node once.
+        // Another node may not have applied the compaction yet, so try each node once.
         if self.compacted.is_some() && self.backoff.all_tried() {
             return None;
         }
@@ -158,7 +158,7 @@ impl StreamOpener {
         }
         match failure {
             AttemptError::Fatal(error) => return Err(error),
-            AttemptError::Rejected(problem) if problem.code == "compacted" => {
+            AttemptError::Rejected(problem) if problem.has_code(Code::Compacted) => {
                 let previous_oldest = self.compacted.take().and_then(|(_, oldest)| oldest);
                 let oldest = [previous_oldest, problem.oldest_revision]
                     .into_iter()

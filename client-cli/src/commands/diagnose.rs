@@ -224,9 +224,10 @@ mod tests {
 
     use crate::commands::tests::hearth;
 
-    const CLUSTER: &str = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
-        {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"a:1"},
-        {"id":2,"name":"n2","role":"voter","awaited":false,"state":"unreachable","peer":"b:1"}]}"#;
+    const CLUSTER: &str = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,
+        "quorum":2,"failures_left":0,"members":[
+        {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"leader","peer":"a:1"},
+        {"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"state":"unreachable","peer":"b:1"}]}"#;
     const N1_DIAGNOSIS: &str =
         r#"{"node":"n1","files":{"config.toml":"name = \"n1\"\n","../evil":"x"},"error":null}"#;
     const N2_UNREACHABLE: &str =

@@ -40,7 +40,7 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
     after_help = "Every write is sent with an idempotency key, so it is retried if its response \
         is lost and is applied only once.\n\
         Exit codes: 0 success, 1 failure, 2 usage error, 3 key not found, 4 the write may have \
-        been applied.\n\
+        been applied, 5 the revision has been compacted, 6 the revision does not exist yet.\n\
         With -o json, an error is one line of JSON on stderr: \
         {\"code\",\"message\",\"hint\",\"outcome\",\"idempotency_key\",\"status\",\"request_id\",\
         \"retryable\"}. Fields that do not apply are omitted."
@@ -163,7 +163,11 @@ impl Command {
             Self::Kv(kv) => {
                 matches!(
                     kv,
-                    kv::Kv::Put(_) | kv::Kv::Delete(_) | kv::Kv::Txn(_) | kv::Kv::Import(_)
+                    kv::Kv::Put(_)
+                        | kv::Kv::Delete(_)
+                        | kv::Kv::Txn(_)
+                        | kv::Kv::Import(_)
+                        | kv::Kv::Compact(_)
                 )
             }
             Self::Age(age) => matches!(age, age::Age::Put(_) | age::Age::Delete(_)),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hearth_client::client::Client;
-use hearth_client::cluster::{ClusterStatus, Member, Role, State};
+use hearth_client::cluster::{ClusterStatus, Member, MemberState, Role};
 
 use super::health::ensure_same_cluster;
 use crate::support::failure::Failure;
@@ -27,7 +27,8 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
         HTTP   client address\n\
         LAG    number of log entries that the member has yet to apply\n\n\
         --wide adds more columns, including PEER (peer address), LOG (last log index) and APPLIED \
-        (last applied index).\n\
+        (last applied log index). Log indexes are not revisions: one log entry can hold many \
+        writes.\n\
         The level in the summary is the cluster's feature level. Raise it with `hearth cluster \
         upgrade` after an upgrade.\n\n\
         Exits with code 1 if there is no quorum, the node was removed, or the endpoints belong to \
@@ -51,7 +52,7 @@ impl Status {
         output.flush()?;
         ensure_same_cluster(client, CLUSTER_ID_TIMEOUT).await?;
         let is_available =
-            cluster.removed.is_none() && cluster.reachable_voter_count() >= cluster.quorum();
+            cluster.removed.is_none() && cluster.reachable_voter_count() >= cluster.quorum;
         if is_available {
             Ok(())
         } else {
@@ -79,7 +80,7 @@ impl Status {
             return output
                 .line(&(output.paint(Colour::Red, &heading) + &escape_control_chars(reason)));
         }
-        let is_quorum_lost = cluster.reachable_voter_count() < cluster.quorum();
+        let is_quorum_lost = cluster.reachable_voter_count() < cluster.quorum;
         let quorum_warning = if is_quorum_lost {
             output.paint(Colour::Red, "QUORUM LOST: ")
         } else {
@@ -171,7 +172,7 @@ fn unreachable_line(member: &Member, error: &str) -> String {
 fn format_role(member: &Member) -> String {
     let role = match (member.role, member.wanted_role) {
         (Role::Voter, _) => "voter",
-        (Role::Learner, Some(Role::Voter)) => "standby",
+        (Role::Learner, Role::Voter) => "standby",
         (Role::Learner, _) => "learner",
         (Role::Unknown, _) => "unknown",
     };
@@ -181,14 +182,15 @@ fn format_role(member: &Member) -> String {
     }
 }
 
-fn state_name(state: State) -> &'static str {
+fn state_name(state: MemberState) -> &'static str {
     match state {
-        State::Leader => "leader",
-        State::Follower => "follower",
-        State::Candidate => "candidate",
-        State::Learner => "learner",
-        State::Unreachable => "unreachable",
-        State::Unknown => "unknown",
+        MemberState::Leader => "leader",
+        MemberState::Follower => "follower",
+        MemberState::Candidate => "candidate",
+        MemberState::Learner => "learner",
+        MemberState::Shutdown => "stopping",
+        MemberState::Unreachable => "unreachable",
+        MemberState::Unknown => "unknown",
     }
 }
 
@@ -198,7 +200,7 @@ fn summary(cluster: &ClusterStatus) -> String {
     let (voters, reachable, quorum) = (
         cluster.voter_count(),
         cluster.reachable_voter_count(),
-        cluster.quorum(),
+        cluster.quorum,
     );
     let leader = cluster
         .leader

@@ -330,10 +330,11 @@ async fn failed_status(response: &str) -> String {
 
 #[tokio::test]
 async fn status_reports_lost_quorum() {
-    let alone = r#"{"cluster_id":"ab","node":"n1","leader":null,"term":4,"revision":9,"level":4,"changing":false,"members":[
-        {"id":1,"name":"n1","role":"voter","awaited":false,"state":"candidate","peer":"a:1"},
-        {"id":2,"name":"n2","role":"voter","awaited":false,"state":"unreachable","peer":"b:1"},
-        {"id":3,"name":"n3","role":"voter","awaited":false,"state":"unreachable","peer":"c:1"}]}"#;
+    let alone = r#"{"cluster_id":"ab","node":"n1","leader":null,"term":4,"revision":9,"level":4,"changing":false,
+        "quorum":2,"failures_left":0,"members":[
+        {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"candidate","peer":"a:1"},
+        {"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"state":"unreachable","peer":"b:1"},
+        {"id":3,"name":"n3","role":"voter","wanted_role":"voter","awaited":false,"state":"unreachable","peer":"c:1"}]}"#;
     let text = failed_status(alone).await;
     assert_eq!(
         text.lines().last().unwrap(),
@@ -344,7 +345,8 @@ async fn status_reports_lost_quorum() {
 
 #[tokio::test]
 async fn status_shows_joining_and_removed_members() {
-    let joining = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":4,"revision":9,"level":4,"changing":false,"members":[
+    let joining = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":4,"revision":9,"level":4,"changing":false,
+        "quorum":1,"failures_left":0,"members":[
         {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"leader","peer":"a:1"},
         {"id":109,"name":"n2","role":"learner","wanted_role":"voter","awaited":true,"state":"unreachable","peer":"b:1",
          "error":"connection refused"},
@@ -370,7 +372,7 @@ async fn status_shows_joining_and_removed_members() {
     assert!(!text.contains("refused"), "{text}");
 
     let removed = r#"{"cluster_id":"ab","node":"n3","leader":null,"term":4,"revision":9,"level":4,"changing":false,
-        "removed":"removed at log index 7","members":[]}"#;
+        "removed":"removed at log index 7","quorum":2,"failures_left":0,"members":[]}"#;
     let text = failed_status(removed).await;
     assert_eq!(
         text.lines().last(),
@@ -500,19 +502,19 @@ async fn prints_ages_and_numbers() {
     }
 }
 
-const CLUSTER: &str = r#"{"cluster_id":"ab12","node":"n1","leader":"n2","term":3,"revision":9,"level":4,"changing":false,"removed":null,"quorum":2,"members":[
+const CLUSTER: &str = r#"{"cluster_id":"ab12","node":"n1","leader":"n2","term":3,"revision":9,"level":4,"changing":false,"removed":null,"quorum":2,"failures_left":0,"members":[
 {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"replaces":null,"state":"follower",
  "level_max":4,"peer":"127.0.0.1:7080","http":"127.0.0.1:8080",
  "version":"0.1.0","term":3,"last_log_index":9,"applied_index":9,"lag":0,"last_contact_ms":12,
- "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"error":null},
+ "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"state_hash":"00aa","error":null},
 {"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"replaces":null,"state":"leader",
  "level_max":4,"peer":"127.0.0.1:7081","http":"127.0.0.1:8081",
  "version":"0.1.0","term":3,"last_log_index":9,"applied_index":9,"lag":null,"last_contact_ms":null,
- "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"error":null},
+ "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"state_hash":"00aa","error":null},
 {"id":3,"name":"n3","role":"voter","wanted_role":"voter","awaited":false,"replaces":null,"state":"unreachable",
  "level_max":4,"peer":"127.0.0.1:7082","http":null,
  "version":null,"term":null,"last_log_index":null,"applied_index":null,"lag":null,"last_contact_ms":5200,
- "disk_free_bytes":null,"data_bytes":null,"keys":null,"error":"not sent: 127.0.0.1:7082: Connection refused (os error 111)"},
+ "disk_free_bytes":null,"data_bytes":null,"keys":null,"state_hash":null,"error":"not sent: 127.0.0.1:7082: Connection refused (os error 111)"},
 {"id":4,"name":"n4","role":"learner","wanted_role":"learner","awaited":false,"replaces":null,"state":"learner",
  "level_max":4,"peer":"127.0.0.1:7083","http":"127.0.0.1:8083",
  "version":"0.1.0","term":3,"last_log_index":8,"applied_index":8,"lag":1,"last_contact_ms":7,

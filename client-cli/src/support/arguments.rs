@@ -49,6 +49,20 @@ impl ConsistencyArgs {
     }
 }
 
+/// Selects keys by prefix or by range.
+#[derive(Debug, Args)]
+pub struct KeyRangeArgs {
+    /// Key prefix [default: all keys]
+    #[arg(default_value = "", hide_default_value = true)]
+    pub prefix: String,
+    /// First key of a range, inclusive. Replaces the prefix
+    #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
+    pub start: Option<String>,
+    /// End of a range, exclusive. Replaces the prefix
+    #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
+    pub end: Option<String>,
+}
+
 /// Options that make a write safe to retry.
 #[derive(Debug, Args)]
 pub struct IdempotencyArgs {

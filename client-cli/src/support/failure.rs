@@ -2,7 +2,7 @@
 
 use std::io;
 
-use hearth_client::error::{Error, LOCK_TAKEN, Outcome, Problem};
+use hearth_client::error::{Code, Error, Outcome, Problem};
 
 use super::text::format_size;
 
@@ -112,15 +112,15 @@ impl Failure {
             Self::Client(Error::Api(problem)) if !problem.code.is_empty() => &problem.code,
             Self::Client(Error::Api(_) | Error::Protocol { .. }) => "unexpected_answer",
             Self::Client(Error::Unreachable { .. }) => "unreachable",
-            Self::Client(Error::OutcomeUnknown { .. }) => "outcome_unknown",
-            Self::Client(Error::Compacted { .. }) => "compacted",
+            Self::Client(Error::OutcomeUnknown { .. }) => Code::OutcomeUnknown.as_str(),
+            Self::Client(Error::Compacted { .. }) => Code::Compacted.as_str(),
             Self::Client(Error::Usage(_)) | Self::Usage(_) => "usage",
-            Self::KeyNotFound(_) => "key_not_found",
-            Self::KeyExists { .. } => "precondition_failed",
+            Self::KeyNotFound(_) => Code::KeyNotFound.as_str(),
+            Self::KeyExists { .. } => Code::PreconditionFailed.as_str(),
             Self::BinaryValue { .. } => "not_text",
             Self::Output(_) => "output",
-            Self::LockTaken(_) => LOCK_TAKEN,
-            Self::LockLost(_) => "lock_lost",
+            Self::LockTaken(_) => Code::LockTaken.as_str(),
+            Self::LockLost(_) => Code::LockLost.as_str(),
             Self::Failed(_) | Self::Exit(_) | Self::Reported => "failed",
         }
     }
@@ -139,12 +139,17 @@ fn problem_hint(problem: &Problem) -> Option<String> {
     if let Some(risk) = &problem.risk {
         return Some(format!("to accept this risk, retry with --force {risk}"));
     }
+    if let (Some(oldest), Some(newest)) = (problem.oldest_revision, problem.newest_revision) {
+        return Some(format!(
+            "revisions {oldest} to {newest} are available: retry with one of them"
+        ));
+    }
     let hint = match problem.status {
         401 => Some("pass a token with --token-file, or set HEARTH_TOKEN"),
         403 => {
             Some("use a token with the required permission; create one with `hearth token create`")
         }
-        412 if problem.code == "lock_lost" => {
+        412 if problem.has_code(Code::LockLost) => {
             Some("the lock in --fence or HEARTH_FENCE is no longer held: acquire it again")
         }
         412 => Some("the key has changed: read it again before writing"),

@@ -10,7 +10,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use hearth_client::client::Client;
-use hearth_client::error::Error;
+use hearth_client::error::{Code, Error};
 use hearth_client::locks::{AcquiredLock, LockRequest};
 use hearth_client::retry;
 use hearth_client::sessions::{NewSession, Session, default_grace_period};
@@ -538,7 +538,8 @@ fn is_transient(failure: &Failure) -> bool {
         Failure::Client(Error::Api(problem)) => {
             problem.retryable
                 || problem.status >= 500
-                || ["session_not_found", "lock_lost"].contains(&problem.code.as_str())
+                || problem.has_code(Code::SessionNotFound)
+                || problem.has_code(Code::LockLost)
         }
         _ => false,
     }

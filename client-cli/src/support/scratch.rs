@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hearth_client::client::{Call, Client};
 use hearth_client::endpoint::Endpoint;
-use hearth_client::error::{EndpointFailure, Error};
+use hearth_client::error::{Code, EndpointFailure, Error};
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::retry::RequestKind;
 use tokio::time::timeout;
@@ -67,7 +67,7 @@ pub(crate) async fn delete_prefix(client: &Client, prefix: &str) -> Result<(), F
         {
             Ok(_) => {}
             // A node limits the number of keys deleted at once, so split the prefix.
-            Err(error) if error.has_code("prefix_too_large") => {
+            Err(error) if error.has_code(Code::PrefixTooLarge) => {
                 pending.extend(
                     KEY_ALPHABET
                         .chars()

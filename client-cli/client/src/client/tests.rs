@@ -6,7 +6,7 @@ use hyper::header::HeaderValue;
 
 use super::Client;
 use crate::endpoint::Endpoint;
-use crate::error::{EndpointFailure, Error, Outcome};
+use crate::error::{Code, EndpointFailure, Error, Outcome};
 use crate::idempotency::WriteResult;
 use crate::kv::{Consistency, DeleteOptions, PutOptions, PutResponse};
 use crate::membership::{ChangeMode, MembershipChange};
@@ -213,7 +213,7 @@ async fn membership_change_rejected_by_leader_is_not_retried() {
             .change_membership(&change, mode, None)
             .await
             .unwrap_err();
-        assert!(error.has_code("member_unreachable"), "{error:?}");
+        assert!(error.has_code(Code::MemberUnreachable), "{error:?}");
         assert_eq!(
             (leader.request_lines().len(), frozen.request_lines().len()),
             (1, 0)
@@ -300,7 +300,7 @@ async fn reports_rejection_rather_than_connection_error() {
         .kv_put("k", "v", &PutOptions::default())
         .await
         .unwrap_err();
-    assert!(error.has_code("no_leader"), "{error:?}");
+    assert!(error.has_code(Code::NoLeader), "{error:?}");
 }
 
 #[tokio::test]
@@ -643,7 +643,7 @@ async fn honors_retry_after_within_deadline() {
         .cpu()
         .await
         .unwrap_err();
-    assert!(error.has_code("no_leader"), "{error}");
+    assert!(error.has_code(Code::NoLeader), "{error}");
     assert!(
         started.elapsed() < Duration::from_secs(5),
         "the client waited for a retry that falls after the deadline"
@@ -671,7 +671,7 @@ async fn rejection_without_retry_after_is_not_retried_on_same_endpoint() {
     let error = put_once(&[&first.endpoint, &second.endpoint], Options::default())
         .await
         .unwrap_err();
-    assert!(error.has_code("storage_full"), "{error}");
+    assert!(error.has_code(Code::StorageFull), "{error}");
     assert_eq!(
         (first.request_lines().len(), second.request_lines().len()),
         (1, 1)
@@ -719,7 +719,7 @@ async fn lost_write_stays_unknown_without_definitive_response() {
     let error = put_once(&[&failing.endpoint, &healthy.endpoint], Options::default())
         .await
         .unwrap_err();
-    assert!(error.has_code("precondition_failed"), "{error:?}");
+    assert!(error.has_code(Code::PreconditionFailed), "{error:?}");
 }
 
 #[tokio::test]

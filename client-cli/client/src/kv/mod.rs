@@ -1,19 +1,23 @@
-//! Key-value operations: `/v1/kv/{key}`.
+//! Key-value operations: `/v1/kv/{key}` and `/v1/compact`.
 //!
-//! A key is 1..=1024 bytes of UTF-8 and may contain slashes. A value is up to 1 MiB of arbitrary
-//! bytes. A key's revision is the log index of its last write, so revisions only increase.
+//! A key is 1..=1024 bytes of UTF-8 and may contain slashes. A value is up to 1.5 MiB of
+//! arbitrary bytes. The store's revision increases with every change to its data, and a key's
+//! revision is that of its last write. Past revisions stay readable until they are compacted.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_IDEMPOTENT_REPLAY, HEARTH_REVISION};
-pub use hearth_api::kv::{DeletePrefixResponse, PutResponse};
+use hearth_api::headers::{
+    HEARTH_EXPIRES_IN, HEARTH_IDEMPOTENT_REPLAY, HEARTH_REVISION, HEARTH_VERSION,
+};
+use hearth_api::kv::CompactRequest;
+pub use hearth_api::kv::{CompactResponse, DeletePrefixResponse, PutResponse};
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
 use crate::client::{Call, Client};
 use crate::connection::HttpResponse;
-use crate::error::Error;
+use crate::error::{Code, Error};
 use crate::idempotency::{IdempotencyKey, WriteResult};
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
@@ -77,6 +81,9 @@ pub struct Value {
     pub content_type: Option<String>,
     /// The revision of the key's last write.
     pub revision: u64,
+    /// Number of writes to the key since it was created, starting at 1. It is 0 if the server sent
+    /// none.
+    pub version: u64,
     /// Time until the key expires, or `None` if it has no TTL.
     pub expires_in: Option<Duration>,
 }
@@ -88,18 +95,39 @@ impl Client {
         key: &str,
         consistency: Consistency,
     ) -> Result<Option<Value>, Error> {
-        let path = consistency
-            .add_to_query(Query::new(resource_path("/v1/kv", "key", key)?))
-            .finish();
-        match self.call(Call::get(RequestKind::Read, path)).await {
+        let query = Query::new(resource_path("/v1/kv", "key", key)?);
+        self.get_value(consistency.add_to_query(query)).await
+    }
+
+    /// Returns the value that `key` had at `revision`, or `None` if the key did not exist then.
+    ///
+    /// If the revision is not available, returns [`Error::Api`] with the code `compacted` or
+    /// `future_revision`, and the range of readable revisions.
+    pub async fn kv_get_at(
+        &self,
+        key: &str,
+        revision: u64,
+        consistency: Consistency,
+    ) -> Result<Option<Value>, Error> {
+        let query = Query::new(resource_path("/v1/kv", "key", key)?)
+            .with("revision", &revision.to_string());
+        self.get_value(consistency.add_to_query(query)).await
+    }
+
+    async fn get_value(&self, query: Query) -> Result<Option<Value>, Error> {
+        match self
+            .call(Call::get(RequestKind::Read, query.finish()))
+            .await
+        {
             Ok(response) => Ok(Some(Value {
                 revision: parse_etag_revision(&response)?,
+                version: response.header(&HEARTH_VERSION).parse().unwrap_or_default(),
                 content_type: Some(response.content_type().to_owned())
                     .filter(|text| !text.is_empty()),
                 expires_in: parse_ms(response.header(&HEARTH_EXPIRES_IN)),
                 bytes: response.body,
             })),
-            Err(error) if error.has_code("key_not_found") => Ok(None),
+            Err(error) if error.has_code(Code::KeyNotFound) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -143,7 +171,7 @@ impl Client {
             .await
         {
             Ok(_) => Ok(true),
-            Err(error) if error.has_code("key_not_found") => Ok(false),
+            Err(error) if error.has_code(Code::KeyNotFound) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -163,6 +191,18 @@ impl Client {
         self.call(self.with_fences(Call::write(Method::DELETE, path, idempotency_key))?)
             .await?
             .json()
+    }
+
+    /// Discards the history before `revision` on every node. Requires the admin role. Succeeds
+    /// without effect if that history is already gone, and fails with 400 `future_revision` if the
+    /// revision does not exist yet.
+    pub async fn compact(&self, revision: u64) -> Result<CompactResponse, Error> {
+        let call = Call {
+            // Repeating a compaction has no effect, so it needs no idempotency key.
+            kind: RequestKind::IdempotentWrite,
+            ..Call::write(Method::POST, "/v1/compact", None).json(&CompactRequest { revision })?
+        };
+        self.call(call).await?.json()
     }
 }
 

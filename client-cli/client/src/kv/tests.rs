@@ -6,7 +6,7 @@ use super::{
     Condition, Consistency, DeleteOptions, DeletePrefixResponse, PutOptions, PutResponse, Value,
 };
 use crate::age::AppendResponse;
-use crate::error::Error;
+use crate::error::{Code, Error};
 use crate::mock_server::{MockServer, Reply, json, problem, text_reply};
 
 const JSON: &str = "content-type: application/json";
@@ -14,7 +14,11 @@ const JSON: &str = "content-type: application/json";
 fn value(etag: &str) -> Reply {
     Reply::Response(
         "200 OK",
-        vec![format!("ETag: {etag}"), "Content-Type: image/png".into()],
+        vec![
+            format!("ETag: {etag}"),
+            "Hearth-Version: 3".into(),
+            "Content-Type: image/png".into(),
+        ],
         vec![0, 255],
     )
 }
@@ -31,6 +35,7 @@ async fn get_returns_content_type_and_revision() {
         bytes: vec![0, 255].into(),
         content_type: Some("image/png".into()),
         revision: 12,
+        version: 3,
         expires_in: None,
     };
     assert_eq!(
@@ -52,7 +57,7 @@ async fn get_returns_content_type_and_revision() {
 async fn other_404_is_not_a_missing_key() {
     let server = MockServer::start(vec![problem(
         "404 Not Found",
-        "no_route",
+        "not_found",
         false,
         "not_applied",
     )])
@@ -62,7 +67,7 @@ async fn other_404_is_not_a_missing_key() {
         .kv_get("k", Consistency::Linearizable)
         .await
         .unwrap_err();
-    assert!(error.has_code("no_route"), "{error:?}");
+    assert!(error.has_code(Code::NotFound), "{error:?}");
 }
 
 #[tokio::test]

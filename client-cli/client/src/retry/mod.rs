@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::error::{Code, LOCK_TAKEN, Outcome, Problem};
+use crate::error::{Code, Outcome, Problem};
 
 /// Backoff before the second attempt at an endpoint. It doubles after each failure.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
@@ -27,9 +27,7 @@ const DRY_RUN_TIMEOUT_MAX: Duration = Duration::from_secs(12);
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// Error codes that describe replicated state. Every other node would return the same error.
-const DEFINITIVE_CODES: [&str; 2] = [LOCK_TAKEN, Code::NotElected.as_str()];
-/// Error code of a rejection that did not come from a leader.
-const NO_LEADER: &str = Code::NoLeader.as_str();
+const DEFINITIVE_CODES: [Code; 2] = [Code::LockTaken, Code::NotElected];
 
 /// The kind of a request, which determines its retry policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,7 +119,7 @@ impl RequestKind {
 
     fn may_retry(self, problem: &Problem) -> bool {
         match self {
-            _ if DEFINITIVE_CODES.contains(&problem.code.as_str()) => false,
+            _ if DEFINITIVE_CODES.iter().any(|code| problem.has_code(*code)) => false,
             Self::Read | Self::Compute => problem.retryable,
             Self::Write | Self::Batch => {
                 problem.retryable && problem.outcome == Outcome::NotApplied
@@ -130,9 +128,9 @@ impl RequestKind {
                 problem.retryable || problem.outcome == Outcome::Unknown
             }
             Self::MembershipChange => {
-                problem.code == NO_LEADER && problem.outcome == Outcome::NotApplied
+                problem.has_code(Code::NoLeader) && problem.outcome == Outcome::NotApplied
             }
-            Self::DryRun => problem.code == NO_LEADER,
+            Self::DryRun => problem.has_code(Code::NoLeader),
         }
     }
 

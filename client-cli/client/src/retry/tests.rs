@@ -45,6 +45,7 @@ fn problem(
         retry_after: SECOND.filter(|_| retry_after),
         current_revision: None,
         oldest_revision: None,
+        newest_revision: None,
         risk: None,
     }
 }
@@ -59,6 +60,7 @@ fn retry_decision_for_every_code_and_request_kind() {
             | "idempotency_full"
             | "too_many_attempts"
             | "no_leader"
+            | "read_failed"
             | "revision_not_reached" => (Retry(SECOND), Retry(SECOND), Retry(SECOND)),
             "client_timeout"
             | "program_not_started"
@@ -101,6 +103,7 @@ fn retry_decision_for_every_code_and_request_kind() {
 fn every_code_is_classified_as_definitive_or_not() {
     let expected_definitive = [
         "body_too_large",
+        "future_revision",
         "headers_too_large",
         "idempotency_key_reused",
         "integer_overflow",
@@ -152,6 +155,7 @@ fn every_code_is_classified_as_definitive_or_not() {
         "program_failed",
         "program_not_started",
         "program_timeout",
+        "read_failed",
         "revision_not_reached",
         "risky_change",
         "state_damaged",

@@ -30,6 +30,8 @@ pub(super) struct Condition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) revision: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) version: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) value: Option<Base64<Bytes>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     text: Option<String>,
@@ -106,6 +108,7 @@ impl Condition {
             key,
             exists: None,
             revision: None,
+            version: None,
             value: None,
             text: None,
         }
@@ -115,12 +118,13 @@ impl Condition {
         let present = [
             self.exists.is_some(),
             self.revision.is_some(),
+            self.version.is_some(),
             self.value.is_some(),
             self.text.is_some(),
         ];
         match present.into_iter().filter(|present| *present).count() {
             1 => Ok(()),
-            _ => Err("specify exactly one of exists, revision, value, text"),
+            _ => Err("specify exactly one of exists, revision, version, value, text"),
         }
     }
 }
@@ -210,11 +214,11 @@ mod tests {
             (r#"{"if":[{"exists":true}]}"#, "if[0]: missing field `key`"),
             (
                 r#"{"if":[{"key":"a"}]}"#,
-                "if[0]: specify exactly one of exists, revision, value, text",
+                "if[0]: specify exactly one of exists, revision, version, value, text",
             ),
             (
                 r#"{"if":[{"key":"a","exists":true,"revision":1}]}"#,
-                "if[0]: specify exactly one of exists, revision, value, text",
+                "if[0]: specify exactly one of exists, revision, version, value, text",
             ),
             (
                 r#"{"if":[{"key":"a","revision":-1}]}"#,

@@ -46,6 +46,8 @@ pub enum Compare {
     Absent,
     /// The key was last modified at this revision.
     Revision(u64),
+    /// The key has been written this many times since it was created. 0 means that it is absent.
+    Version(u64),
     /// The key has this value.
     Value(Bytes),
 }
@@ -123,6 +125,7 @@ impl Compare {
             Self::Exists => condition.exists = Some(true),
             Self::Absent => condition.exists = Some(false),
             Self::Revision(revision) => condition.revision = Some(revision),
+            Self::Version(version) => condition.version = Some(version),
             Self::Value(bytes) => condition.value = Some(Base64(bytes)),
         }
         condition
@@ -205,7 +208,7 @@ mod tests {
             {"op":"delete","key":"x","deleted":false},
             {"op":"add","key":"visits","result":-1},
             {"op":"get","key":"none","found":false},
-            {"op":"get","key":"greeting","found":true,"revision":3,"created_revision":2,"content_type":"text/plain",
+            {"op":"get","key":"greeting","found":true,"revision":3,"created_revision":2,"version":2,"content_type":"text/plain",
              "expires_in_ms":1500,"value":"aGVsbG8="}]}"#;
         let server = MockServer::start(vec![json(response)]).await;
         let txn = Txn::new()
@@ -213,6 +216,7 @@ mod tests {
             .only_if("b", Compare::Absent)
             .only_if("c", Compare::Revision(7))
             .only_if("d", Compare::Value(vec![0, 255].into()))
+            .only_if("e", Compare::Version(2))
             .then(
                 Op::put("lock", "me")
                     .content_type("text/plain")
@@ -238,7 +242,7 @@ mod tests {
         );
         let expected = serde_json::json!({
             "if": [{"key": "a", "exists": true}, {"key": "b", "exists": false}, {"key": "c", "revision": 7},
-                   {"key": "d", "value": "AP8="}],
+                   {"key": "d", "value": "AP8="}, {"key": "e", "version": 2}],
             "then": [{"op": "put", "key": "lock", "value": "bWU=", "content_type": "text/plain", "ttl": "1500ms"},
                      {"op": "delete", "key": "x"}, {"op": "add", "key": "visits", "by": -1}],
             "else": [{"op": "put", "key": "e", "value": "", "session": 12}, {"op": "get", "key": "greeting"}],
@@ -254,6 +258,7 @@ mod tests {
         let greeting = KeyValue {
             revision: 3,
             created_revision: 2,
+            version: 2,
             content_type: Some("text/plain".into()),
             expires_in_ms: Some(1500),
             value: "hello".into(),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use hearth_api::watch::PreviousValue;
 use hearth_api::watch::{DeleteEventData, ErrorEventData, PutEventData};
 use serde::de::DeserializeOwned;
 use sse_core::MessageEvent;
@@ -20,6 +21,8 @@ pub struct Event {
     pub revision: u64,
     /// Kind of change.
     pub change: Change,
+    /// The key before the change, if it existed and previous values were requested.
+    pub previous: Option<Box<PreviousValue<'static>>>,
 }
 
 /// The kind of change made to a key.
@@ -40,6 +43,8 @@ pub struct PutEvent {
     pub created: bool,
     /// Revision at which the key was created.
     pub created_revision: u64,
+    /// Number of writes to the key since it was created, starting at 1.
+    pub version: u64,
     /// The media type of the value.
     pub content_type: Option<String>,
     /// The size of the value in bytes.
@@ -55,7 +60,7 @@ pub(super) enum Message {
     Event(Event),
     /// The leader of an election, if any.
     Leader(Option<Contender>),
-    /// The server is closing the stream because the client is too slow.
+    /// The server is closing the stream because its next events were compacted.
     Overflow(String),
     /// The server is closing the stream for the given reason.
     Error(String),
@@ -67,22 +72,35 @@ impl Message {
     /// Parses a server-sent event. The error describes why it is malformed.
     pub(super) fn parse(message: &MessageEvent) -> Result<Self, String> {
         let parse_removal = |change| {
-            let data: DeleteEventData<'_> = parse_data(message)?;
-            Event::new(message, data.key.into(), data.revision, change)
+            let data: DeleteEventData<'static> = parse_data(message)?;
+            Event::new(
+                message,
+                data.key.into(),
+                data.revision,
+                change,
+                data.previous,
+            )
         };
         match &*message.event {
             "put" => {
-                let data: PutEventData<'_> = parse_data(message)?;
+                let data: PutEventData<'static> = parse_data(message)?;
                 let put = PutEvent {
                     created: data.created,
                     created_revision: data.created_revision,
+                    version: data.version,
                     content_type: data.content_type.map(Into::into),
                     size: data.size as u64,
                     expires_in: data.expires_in_ms.map(Duration::from_millis),
                     value: data.value.map(|value| value.0),
                 };
-                Event::new(message, data.key.into(), data.revision, Change::Put(put))
-                    .map(Self::Event)
+                Event::new(
+                    message,
+                    data.key.into(),
+                    data.revision,
+                    Change::Put(put),
+                    data.previous,
+                )
+                .map(Self::Event)
             }
             "delete" => parse_removal(Change::Delete).map(Self::Event),
             "expire" => parse_removal(Change::Expire).map(Self::Event),
@@ -109,6 +127,7 @@ impl Event {
         key: String,
         revision: u64,
         change: Change,
+        previous: Option<PreviousValue<'static>>,
     ) -> Result<Self, String> {
         let id = message.last_event_id.as_deref().ok_or("event has no ID")?;
         Ok(Self {
@@ -116,6 +135,7 @@ impl Event {
             key,
             revision,
             change,
+            previous: previous.map(Box::new),
         })
     }
 }

@@ -1,5 +1,5 @@
-//! Watches on keys: `GET /v1/watch`. A watch delivers every change under a prefix exactly once, in
-//! revision order.
+//! Watches on keys: `GET /v1/watch`. A watch delivers every change to a key, a prefix or a range
+//! exactly once, in revision order.
 //!
 //! If its stream breaks, a [`Watch`] resumes at another endpoint from the last event received. It
 //! fails if no endpoint is reachable for too long, or with [`Error::Compacted`] if events were
@@ -9,7 +9,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 pub use election::{ElectionUpdate, ElectionWatch};
-pub use event::{Change, Event, PutEvent};
+pub use event::{Change, Event, PreviousValue, PutEvent};
 use hearth_api::headers::LAST_EVENT_ID;
 use hyper::header::ACCEPT;
 use stream::{EVENT_BYTES_MAX, EventStream, IDLE_TIMEOUT, RECONNECT_TIMEOUT, ReadOutcome};
@@ -31,17 +31,26 @@ mod stream;
 pub struct WatchOptions {
     /// Key prefix to watch. Defaults to the empty string, which matches all keys.
     pub prefix: String,
+    /// A single key to watch, instead of a prefix or range.
+    pub key: Option<String>,
+    /// The first key of a range to watch, inclusive. A range cannot be combined with a prefix.
+    pub start: Option<String>,
+    /// The end of a range to watch, exclusive.
+    pub end: Option<String>,
     /// Event ID or revision to resume after. By default, the watch starts at the current revision.
     pub after: Option<String>,
     /// Whether events include values. Defaults to `true`.
     pub values: bool,
+    /// Whether events include the key as it was before the change. Defaults to `false`.
+    pub previous: bool,
     /// Maximum time without data before a stream is considered broken. Defaults to 45 s, or three
     /// heartbeat intervals.
     pub idle_timeout: Duration,
     /// Maximum time to spend reconnecting after the stream breaks. The initial connection uses the
     /// client's request timeout instead. Defaults to 10 minutes.
     pub reconnect_timeout: Duration,
-    /// Maximum size of an event, in bytes. Defaults to 4 MiB, which is enough for a 1 MiB value.
+    /// Maximum size of an event, in bytes. Defaults to 8 MiB, which is enough for a value and a
+    /// previous value of 1.5 MiB each.
     pub event_bytes_max: NonZeroUsize,
 }
 
@@ -66,7 +75,7 @@ pub enum WatchUpdate {
     },
 }
 
-/// A watch on a key prefix.
+/// A watch on a key, a prefix or a range.
 ///
 /// Invariant: `last_event_id` identifies the last event returned to the caller, or a later position
 /// with no matching events in between.
@@ -182,12 +191,23 @@ impl Watch {
     }
 
     fn build_call(&self) -> Result<Call, Error> {
-        let mut query = Query::new("/v1/watch").with("prefix", &self.options.prefix);
+        let WatchOptions {
+            prefix,
+            key,
+            start,
+            end,
+            ..
+        } = &self.options;
+        let bounds = [("key", key), ("start", start), ("end", end)];
+        let mut query = Query::new("/v1/watch").with_keys(prefix, &bounds);
         if let Some(after) = &self.options.after {
             query = query.with("after", after);
         }
         if !self.options.values {
             query = query.with("values", "false");
+        }
+        if self.options.previous {
+            query = query.with("previous", "true");
         }
         let call =
             Call::get(RequestKind::Read, query.finish()).header(ACCEPT, "text/event-stream")?;
@@ -203,8 +223,12 @@ impl Default for WatchOptions {
     fn default() -> Self {
         Self {
             prefix: String::new(),
+            key: None,
+            start: None,
+            end: None,
             after: None,
             values: true,
+            previous: false,
             idle_timeout: IDLE_TIMEOUT,
             reconnect_timeout: RECONNECT_TIMEOUT,
             event_bytes_max: EVENT_BYTES_MAX,

@@ -14,7 +14,7 @@ use crate::locks::Contender;
 use crate::stream_opener;
 
 /// Default maximum size of an event.
-pub(super) const EVENT_BYTES_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add((4 << 20) - 1);
+pub(super) const EVENT_BYTES_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add((8 << 20) - 1);
 /// Default time without data after which a stream is considered broken: three heartbeat intervals.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Default time allowed for replacing a broken stream.
@@ -48,7 +48,7 @@ pub(super) enum ReadOutcome {
     End(String),
     /// The leader of an election, if any.
     Leader(Option<Contender>),
-    /// The server closed the stream because the client was too slow.
+    /// The server closed the stream because its next events were compacted.
     Overflow(String),
     /// The stream violates the protocol in the given way. Resuming would not help.
     Malformed(String),

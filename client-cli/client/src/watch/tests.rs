@@ -93,7 +93,7 @@ async fn decodes_events_in_order() {
     let set = "event: put\n\
         id: 7\n\
         data: \
-        {\"key\":\"a\\nb\",\"revision\":7,\"created_revision\":7,\"created\":true,\"content_type\":\"text/plain\",\"size\":5,\"expires_in_ms\":1500}\n\n\
+        {\"key\":\"a\\nb\",\"revision\":7,\"created_revision\":7,\"version\":1,\"created\":true,\"content_type\":\"text/plain\",\"size\":5,\"expires_in_ms\":1500}\n\n\
         ";
     let all = [
         &revision_header(5),
@@ -123,6 +123,7 @@ async fn decodes_events_in_order() {
         let set = PutEvent {
             created: true,
             created_revision: 7,
+            version: 1,
             content_type: Some("text/plain".into()),
             size: 5,
             expires_in: Some(Duration::from_millis(1500)),
@@ -139,6 +140,7 @@ async fn decodes_events_in_order() {
                 key: key.into(),
                 revision,
                 change,
+                previous: None,
             };
             assert_eq!(watch.next().await.unwrap(), WatchUpdate::Event(event));
             assert_eq!(watch.last_event_id(), Some(id));
@@ -562,4 +564,23 @@ async fn election_stream_reports_error_event_and_resumes_on_another_node() {
     };
     assert_eq!(watch.next().await.unwrap(), disconnected);
     assert_eq!(watch.next().await.unwrap(), ElectionUpdate::Leader(None));
+}
+
+/// A stopping node sends its position, which may be far beyond the last event of a quiet prefix.
+#[tokio::test]
+async fn resumes_after_final_id_of_a_stopping_node() {
+    let server = MockServer::start(vec![
+        stream_reply(&[&revision_header(5), "id: 90\n\n"], StreamEnd::Close),
+        stream_reply(
+            &[&revision_header(90), &put_event("91", "a")],
+            StreamEnd::Hang,
+        ),
+    ])
+    .await;
+    let mut watch = server.client().watch(WatchOptions::default());
+    assert_eq!(watch.next_event().await.unwrap().id, "91");
+    assert_eq!(
+        last_event_id_headers(&server),
+        [None, Some("90".to_owned())]
+    );
 }

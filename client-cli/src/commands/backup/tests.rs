@@ -50,7 +50,7 @@ async fn inspect_prints_summary_and_rejects_invalid_files() {
         ),
         (
             &sample_backup(3),
-            " has backup format 3, but this version supports up to 1: use a newer version of \
+            " has backup format 3, but this version supports up to 2: use a newer version of \
              Hearth",
         ),
         (&b"text\n".to_vec(), " is not a Hearth backup"),

@@ -24,7 +24,7 @@ mod watch;
 mod workload;
 
 /// Maximum value size that a node accepts, in bytes.
-const VALUE_BYTES_MAX: u64 = 1 << 20;
+const VALUE_BYTES_MAX: u64 = 1536 << 10;
 
 /// Subcommands of `hearth bench`.
 #[derive(Debug, clap::Subcommand)]

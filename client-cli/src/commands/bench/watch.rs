@@ -44,7 +44,11 @@ pub struct Watch {
     #[arg(long, default_value = "10s", value_parser = duration::parse)]
     pub duration: Duration,
     /// Size of each value, in bytes
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(..=1 << 20))]
+    #[arg(
+        long,
+        default_value_t = 256,
+        value_parser = clap::value_parser!(u32).range(..=1536 << 10)
+    )]
     pub value_bytes: u32,
     /// Key prefix. The benchmark's keys are removed after the run
     #[arg(long, default_value = "bench/")]

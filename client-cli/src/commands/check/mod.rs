@@ -35,7 +35,8 @@ const DURATION_MAX: Duration = Duration::from_secs(3600);
 /// Runs concurrent clients against all nodes. They write, read, delete and compare-and-swap keys,
 /// update counters in transactions, append ages, let keys expire, and retry writes with idempotency
 /// keys. A watch stream from each node records the actual changes. Every response must match that
-/// history: reads return the latest value, each write is applied once, and no event is missing.
+/// history: reads return the latest value, reads at past revisions return the value of that time,
+/// each write is applied once, and no event is missing.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Exits with code 0 only if the check is conclusive and finds no violations. It \

@@ -390,6 +390,9 @@ fn find_inconclusive_reasons(
     if !reasons.is_empty() {
         reasons.push("increase --duration".to_owned());
     }
+    if let Err(error) = &run.history.past_reads {
+        reasons.push(format!("a read at a past revision failed: {error}"));
+    }
     // A node that was killed deliberately may not have restarted yet.
     if run.faults.is_none() {
         for member in &run.history.missing_members {

@@ -140,7 +140,7 @@ mod tests {
 
     use crate::commands::tests::hearth_with_stderr;
 
-    const CHANGED: &str = r#"{"change":"add n4","dry_run":false,"revision":7,
+    const CHANGED: &str = r#"{"change":"add n4","dry_run":false,"log_index":7,
         "before":{"leader":"n1","quorum":1,"failures_left":0,"members":[]},
         "after":{"leader":"n1","quorum":1,"failures_left":0,"members":[]}}"#;
 
@@ -148,7 +148,7 @@ mod tests {
     async fn succeeds_even_if_join_addresses_are_unavailable() {
         for (format, expected) in [
             ("table", "\nreserved a member ID for n4; n4 becomes"),
-            ("json", "\"revision\":7"),
+            ("json", "\"log_index\":7"),
         ] {
             let rejection = problem(
                 "500 Internal Server Error",

@@ -86,13 +86,13 @@ pub(super) async fn apply_and_report(
     }
 }
 
-/// Prints a line such as `done: remove n2, revision 7`.
+/// Prints a line such as `done: remove n2, log index 7`.
 fn print_done(response: &MembershipChangeResponse, output: &mut Output<'_>) -> Result<(), Failure> {
-    let revision = response
-        .revision
-        .map(|revision| format!(", revision {revision}"))
+    let index = response
+        .log_index
+        .map(|index| format!(", log index {index}"))
         .unwrap_or_default();
-    output.line(&format!("\ndone: {}{revision}", response.change))
+    output.line(&format!("\ndone: {}{index}", response.change))
 }
 
 /// Turns a change description into a prompt such as `Remove n2?`.

@@ -112,8 +112,9 @@ mod tests {
 
     #[test]
     fn start_command_matches_cluster_security() {
-        let cluster = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
-            {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"host1:7080"}]}"#;
+        let cluster = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,
+        "quorum":1,"failures_left":0,"members":[
+            {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"leader","peer":"host1:7080"}]}"#;
         let (cluster, peer) = (
             serde_json::from_str(cluster).unwrap(),
             "host4:7080".parse().unwrap(),

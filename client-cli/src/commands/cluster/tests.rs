@@ -39,7 +39,7 @@ fn change_reply(change: &str, before: &[&str], after: &[&str]) -> Reply {
 
 fn change_json(change: &str, before: &[&str], after: &[&str]) -> serde_json::Value {
     let (before, after) = (membership_json(before), membership_json(after));
-    json!({"change": change, "dry_run": false, "revision": 7, "before": before, "after": after})
+    json!({"change": change, "dry_run": false, "log_index": 7, "before": before, "after": after})
 }
 
 fn rejection(code: &str, detail: &str, risk: Option<&str>) -> Reply {
@@ -63,24 +63,28 @@ fn rejection(code: &str, detail: &str, risk: Option<&str>) -> Reply {
 
 fn status_reply(level: u16, levels: &[Option<u16>], host: &str) -> Reply {
     let member = |(levels, id): (&Option<u16>, u64)| {
-        json!({"id": id, "name": format!("n{id}"), "role": "voter", "awaited": false, "state": "follower",
+        json!({"id": id, "name": format!("n{id}"), "role": "voter", "wanted_role": "voter",
+            "awaited": false, "state": "follower",
             "peer": format!("{host}{id}:7080"), "version": levels.map(|_| "0.1.0"), "level_max": levels})
     };
     let members: Vec<_> = levels.iter().zip(1..).map(member).collect();
     let cluster = json!({"cluster_id": "ab", "node": "n1", "leader": "n1", "term": 1, "revision": 9, "level": level,
-        "changing": false, "members": members});
+        "changing": false, "quorum": members.len() / 2 + 1, "failures_left": 0,
+        "members": members});
     reply(&cluster.to_string())
 }
 
 /// Returns the status of a `hearthd dev` cluster in which the last member has the longest log.
 fn dev_status() -> Reply {
     let member = |id: u16| {
-        json!({"id": id, "name": format!("n{id}"), "role": "voter", "awaited": false, "state": "follower", "last_log_index": id,
+        json!({"id": id, "name": format!("n{id}"), "role": "voter", "wanted_role": "voter",
+            "awaited": false, "state": "follower", "last_log_index": id,
             "peer": format!("127.0.0.1:{}", 7079 + id), "http": format!("127.0.0.1:{}", 8079 + id)})
     };
     let members = [1, 2, 3].map(member);
     let cluster = json!({"cluster_id": "ab", "node": "n1", "leader": "n1", "term": 1, "revision": 9, "level": 5,
-        "changing": false, "members": members});
+        "changing": false, "quorum": members.len() / 2 + 1, "failures_left": 0,
+        "members": members});
     reply(&cluster.to_string())
 }
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use hearth_client::client::Client;
-use hearth_client::cluster::{ClusterStatus, Role, State};
+use hearth_client::cluster::{ClusterStatus, MemberState, Role};
 use hearth_client::membership::MembershipChange;
 
 use super::change::{ConfirmArgs, apply_change};
@@ -61,7 +61,7 @@ fn choose_transfer_target(cluster: &ClusterStatus) -> Option<String> {
         .iter()
         .filter(|member| member.role == Role::Voter);
     let others = voters.filter(|member| {
-        member.state != State::Unreachable && cluster.leader.as_ref() != Some(&member.name)
+        member.state != MemberState::Unreachable && cluster.leader.as_ref() != Some(&member.name)
     });
     Some(
         others

@@ -2,7 +2,7 @@
 
 use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Member};
-use hearth_client::error::{Error, Outcome};
+use hearth_client::error::{Code, Error, Outcome};
 use hearth_client::membership::{ChangeMode, MembershipChange};
 use serde::Serialize;
 
@@ -62,7 +62,7 @@ impl Upgrade {
                 .await
             {
                 // The cluster is already in the requested state.
-                Err(Failure::Client(error)) if error.has_code("pointless_change") => {
+                Err(Failure::Client(error)) if error.has_code(Code::NoOpChange) => {
                     output.note(
                         "the cluster is already at the highest feature level that its members \
                          support",

@@ -6,7 +6,7 @@ use hearth_client::verification::{FindingKind, MemberVerification, VerifyRespons
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 
-/// Makes every member hash its data at the same revision, and compares the hashes.
+/// Makes every member hash its data at the same log index, and compares the hashes.
 ///
 /// Prints the result for each member. A member that differs from the majority takes itself out of
 /// service.
@@ -43,8 +43,8 @@ impl Verify {
                 summary(&verification),
             );
             output.line(&format!(
-                "{summary} (at revision {})",
-                verification.revision
+                "{summary} (at log index {})",
+                verification.log_index
             ))?;
         }
         if verification.has_mismatch() {
@@ -89,7 +89,7 @@ mod tests {
     use crate::commands::tests::{hearth, stdout_of};
     use crate::support::failure::Failure;
 
-    const MISMATCH_RESPONSE: &str = r#"{"equal":false,"complete":true,"revision":77,"members":[
+    const MISMATCH_RESPONSE: &str = r#"{"equal":false,"complete":true,"log_index":77,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},
 {"id":2,"name":"n2","finding":"differs","hash":"00000000000000ab","detail":"out of service: replace this member"},
 {"id":3,"name":"n3","finding":"equal","hash":"00000000000000aa","detail":null}]}"#;
@@ -105,14 +105,14 @@ n1    1   equal    00000000000000aa  -
 n2    2   differs  00000000000000ab  out of service: replace this member
 n3    3   equal    00000000000000aa  -
 
-NOT ALL MEMBERS HOLD THE SAME DATA (at revision 77)
+NOT ALL MEMBERS HOLD THE SAME DATA (at log index 77)
 ";
         assert_eq!(text, expected);
     }
 
     #[tokio::test]
     async fn unreachable_member_is_not_a_mismatch() {
-        let partial = r#"{"equal":true,"complete":false,"revision":7,"members":[
+        let partial = r#"{"equal":true,"complete":false,"log_index":7,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},
 {"id":2,"name":"n2","finding":"not_compared","hash":null,"detail":"h:1: connection refused"}]}"#;
         let expected = "\
@@ -120,7 +120,7 @@ NODE  ID  DATA          HASH              DETAIL
 n1    1   equal         00000000000000aa  -
 n2    2   not compared  -                 h:1: connection refused
 
-all members that could be compared hold the same data (at revision 7)
+all members that could be compared hold the same data (at log index 7)
 ";
         assert_eq!(
             stdout_of(json(partial), &["cluster", "verify"]).await,

@@ -4,7 +4,7 @@ use clap::ArgGroup;
 use hearth_client::client::Client;
 use hearth_client::kv;
 use hearth_client::kv::Condition;
-use hearth_client::list::{ListOptions, PAGE_KEYS_MAX};
+use hearth_client::list::ListOptions;
 use serde::Serialize;
 
 use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
@@ -111,26 +111,19 @@ impl Delete {
     }
 }
 
-/// Builds a prompt such as `Delete the 3 keys that verb with "a/"?`.
+/// Builds a prompt such as `Delete the 3 keys that begin with "a/"?`.
 async fn delete_prompt(prefix: &str, client: &Client) -> Result<String, Failure> {
     let list = ListOptions {
         prefix: prefix.to_owned(),
-        page_keys_max: Some(PAGE_KEYS_MAX),
+        page_keys_max: Some(1),
+        count: true,
         ..ListOptions::default()
     };
-    let page = client.kv_list(&list).await?;
-    if page.next.is_some() {
-        return Ok(format!(
-            "Delete all keys that begin with {prefix:?} (more than {})?",
-            page.items.len()
-        ));
-    }
-    let count = format_key_count(page.items.len() as u64);
-    let verb = if page.items.len() == 1 {
-        "begins"
-    } else {
-        "begin"
-    };
+    let count = client.kv_list(&list).await?.count.ok_or_else(|| {
+        Failure::Failed("the node returned no count: pass --yes to delete anyway".to_owned())
+    })?;
+    let verb = if count == 1 { "begins" } else { "begin" };
+    let count = format_key_count(count);
     Ok(format!("Delete the {count} that {verb} with {prefix:?}?"))
 }
 

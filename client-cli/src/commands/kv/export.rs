@@ -3,22 +3,26 @@
 use hearth_client::client::Client;
 
 use super::list::List;
-use crate::support::arguments::ConsistencyArgs;
+use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
 /// Prints keys and values as JSON lines, for `hearth kv import`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The output is the same as that of `hearth kv list --all --values -o json`. Keys \
-        are read page by page, so concurrent writes may or may not be included. For a consistent \
-        snapshot of the entire store, use `hearth backup save`."
+    after_help = "The output is the same as that of `hearth kv list --all --values -o json`. All \
+        keys are read at one revision, so the export is a consistent snapshot. It fails with exit \
+        code 5 if that revision is compacted before the export ends. To include age lists and \
+        tokens, use `hearth backup save`."
 )]
 pub struct Export {
-    /// Key prefix [default: all keys]
-    #[arg(default_value = "", hide_default_value = true)]
-    pub prefix: String,
-    /// Read consistency of the first page. Later pages are at least as recent.
+    /// The keys to select.
+    #[command(flatten)]
+    pub keys: KeyRangeArgs,
+    /// Read the keys as they were at this revision [default: the current revision]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub revision: Option<u64>,
+    /// Read consistency options.
     #[command(flatten)]
     pub read_args: ConsistencyArgs,
 }
@@ -28,7 +32,9 @@ impl Export {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         output.format = Format::Json;
         let list = List {
-            prefix: self.prefix,
+            keys: self.keys,
+            revision: self.revision,
+            count: false,
             after: None,
             limit: u64::MAX,
             all: true,

@@ -15,14 +15,20 @@ use crate::support::output::{Format, Output};
 /// Prints the exact bytes of a value. On a terminal, adds a missing final newline and does not
 /// print binary values.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Exits with code 3 if the key does not exist.\n\
+#[command(
+    after_help = "Exits with code 3 if the key does not exist, 5 if --revision has been \
+        compacted, and 6 if --revision does not exist yet.\n\
         With -o json: \
-        {\"key\",\"revision\",\"content_type\",\"size\",\"expires_in_ms\",\"value\"}. \
+        {\"key\",\"revision\",\"version\",\"content_type\",\"size\",\"expires_in_ms\",\"value\"}. \
         expires_in_ms is omitted if the key has no TTL. A value that is not UTF-8 is returned as \
-        \"value_base64\" instead of \"value\". With --out-file, both are omitted.")]
+        \"value_base64\" instead of \"value\". With --out-file, both are omitted."
+)]
 pub struct Get {
     /// Key to read
     pub key: String,
+    /// Read the value that the key had at this revision [default: the current revision]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub revision: Option<u64>,
     /// Read consistency options.
     #[command(flatten)]
     pub read_args: ConsistencyArgs,
@@ -36,6 +42,7 @@ pub struct Get {
 struct GetOutput<'a> {
     key: &'a str,
     revision: u64,
+    version: u64,
     content_type: Option<&'a str>,
     size: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,9 +54,11 @@ struct GetOutput<'a> {
 impl Get {
     /// Fetches and prints the value.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let value = client
-            .kv_get(&self.key, self.read_args.consistency())
-            .await?;
+        let consistency = self.read_args.consistency();
+        let value = match self.revision {
+            Some(revision) => client.kv_get_at(&self.key, revision, consistency).await?,
+            None => client.kv_get(&self.key, consistency).await?,
+        };
         let value = value.ok_or_else(|| Failure::KeyNotFound(self.key.clone()))?;
         let file = self
             .out_file
@@ -80,6 +89,7 @@ impl Get {
         GetOutput {
             key: &self.key,
             revision: value.revision,
+            version: value.version,
             content_type: value.content_type.as_deref(),
             size: value.bytes.len(),
             expires_in_ms: to_millis(value.expires_in),

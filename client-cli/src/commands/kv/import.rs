@@ -21,8 +21,8 @@ use crate::support::arguments::FenceArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
-/// Maximum line length. Fits a 1 MiB value with every byte escaped, plus the other fields.
-const LINE_BYTES_MAX: u64 = 8 << 20;
+/// Maximum line length. Fits a 1.5 MiB value with every byte escaped, plus the other fields.
+const LINE_BYTES_MAX: u64 = 10 << 20;
 /// Conventional exit code of a process terminated by Ctrl-C.
 const EXIT_INTERRUPTED: u8 = 130;
 /// JSON size of an operation, excluding its key, value and content type.
@@ -34,7 +34,8 @@ const OPERATION_OVERHEAD_BYTES: usize = 200;
 #[command(
     after_help = "Each line is an object with key and either value (text) or value_base64, and \
         optionally content_type and expires_in_ms (the TTL). The exported fields revision, \
-        created_revision and size are accepted but not restored. Any other field is an error.\n\n\
+        created_revision, version and size are accepted but not restored. Any other field is an \
+        error.\n\n\
         Existing keys are overwritten. Keys that are not in the input are left unchanged. With -o \
         json: {\"set\",\"kept\",\"lines\"}."
 )]
@@ -70,6 +71,8 @@ struct ImportLine {
     _revision: Option<u64>,
     #[serde(rename = "created_revision")]
     _created_revision: Option<u64>,
+    #[serde(rename = "version")]
+    _version: Option<u64>,
     #[serde(rename = "size")]
     _size: Option<u64>,
 }
@@ -301,6 +304,7 @@ fn line_failure(line: u64, result: BatchOpResult) -> Option<Failure> {
         retry_after: None,
         current_revision: None,
         oldest_revision: None,
+        newest_revision: None,
         risk: None,
     };
     Some(Error::Api(Box::new(problem)).into())
@@ -372,7 +376,7 @@ mod tests {
 
     #[test]
     fn parses_exported_lines() {
-        let full = br#"{"key":"k","revision":7,"created_revision":7,"size":1,"content_type":"a/b","expires_in_ms":0,"value":"x"}"#;
+        let full = br#"{"key":"k","revision":7,"created_revision":7,"version":1,"size":1,"content_type":"a/b","expires_in_ms":0,"value":"x"}"#;
         let expected = Operation::put("k", "x")
             .content_type("a/b")
             .ttl(Duration::from_millis(1));

@@ -6,25 +6,29 @@ use hearth_client::list::{Item, PAGE_KEYS_MAX};
 use serde::Serialize;
 
 use super::format::{ValueOutput, preview_value, to_millis};
-use crate::support::arguments::ConsistencyArgs;
+use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
 use crate::support::text::{format_size, format_ttl};
 
-/// Lists keys in byte order.
+/// Lists keys in byte order. All pages are read at one revision.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "CREATED is the revision that created the key, and REVISION is the revision that \
         last modified it. If there are more keys, a note on stderr shows how to continue.\n\
         With -o json, one line per key: \
-        {\"key\",\"revision\",\"created_revision\",\"size\",\"content_type\",\"expires_in_ms\"}. \
+        {\"key\",\"revision\",\"created_revision\",\"version\",\"size\",\"content_type\",\
+        \"expires_in_ms\"}. \
         --values adds \"value\", or \"value_base64\" if the value is not UTF-8. --keys-only \
-        prints each key as a string."
+        prints each key as a string. --count prints {\"count\",\"revision\"}."
 )]
 pub struct List {
-    /// Key prefix [default: all keys]
-    #[arg(default_value = "", hide_default_value = true)]
-    pub prefix: String,
+    /// The keys to select.
+    #[command(flatten)]
+    pub keys: KeyRangeArgs,
+    /// Read the keys as they were at this revision [default: the current revision]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub revision: Option<u64>,
     /// Start after this key, in listing order
     #[arg(long, value_name = "KEY")]
     pub after: Option<String>,
@@ -36,7 +40,7 @@ pub struct List {
         value_parser = clap::value_parser!(u64).range(1..)
     )]
     pub limit: u64,
-    /// List all keys, page by page. Concurrent writes may or may not be included
+    /// List all keys, page by page
     #[arg(long, conflicts_with = "limit")]
     pub all: bool,
     /// List keys in descending order
@@ -48,7 +52,10 @@ pub struct List {
     /// Print only the keys, one per line
     #[arg(long, conflicts_with = "values")]
     pub keys_only: bool,
-    /// Read consistency of the first page. Later pages are at least as recent.
+    /// Print only the number of keys
+    #[arg(long, conflicts_with_all = ["after", "limit", "all", "reverse", "values", "keys_only"])]
+    pub count: bool,
+    /// Read consistency options.
     #[command(flatten)]
     pub read_args: ConsistencyArgs,
 }
@@ -58,6 +65,7 @@ struct ItemOutput<'a> {
     key: &'a str,
     revision: u64,
     created_revision: u64,
+    version: u64,
     size: u64,
     content_type: Option<&'a str>,
     expires_in_ms: Option<u64>,
@@ -72,14 +80,22 @@ impl List {
         let page_keys = u16::try_from(remaining)
             .unwrap_or(PAGE_KEYS_MAX)
             .min(PAGE_KEYS_MAX);
-        let mut paginator = client.kv_paginate(list::ListOptions {
-            prefix: self.prefix,
+        let options = list::ListOptions {
+            prefix: self.keys.prefix,
+            start: self.keys.start,
+            end: self.keys.end,
+            revision: self.revision,
+            count: self.count,
             after: self.after,
-            page_keys_max: Some(page_keys),
+            page_keys_max: Some(if self.count { 1 } else { page_keys }),
             values: self.values,
             reverse: self.reverse,
             consistency: self.read_args.consistency(),
-        });
+        };
+        if self.count {
+            return write_count(&client.kv_list(&options).await?, output);
+        }
+        let mut paginator = client.kv_paginate(options);
         let mut table = StreamingTable::new([
             "KEY",
             "REVISION",
@@ -122,6 +138,18 @@ impl List {
     }
 }
 
+fn write_count(page: &list::Page, output: &mut Output<'_>) -> Result<(), Failure> {
+    let count = page.count.ok_or_else(|| {
+        Failure::Failed("the node returned no count: upgrade it to this version".to_owned())
+    })?;
+    match output.format {
+        Format::Json => {
+            output.json(&serde_json::json!({"count": count, "revision": page.revision}))
+        }
+        Format::Table => output.line(&count.to_string()),
+    }
+}
+
 fn write_key(key: &str, output: &mut Output<'_>) -> Result<(), Failure> {
     match output.format {
         Format::Json => output.json(&key),
@@ -147,6 +175,7 @@ fn item_output(item: &Item) -> ItemOutput<'_> {
         key: &item.key,
         revision: item.revision,
         created_revision: item.created_revision,
+        version: item.version,
         size: item.size,
         content_type: item.content_type.as_deref(),
         expires_in_ms: to_millis(item.expires_in),

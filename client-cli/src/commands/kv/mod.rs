@@ -5,6 +5,7 @@ use hearth_client::client::Client;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
+pub mod compact;
 pub mod delete;
 pub mod export;
 mod format;
@@ -27,7 +28,7 @@ pub enum Kv {
     /// Delete a key, or all keys with a prefix
     #[command(alias = "del")]
     Delete(delete::Delete),
-    /// List keys by prefix
+    /// List or count keys by prefix or range
     List(list::List),
     /// Apply several operations atomically, subject to conditions
     Txn(txn::Txn),
@@ -37,6 +38,8 @@ pub enum Kv {
     Import(import::Import),
     /// Stream changes to keys as they happen
     Watch(watch::Watch),
+    /// Discard the history before a revision
+    Compact(compact::Compact),
 }
 
 impl Kv {
@@ -51,9 +54,12 @@ impl Kv {
             Self::Export(command) => command.run(client, output).await,
             Self::Import(command) => command.run(client, output).await,
             Self::Watch(command) => command.run(client, output).await,
+            Self::Compact(command) => command.run(client, output).await,
         }
     }
 }
 
+#[cfg(test)]
+mod history_tests;
 #[cfg(test)]
 mod tests;

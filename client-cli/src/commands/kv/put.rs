@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::ArgGroup;
 use hearth_client::client::Client;
-use hearth_client::error::Error;
+use hearth_client::error::{Code, Error};
 use hearth_client::kv;
 use hearth_client::kv::Condition;
 use serde::Serialize;
@@ -83,7 +83,7 @@ impl Put {
                 .await
                 .map_err(|error| match error {
                     Error::Api(problem)
-                        if self.if_absent && problem.code == "precondition_failed" =>
+                        if self.if_absent && problem.has_code(Code::PreconditionFailed) =>
                     {
                         Failure::KeyExists {
                             key: self.key.clone(),

@@ -8,6 +8,7 @@ use crate::support::failure::Failure;
 fn value_reply(bytes: &[u8]) -> Reply {
     let headers = vec![
         "ETag: \"5\"".to_owned(),
+        "Hearth-Version: 2".to_owned(),
         "Content-Type: text/plain".to_owned(),
     ];
     Reply::Response("200 OK", headers, bytes.to_vec())
@@ -21,12 +22,12 @@ async fn kv_get_prints_value() {
     );
     assert_eq!(
         stdout_of(value_reply(b"text"), &["kv", "get", "k", "-o", "json"]).await,
-        "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":4,\"value\":\"text\"}\n\
+        "{\"key\":\"k\",\"revision\":5,\"version\":2,\"content_type\":\"text/plain\",\"size\":4,\"value\":\"text\"}\n\
          "
     );
     assert_eq!(
         stdout_of(value_reply(&[0, 255]), &["kv", "get", "k", "-o", "json"]).await,
-        "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":2,\"value_base64\":\"AP8=\"}\n\
+        "{\"key\":\"k\",\"revision\":5,\"version\":2,\"content_type\":\"text/plain\",\"size\":2,\"value_base64\":\"AP8=\"}\n\
          "
     );
 }
@@ -50,7 +51,7 @@ async fn kv_get_writes_a_file() {
     .await;
     assert_eq!(
         text,
-        "{\"key\":\"k\",\"revision\":5,\"content_type\":\"text/plain\",\"size\":1}\n"
+        "{\"key\":\"k\",\"revision\":5,\"version\":2,\"content_type\":\"text/plain\",\"size\":1}\n"
     );
     assert_eq!(
         stdout_of(value_reply(b"x"), &["kv", "get", "k", "--out-file", "-"]).await,
@@ -159,6 +160,7 @@ async fn kv_get_sends_consistency_and_prints_ttl() {
     }
     let headers = vec![
         "ETag: \"5\"".to_owned(),
+        "Hearth-Version: 2".to_owned(),
         "Hearth-Expires-In: 1500ms".to_owned(),
     ];
     let text = stdout_of(
@@ -166,8 +168,7 @@ async fn kv_get_sends_consistency_and_prints_ttl() {
         &["kv", "get", "k", "-o", "json"],
     )
     .await;
-    let expected =
-        r#"{"key":"k","revision":5,"content_type":null,"size":0,"expires_in_ms":1500,"value":""}"#;
+    let expected = r#"{"key":"k","revision":5,"version":2,"content_type":null,"size":0,"expires_in_ms":1500,"value":""}"#;
     assert_eq!(text, format!("{expected}\n"));
 }
 
@@ -303,12 +304,12 @@ async fn kv_delete_prefix_prompts_and_prints_count() {
     assert_eq!(stdout_of(deleted_reply(2), &json_args).await, expected);
 
     // Tests have no terminal.
-    let server = MockServer::start(vec![page_reply(&["a/1"], Some("a/1"))]).await;
+    let server = MockServer::start(vec![json(r#"{"revision":9,"items":[],"count":1500}"#)]).await;
     let (_, result) = hearth(&server.endpoint.to_string(), &args[..4]).await;
     let Err(Failure::Usage(text)) = result else {
         panic!("{result:?}")
     };
-    let question = "Delete all keys that begin with \"a/\" (more than 1)?";
+    let question = "Delete the 1500 keys that begin with \"a/\"?";
     assert_eq!(
         text,
         format!(
@@ -317,7 +318,7 @@ async fn kv_delete_prefix_prompts_and_prints_count() {
     );
     assert_eq!(
         server.request_lines(),
-        ["GET /v1/kv?prefix=a%2F&limit=1000"]
+        ["GET /v1/kv?prefix=a%2F&limit=1&count=true"]
     );
 }
 
@@ -425,8 +426,8 @@ async fn kv_list_keys_only() {
 #[tokio::test]
 async fn kv_list_with_values() {
     let items = r#"{"revision":20,"items":[
-        {"key":"t","revision":12,"created_revision":3,"size":4,"content_type":null,"expires_in_ms":29512,"value":"dGV4dA=="},
-        {"key":"b","revision":12,"created_revision":3,"size":2,"content_type":null,"expires_in_ms":null,"value":"AP8="}],"next":null}"#;
+        {"key":"t","revision":12,"created_revision":3,"version":2,"size":4,"content_type":null,"expires_in_ms":29512,"value":"dGV4dA=="},
+        {"key":"b","revision":12,"created_revision":3,"version":2,"size":2,"content_type":null,"expires_in_ms":null,"value":"AP8="}],"next":null}"#;
     let text = stdout_of(
         json(items),
         &["kv", "list", "x", "--values", "--reverse", "--after", "z"],
@@ -439,8 +440,8 @@ b    12        3        2 B                             (2 B, binary)
 ";
     assert_eq!(text, expected);
     let text = stdout_of(json(items), &["kv", "list", "--values", "-o", "json"]).await;
-    let expected = r#"{"key":"t","revision":12,"created_revision":3,"size":4,"content_type":null,"expires_in_ms":29512,"value":"text"}
-{"key":"b","revision":12,"created_revision":3,"size":2,"content_type":null,"expires_in_ms":null,"value_base64":"AP8="}
+    let expected = r#"{"key":"t","revision":12,"created_revision":3,"version":2,"size":4,"content_type":null,"expires_in_ms":29512,"value":"text"}
+{"key":"b","revision":12,"created_revision":3,"version":2,"size":2,"content_type":null,"expires_in_ms":null,"value_base64":"AP8="}
 "#;
     assert_eq!(text, expected);
 }
@@ -451,7 +452,7 @@ async fn kv_txn_prints_results() {
     let file = dir.path().join("txn.json");
     std::fs::write(&file, r#"{"then":[{"op":"add","key":"n"}]}"#).unwrap();
     let args = ["kv", "txn", file.to_str().unwrap()];
-    let response = r#"{"succeeded":true,"revision":4,"results":[{"op":"put","key":"lock","created":true},{"op":"put","key":"p","created":false},{"op":"delete","key":"d","deleted":true},{"op":"delete","key":"e","deleted":false},{"op":"add","key":"n","result":-5},{"op":"get","key":"g","found":true,"revision":3,"created_revision":3,"content_type":"text/plain","expires_in_ms":null,"value":"aGVsbG8="},{"op":"get","key":"h","found":false}]}"#;
+    let response = r#"{"succeeded":true,"revision":4,"results":[{"op":"put","key":"lock","created":true},{"op":"put","key":"p","created":false},{"op":"delete","key":"d","deleted":true},{"op":"delete","key":"e","deleted":false},{"op":"add","key":"n","result":-5},{"op":"get","key":"g","found":true,"revision":3,"created_revision":3,"version":2,"content_type":"text/plain","expires_in_ms":null,"value":"aGVsbG8="},{"op":"get","key":"h","found":false}]}"#;
     let expected = "\
 conditions met: applied `then`, revision 4
 OP      KEY   RESULT
@@ -496,7 +497,7 @@ const EVENTS: &str = "Hearth-Revision: 5\r\n\
     event: put\n\
     id: 6\n\
     data: \
-    {\"key\":\"a\",\"revision\":6,\"created_revision\":6,\"created\":true,\"content_type\":\"text/plain\",\"size\":4,\"expires_in_ms\":1500,\"value\":\"dGV4dA==\"}\n\n\
+    {\"key\":\"a\",\"revision\":6,\"created_revision\":6,\"version\":1,\"created\":true,\"content_type\":\"text/plain\",\"size\":4,\"expires_in_ms\":1500,\"value\":\"dGV4dA==\"}\n\n\
     event: delete\n\
     id: 7\n\
     data: {\"key\":\"a\",\"revision\":7}\n\n";
@@ -546,7 +547,7 @@ async fn kv_watch_prints_one_json_line_per_event() {
     let args: Vec<&str> = args.split(' ').collect();
     let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
     result.unwrap();
-    let expected = r#"{"event":"put","id":"6","key":"a","revision":6,"created":true,"created_revision":6,"content_type":"text/plain","size":4,"expires_in_ms":1500,"value":"text"}
+    let expected = r#"{"event":"put","id":"6","key":"a","revision":6,"created":true,"created_revision":6,"version":1,"content_type":"text/plain","size":4,"expires_in_ms":1500,"value":"text"}
 {"event":"delete","id":"7","key":"a","revision":7}
 "#;
     assert_eq!(text, expected);

@@ -8,35 +8,44 @@ use hearth_client::watch::{Change, Event, WatchOptions, WatchUpdate};
 use serde::Serialize;
 
 use super::format::{ValueOutput, preview_value, to_millis};
+use crate::support::arguments::KeyRangeArgs;
 use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
 use crate::support::text::format_size;
 
-/// Streams every change to keys with a prefix, in revision order and exactly once. Stop it with
-/// Ctrl-C.
+/// Streams every change to a key, a prefix or a range, in revision order and exactly once. Stop it
+/// with Ctrl-C.
 ///
 /// If a node becomes unavailable, the watch resumes on another node and prints a note to stderr.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Exits with code 0 after Ctrl-C or when --limit is reached. Fails if changes \
-        were missed because the nodes keep only a limited history.\n\
+    after_help = "Exits with code 0 after Ctrl-C or when --limit is reached. Exits with code 5 if \
+        changes were missed because their history has been compacted.\n\
         With -o json, one line per change: \
         {\"event\":\"put\"|\"delete\"|\"expire\",\"id\",\"key\",\"revision\"}. A put also has \
-        \"created\", \"created_revision\", \"content_type\", \"size\", \"expires_in_ms\", and \
-        \"value\" (or \"value_base64\" if the value is not UTF-8). To resume, pass the last id to \
-        --after."
+        \"created\", \"created_revision\", \"version\", \"content_type\", \"size\", \
+        \"expires_in_ms\", and \"value\" (or \"value_base64\" if the value is not UTF-8). \
+        --previous adds \"previous\": \
+        {\"revision\",\"created_revision\",\"version\",\"content_type\",\"size\",\"value\"} if the \
+        key existed. To resume, pass the last id to --after."
 )]
 pub struct Watch {
-    /// Key prefix [default: all keys]
-    #[arg(default_value = "", hide_default_value = true)]
-    pub prefix: String,
+    /// The keys to select.
+    #[command(flatten)]
+    pub keys: KeyRangeArgs,
+    /// Watch only the key that equals PREFIX
+    #[arg(long, requires = "prefix", conflicts_with_all = ["start", "end"])]
+    pub exact: bool,
     /// Start after this revision or event ID [default: now]
     #[arg(long, value_name = "REVISION")]
     pub after: Option<String>,
     /// Omit values from the events
     #[arg(long)]
     pub no_values: bool,
+    /// Include the value that each key had before the change
+    #[arg(long)]
+    pub previous: bool,
     /// Exit after this many changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: Option<u64>,
@@ -53,12 +62,26 @@ struct EventOutput<'a> {
     revision: u64,
     #[serde(flatten)]
     set: Option<PutEventOutput<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous: Option<PreviousOutput<'a>>,
+}
+
+#[derive(Serialize)]
+struct PreviousOutput<'a> {
+    revision: u64,
+    created_revision: u64,
+    version: u64,
+    content_type: Option<&'a str>,
+    size: usize,
+    #[serde(flatten)]
+    value: ValueOutput<'a>,
 }
 
 #[derive(Serialize)]
 struct PutEventOutput<'a> {
     created: bool,
     created_revision: u64,
+    version: u64,
     content_type: Option<&'a str>,
     size: u64,
     expires_in_ms: Option<u64>,
@@ -69,15 +92,26 @@ struct PutEventOutput<'a> {
 impl Watch {
     /// Watches until Ctrl-C, the limit, or an unrecoverable error.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let (prefix, key) = match self.exact {
+            true => (String::new(), Some(self.keys.prefix)),
+            false => (self.keys.prefix, None),
+        };
         let mut watch = client.watch(WatchOptions {
-            prefix: self.prefix,
+            prefix,
+            key,
+            start: self.keys.start,
+            end: self.keys.end,
+            previous: self.previous,
             after: self.after,
             values: !self.no_values,
             reconnect_timeout: self.reconnect_timeout,
             ..WatchOptions::default()
         });
-        let mut table = StreamingTable::new(["REVISION", "EVENT", "KEY", "VALUE"])
-            .with_min_widths([8, 6, 32, 0]);
+        let mut table = StreamingTable::new(["REVISION", "EVENT", "KEY", "VALUE", "PREVIOUS"])
+            .with_min_widths([8, 6, 32, if self.previous { 32 } else { 0 }, 0]);
+        if !self.previous {
+            table.hide_last();
+        }
         let (mut remaining, mut is_reconnecting) = (self.limit, false);
         let mut interrupted = pin!(tokio::signal::ctrl_c());
         while remaining != Some(0) {
@@ -115,7 +149,7 @@ impl Watch {
 
 fn write_event(
     event: &Event,
-    table: &mut StreamingTable<4>,
+    table: &mut StreamingTable<5>,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
     match output.format {
@@ -137,6 +171,7 @@ fn event_output(event: &Event) -> EventOutput<'_> {
         Change::Put(put) => Some(PutEventOutput {
             created: put.created,
             created_revision: put.created_revision,
+            version: put.version,
             content_type: put.content_type.as_deref(),
             size: put.size,
             expires_in_ms: to_millis(put.expires_in),
@@ -150,21 +185,36 @@ fn event_output(event: &Event) -> EventOutput<'_> {
         key: &event.key,
         revision: event.revision,
         set: put,
+        previous: event.previous.as_ref().map(|previous| PreviousOutput {
+            revision: previous.revision,
+            created_revision: previous.created_revision,
+            version: previous.version,
+            content_type: previous.content_type.as_deref(),
+            size: previous.size,
+            value: ValueOutput::new(previous.value.as_ref().map(|value| &*value.0)),
+        }),
     }
 }
 
-fn row(event: &Event) -> [String; 4] {
+fn row(event: &Event) -> [String; 5] {
+    let cell = |value: Option<&[u8]>, size: u64| {
+        value.map_or_else(|| format!("({})", format_size(size)), preview_value)
+    };
     let value = match &event.change {
-        Change::Put(put) => put
-            .value
-            .as_deref()
-            .map_or_else(|| format!("({})", format_size(put.size)), preview_value),
+        Change::Put(put) => cell(put.value.as_deref(), put.size),
         Change::Delete | Change::Expire => String::new(),
     };
+    let previous = event.previous.as_ref().map(|previous| {
+        cell(
+            previous.value.as_ref().map(|value| &*value.0),
+            previous.size as u64,
+        )
+    });
     [
         event.revision.to_string(),
         event_name(&event.change).to_owned(),
         event.key.clone(),
         value,
+        previous.unwrap_or_default(),
     ]
 }

@@ -1,12 +1,15 @@
 //! Recorded client histories and the consistency checkers behind `hearth check`.
 //!
-//! **Approach.** Every response carries a revision: that of the log entry for a write, and that of
-//! the observed state for a read. There is therefore no need to search for a linearization. The log
-//! defines the order, and every response must be consistent with it. Watch streams report what each
-//! revision changed. [`replay`] rebuilds the state at each revision and checks every response
-//! against it. [`order`] checks revisions against real time: an operation that starts after another
-//! has finished must be ordered after it. etcd's robustness tests use the same approach
+//! **Approach.** Every response carries a revision. A write that changes data creates a new
+//! revision. A read, or a write that changes nothing, reports the revision of the state that it
+//! observed. Revisions therefore define the order, and there is no need to search for a
+//! linearization. Watch streams report what each revision changed. [`replay`] rebuilds the state at
+//! each revision and checks every response against it, and [`past_reads`] does the same for reads
+//! at past revisions. [`order`] checks revisions against real time: an operation that starts after
+//! another has finished must be ordered after it. etcd's robustness tests use the same approach
 //! (`tests/robustness/model/replay.go`).
+//!
+//! The workload does not use `/v1/batch`, in which several writes may share a new revision.
 //!
 //! [`search`] is a second checker that ignores revisions. It searches for a linearization of a
 //! short single-key history (Wing and Gong 1993, with the memoization of Lowe 2017). Both checkers
@@ -24,6 +27,7 @@ pub mod clients;
 pub mod compute;
 pub mod lists;
 pub mod order;
+pub mod past_reads;
 pub mod record;
 pub mod replay;
 pub mod search;
@@ -103,7 +107,7 @@ pub enum Response {
     },
     /// The write changed nothing because its condition failed or the key to delete did not exist.
     ConditionFailed {
-        /// The revision of the rejected write. It observed the state just before this revision.
+        /// The revision of the observed state.
         revision: u64,
         /// The key's actual revision, if the key exists.
         current: Option<u64>,
@@ -208,6 +212,12 @@ impl Operation {
             | Response::Listed { revision, .. } => Some(revision),
             Response::Computed(_) | Response::Rejected | Response::Unknown => None,
         }
+    }
+
+    /// Returns whether the operation is known to have only observed the state. Such an operation
+    /// shares its revision with the preceding write.
+    pub fn is_observation(&self) -> bool {
+        !self.request.is_write() || matches!(self.response, Response::ConditionFailed { .. })
     }
 }
 

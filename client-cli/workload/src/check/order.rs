@@ -8,10 +8,10 @@ use super::{Operation, Violation};
 /// Checks the revisions of operations against real time. `applied` holds the revisions of writes
 /// that got no response but appeared in a watch stream.
 ///
-/// A write has its own revision, which must be higher than every revision observed before the write
-/// was sent. A read must observe at least those revisions. If this holds for all operations,
-/// revision order is a valid linearization, with each read placed directly after the write that has
-/// the same revision.
+/// A write that changes data has its own revision, which must be higher than every revision
+/// observed before the write was sent. A read, or a write that changes nothing, must observe at
+/// least those revisions. If this holds for all operations, revision order is a valid
+/// linearization, with each observation placed directly after the write that has the same revision.
 pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Violation> {
     let revision = |i: usize| {
         operations[i]
@@ -40,7 +40,7 @@ pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Vi
         let (Some((highest_revision, before)), Some(revision)) = (highest, revision(i)) else {
             continue;
         };
-        let is_write = operation.request.is_write();
+        let is_write = !operation.is_observation();
         if revision < highest_revision || is_write && revision == highest_revision {
             let description = match is_write {
                 true => format!(
@@ -48,8 +48,8 @@ pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Vi
                      already been returned"
                 ),
                 false => format!(
-                    "stale: a read saw revision {revision} after revision {highest_revision} had \
-                     already been returned"
+                    "stale: a request saw revision {revision} after revision {highest_revision} \
+                     had already been returned"
                 ),
             };
             violations.push(Violation {

@@ -13,6 +13,7 @@ use hearth_client::kv::PutOptions;
 use tokio::time::{sleep, timeout};
 
 use super::lists::{self, Lists};
+use super::past_reads::{self, PastRead};
 use super::streams::{WatchStream, describe_difference};
 use super::{Change, Key, Operation, Violation, check_history, clients};
 
@@ -21,8 +22,7 @@ const EXPIRY_WAIT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for the last changes to arrive.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Error reason for a stream that cannot be resumed because all nodes restarted after its last
-/// event.
+/// Error reason for a stream that cannot be resumed because its next events have been compacted.
 pub const HISTORY_LOST: &str = "no node has the history needed to resume it";
 
 /// The history recorded while clients ran against a cluster.
@@ -35,6 +35,8 @@ pub struct History {
     pub lists: BTreeMap<String, Lists>,
     /// Names of the members that did not return their final age lists.
     pub missing_members: Vec<String>,
+    /// The results of reads at past revisions, or the reason why one of these reads failed.
+    pub past_reads: Result<Vec<PastRead>, String>,
 }
 
 impl History {
@@ -53,9 +55,10 @@ impl History {
         completed: Arc<AtomicU32>,
         concurrent_task: impl Future<Output = T>,
     ) -> Result<(Self, T), Error> {
+        let node_clients = client_per_endpoint(client, endpoints)?;
         let mut streams = Vec::new();
-        for client in client_per_endpoint(client, endpoints)? {
-            let stream = WatchStream::open(&client, &options.prefix, started).await?;
+        for client in &node_clients {
+            let stream = WatchStream::open(client, &options.prefix, started).await?;
             streams.push((stream.endpoint.clone(), tokio::spawn(stream.read_changes())));
         }
         let workload = clients::run(client, endpoints, options, started, completed);
@@ -71,12 +74,16 @@ impl History {
         let streams = collect_streams(streams).await?;
         let (lists, missing) =
             lists::read_from_all_members(client, endpoints, &operations, &options.prefix).await?;
+        let changes = streams.first().map_or(&[][..], |(_, changes)| changes);
+        // A failure here must not hide violations in the rest of the history.
+        let past_reads = past_reads::sample(&node_clients, changes, &options.prefix).await;
         Ok((
             Self {
                 operations,
                 streams,
                 lists,
                 missing_members: missing,
+                past_reads: past_reads.map_err(|error| error.to_string()),
             },
             output,
         ))
@@ -111,6 +118,8 @@ impl History {
             report(format!("{first_name} and {other} have different age lists"));
         }
         violations.extend(check_history(&self.operations, self.changes(), ages));
+        let reads = self.past_reads.as_deref().unwrap_or_default();
+        violations.extend(past_reads::check(reads, self.changes()));
         violations
     }
 

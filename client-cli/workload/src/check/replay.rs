@@ -12,61 +12,44 @@ type State = HashMap<Key, (u64, i64)>;
 type Effect = (Key, Option<i64>);
 
 /// Checks the responses to key operations and transactions against `changes`, which must be
-/// complete and in log order. Returns the violations, and the revisions of writes that were applied
-/// but got no response.
+/// complete and in revision order. Returns the violations, and the revisions of writes that were
+/// applied but got no response.
 pub fn check(
     operations: &[Operation],
     changes: &[Change],
 ) -> (Vec<Violation>, BTreeMap<usize, u64>) {
     let mut replay = Replay::new(operations);
     let mut groups = changes.chunk_by(|a, b| a.revision == b.revision).peekable();
-    for (revision, is_read, i) in key_operations_by_revision(operations) {
-        // A write observes the state before its revision. A read observes the state including its
-        // revision.
+    for (revision, is_observation, i) in key_operations_by_revision(operations) {
+        // A write applies to the state before its revision. An observation sees the state including
+        // its revision.
         let is_before = |group: &&[Change]| {
-            group[0].revision < revision || is_read && group[0].revision == revision
+            group[0].revision < revision || is_observation && group[0].revision == revision
         };
         while let Some(group) = groups.next_if(is_before) {
             replay.apply(group, None);
         }
-        if is_read {
+        if is_observation {
             replay.check_observation(i);
             continue;
         }
-        let own_changes = groups.next_if(|group| group[0].revision == revision);
-        match (&operations[i].response, own_changes) {
-            (Response::Applied { .. }, Some(group)) => replay.apply(group, Some(i)),
-            (Response::Applied { .. }, None) if replay.effects(i).is_empty() => {}
-            (Response::Applied { .. }, None) => {
-                replay.report(
-                    format!(
-                        "lost: a write was acknowledged at revision {revision}, but that revision \
-                         has no changes"
-                    ),
-                    vec![i],
-                );
-            }
-            (_, group) => {
-                replay.check_observation(i);
-                if let Some(group) = group {
-                    replay.report(
-                        format!(
-                            "a write was reported as a no-op, but its revision {revision} has \
-                             changes"
-                        ),
-                        vec![i],
-                    );
-                    replay.apply(group, None);
-                }
-            }
+        match groups.next_if(|group| group[0].revision == revision) {
+            Some(group) => replay.apply(group, Some(i)),
+            None => replay.report(
+                format!(
+                    "lost: a write was acknowledged at revision {revision}, but that revision \
+                     does not contain its changes"
+                ),
+                vec![i],
+            ),
         }
     }
     groups.for_each(|group| replay.apply(group, None));
     (replay.violations, replay.applied)
 }
 
-/// Returns the key operations with a known revision, sorted by revision. Reads sort after the write
-/// with the same revision.
+/// Returns the key operations with a known revision, sorted by revision. Observations sort after
+/// the write with the same revision.
 fn key_operations_by_revision(operations: &[Operation]) -> Vec<(u64, bool, usize)> {
     // Age list operations also have a revision, but do not touch keys.
     let on_keys = |operation: &Operation| {
@@ -80,9 +63,7 @@ fn key_operations_by_revision(operations: &[Operation]) -> Vec<(u64, bool, usize
         .enumerate()
         .filter(|(_, operation)| on_keys(operation));
     let mut lookups: Vec<_> = all
-        .filter_map(|(i, operation)| {
-            Some((operation.revision()?, !operation.request.is_write(), i))
-        })
+        .filter_map(|(i, operation)| Some((operation.revision()?, operation.is_observation(), i)))
         .collect();
     lookups.sort_unstable();
     lookups

@@ -45,8 +45,7 @@ impl WatchStream {
     }
 
     /// Reads all changes until [`Key::End`] is written. Returns `None` if the stream was
-    /// interrupted and no node can resume it. A restarted node has no history from before its last
-    /// checkpoint.
+    /// interrupted and its next events have been compacted.
     ///
     /// # Errors
     /// Fails if the stream cannot be resumed for any other reason, or contains a change that no

@@ -1,6 +1,6 @@
 //! Tests that the checkers detect histories containing a single anomaly.
 
-use hearth_client::mock_server::{MockServer, Reply, json};
+use hearth_client::mock_server::{MockServer, Reply, json, problem};
 
 use super::*;
 
@@ -68,7 +68,7 @@ fn both_checkers_accept_valid_history() {
                 ttl: None,
             },
             Response::ConditionFailed {
-                revision: 13,
+                revision: 12,
                 current: Some(12),
             },
         ),
@@ -94,7 +94,7 @@ fn both_checkers_accept_valid_history() {
             15,
             Request::Delete(K),
             Response::ConditionFailed {
-                revision: 16,
+                revision: 15,
                 current: None,
             },
         ),
@@ -285,6 +285,76 @@ fn reports_each_kind_of_violation() {
 }
 
 #[test]
+fn unapplied_write_is_checked_like_a_read() {
+    let applied = |revision| Response::Applied { revision };
+    let failed = |revision, current| Response::ConditionFailed { revision, current };
+    let if_absent = Request::Put {
+        key: K,
+        value: 2,
+        only_if: Some(None),
+        ttl: None,
+    };
+    let first = change(10, K, Some(1));
+    for (request, response, later_change, expected) in [
+        (if_absent, failed(10, Some(10)), None, ""),
+        (
+            if_absent,
+            failed(10, Some(10)),
+            Some(change(11, K, Some(2))),
+            "a rejected write was",
+        ),
+        (
+            Request::Delete(K),
+            failed(10, None),
+            None,
+            "a delete found no key",
+        ),
+        (Request::Delete(K), failed(9, None), None, "stale"),
+        // A write that changes data must not share a revision.
+        (
+            put(2),
+            applied(10),
+            None,
+            "a write got revision 10 after revision 10",
+        ),
+    ] {
+        let operations = [op(0, 1, put(1), applied(10)), op(2, 3, request, response)];
+        let changes: Vec<_> = [first].into_iter().chain(later_change).collect();
+        let violations = check_history(&operations, &changes, &BTreeMap::new());
+        let last = violations.last().map_or("", |last| &last.description);
+        assert!(
+            last.starts_with(expected) && last.is_empty() == expected.is_empty(),
+            "{expected:?}: {violations:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn past_reads_skip_compacted_revisions_and_must_match_the_changes() {
+    let headers = vec!["ETag: \"10\"".to_owned(), "Hearth-Version: 1".to_owned()];
+    let first_value = Reply::Response("200 OK", headers, b"1".to_vec());
+    let server = MockServer::start(vec![
+        problem("410 Gone", "compacted", false, "not_applied"),
+        first_value.clone(),
+        first_value.clone(),
+        // The key is deleted at this revision.
+        first_value,
+    ])
+    .await;
+    let changes = [change(10, K, Some(1)), change(12, K, None)];
+    let reads = past_reads::sample(&[server.client()], &changes, "p/")
+        .await
+        .unwrap();
+    let revisions: Vec<_> = reads.iter().map(|read| read.revision).collect();
+    assert_eq!(revisions, [10, 11, 12]);
+    let violations = past_reads::check(&reads, &changes);
+    assert!(
+        violations.len() == 1 && violations[0].description.contains("at past revision 12"),
+        "{violations:?}"
+    );
+}
+
+#[test]
 fn detects_age_list_violations() {
     let append = |age, response| op(0, 1, Request::Append { list: 0, age }, response);
     let applied = |revision| Response::Applied { revision };
@@ -370,10 +440,11 @@ fn detects_age_list_violations() {
 /// Only n1 responds through the load balancer: n2 is down and n3 has never joined.
 #[tokio::test]
 async fn reports_members_that_return_no_age_lists() {
-    let members = r#"{"cluster_id":"c","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,"members":[
-        {"id":1,"name":"n1","role":"voter","awaited":false,"state":"leader","peer":"a:1"},
-        {"id":2,"name":"n2","role":"voter","awaited":false,"state":"unreachable","peer":"b:1"},
-        {"id":3,"name":"n3","role":"learner","state":"unreachable","peer":"c:1","awaited":true}]}"#;
+    let members = r#"{"cluster_id":"c","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,
+        "quorum":2,"failures_left":0,"members":[
+        {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"leader","peer":"a:1"},
+        {"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"state":"unreachable","peer":"b:1"},
+        {"id":3,"name":"n3","role":"learner","wanted_role":"voter","state":"unreachable","peer":"c:1","awaited":true}]}"#;
     let ages = Reply::Response(
         "200 OK",
         vec!["Hearth-Node: n1".to_owned()],

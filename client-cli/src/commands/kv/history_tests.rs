@@ -1,0 +1,112 @@
+//! Tests of past revisions, ranges, counts and compaction in the `hearth kv` commands.
+
+use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, text_reply};
+
+use crate::commands::tests::hearth;
+
+/// Runs a command line that must succeed. Returns its output and the request lines.
+async fn run(line: &str, replies: Vec<Reply>) -> (String, Vec<String>) {
+    let server = MockServer::start(replies).await;
+    let args: Vec<&str> = line.split(' ').collect();
+    let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
+    result.unwrap();
+    (text, server.request_lines())
+}
+
+#[tokio::test]
+async fn sends_revision_and_range() {
+    let value = Reply::Response("200 OK", vec!["ETag: \"5\"".to_owned()], b"old".to_vec());
+    let page = || json(r#"{"revision":7,"items":[],"next":null,"count":12}"#);
+    for (line, reply, request, output) in [
+        (
+            "kv get k --revision 7",
+            value,
+            "GET /v1/kv/k?revision=7",
+            "old",
+        ),
+        (
+            "kv list --start a --end b --revision 7 --keys-only",
+            page(),
+            "GET /v1/kv?start=a&end=b&limit=100&revision=7",
+            "",
+        ),
+        (
+            "kv list a --count",
+            page(),
+            "GET /v1/kv?prefix=a&limit=1&count=true",
+            "12\n",
+        ),
+        (
+            "kv list --end b --count -o json",
+            page(),
+            "GET /v1/kv?end=b&limit=1&count=true",
+            "{\"count\":12,\"revision\":7}\n",
+        ),
+        (
+            "kv compact 7",
+            json(r#"{"oldest_revision":8}"#),
+            "POST /v1/compact",
+            "compacted: the oldest readable revision is 8\n",
+        ),
+    ] {
+        let (text, requests) = run(line, vec![reply]).await;
+        assert_eq!(text, output, "{line}");
+        assert_eq!(requests, [request]);
+    }
+}
+
+#[tokio::test]
+async fn export_reads_all_pages_at_one_revision() {
+    let pages = vec![
+        json(r#"{"revision":7,"items":[],"next":"a"}"#),
+        json(r#"{"revision":7,"items":[],"next":null}"#),
+    ];
+    let (_, requests) = run("kv export", pages).await;
+    assert_eq!(
+        requests[1],
+        "GET /v1/kv?prefix=&after=a&limit=1000&values=true&revision=7"
+    );
+}
+
+#[tokio::test]
+async fn unavailable_revision_is_reported_with_the_valid_range() {
+    for (status, code) in [
+        ("410 Gone", "compacted"),
+        ("400 Bad Request", "future_revision"),
+    ] {
+        let body = format!(r#"{{"code":"{code}","oldest_revision":4,"newest_revision":9}}"#);
+        let reply = text_reply(status, "application/problem+json", &body);
+        let server = MockServer::start(vec![reply]).await;
+        let args = ["kv", "get", "k", "--revision", "2"];
+        let failure = hearth(&server.endpoint.to_string(), &args)
+            .await
+            .1
+            .unwrap_err();
+        assert_eq!(failure.code(), code);
+        assert_eq!(
+            failure.hint().unwrap(),
+            "revisions 4 to 9 are available: retry with one of them"
+        );
+    }
+}
+
+#[tokio::test]
+async fn watch_prints_previous_values() {
+    let previous = r#""revision":3,"created_revision":2,"version":2,"content_type":null,"size":3"#;
+    let event = format!(
+        "Hearth-Revision: 5\r\n\r\nevent: delete\nid: 6\ndata: \
+         {{\"key\":\"a\",\"revision\":6,\"previous\":{{{previous},\"value\":\"b2xk\"}}}}\n\n"
+    );
+    let stream = || vec![Reply::Stream(vec![event.clone()], StreamEnd::Hang)];
+    let (text, requests) = run("kv watch a --exact --previous --limit 1 -o json", stream()).await;
+    assert_eq!(requests, ["GET /v1/watch?key=a&previous=true"]);
+    let expected = format!("\"previous\":{{{previous},\"value\":\"old\"}}}}\n");
+    assert!(text.ends_with(&expected), "{text}");
+
+    let (text, requests) = run("kv watch --start a --end b --previous --limit 1", stream()).await;
+    assert_eq!(requests, ["GET /v1/watch?start=a&end=b&previous=true"]);
+    assert!(
+        text.contains(" PREVIOUS\n") && text.ends_with(" old\n"),
+        "{text}"
+    );
+}
