@@ -1,4 +1,4 @@
-//! A three-member etcd cluster, the reference for `bench versus` and `chaos power-loss --etcd`.
+//! A three-member etcd cluster, the reference for `bench` and `chaos power-loss --etcd`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -11,8 +11,8 @@ use serde_json::Value;
 /// Maximum time without data before a stream is considered dead. It exceeds a node's heartbeat
 /// interval (15 s).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of an event, in bytes.
-const EVENT_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of an event, in bytes. It fits the largest value and previous value in base64.
+const EVENT_BYTES_MAX: usize = 8 << 20;
 
 /// A server-sent event.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,6 +30,8 @@ pub struct Event {
 pub struct EventStream {
     response: Response<Incoming>,
     received: Vec<u8>,
+    /// Number of bytes at the start of `received` at which no block separator begins.
+    scanned: usize,
     id: String,
     heartbeats: u32,
 }
@@ -44,6 +46,7 @@ impl EventStream {
         Ok(Self {
             response,
             received: Vec::new(),
+            scanned: 0,
             id: String::new(),
             heartbeats: 0,
         })
@@ -69,8 +72,7 @@ impl EventStream {
     /// Fails if the connection breaks, is idle for too long, or delivers malformed data.
     pub async fn next_event(&mut self) -> Result<Option<Event>> {
         loop {
-            while let Some(end) = self.received.windows(2).position(|two| two == b"\n\n") {
-                let block: Vec<u8> = self.received.drain(..end + 2).collect();
+            while let Some(block) = self.take_block() {
                 if let Some(event) = self.parse_block(std::str::from_utf8(&block)?)? {
                     return Ok(Some(event));
                 }
@@ -92,6 +94,17 @@ impl EventStream {
                 None => bail!("the stream ended in the middle of an event"),
             }
         }
+    }
+
+    /// Removes the first block of lines from the buffer, if it is complete.
+    fn take_block(&mut self) -> Option<Vec<u8>> {
+        let mut pairs = self.received[self.scanned..].windows(2);
+        let Some(offset) = pairs.position(|pair| pair == b"\n\n") else {
+            self.scanned = self.received.len().saturating_sub(1);
+            return None;
+        };
+        let end = std::mem::take(&mut self.scanned) + offset + 2;
+        Some(self.received.drain(..end).collect())
     }
 
     /// Parses a block of lines into an event. Returns `None` if the block has no data.

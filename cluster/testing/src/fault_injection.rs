@@ -2,33 +2,38 @@
 //!
 //! A [`Trial`] runs one cluster from its first start, with each node's data on a
 //! [`crate::power_loss::Disk`]. After each [`Injection`], every node must restart without manual
-//! repair, every write acknowledged since the first start must be present on every node, and all
-//! nodes must have the same state.
+//! repair, every write acknowledged since the first start must be present on every node, all nodes
+//! must have the same state, and their retained history must be exact.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
-use std::{fmt, fs, io};
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rustix::process::Signal;
 
+use crate::data_files::VALUE_FILE_PREFIX;
 use crate::http::{Client, Outcome};
+use crate::overwrites::Overwrites;
+use crate::power_loss::Disk;
 use crate::power_loss::rules::Loss;
+use crate::power_loss::trigger::Trigger;
 use crate::workload::{Ledger, Workload, WriteMix};
 use crate::{Cluster, Options, wait};
 
 /// Maximum number of injections per trial. Each round of writes uses a different letter as its key
 /// prefix.
 pub const INJECTIONS_MAX: usize = 20;
-/// Flags that make a cluster write checkpoints and purge its log constantly, so that faults are
-/// likely to interrupt these operations.
-pub const FREQUENT_CHECKPOINT_FLAGS: [&str; 3] = [
-    "--storage-checkpoint-entries=100",
+/// Flags that make a cluster write checkpoints, compact its history, collect garbage and purge its
+/// log constantly, so that faults can interrupt these operations.
+pub const FREQUENT_CHECKPOINT_FLAGS: [&str; 4] = [
+    "--storage-checkpoint-commands=100",
     "--storage-checkpoint-interval=1s",
-    "--raft-log-keep-entries=20",
+    "--raft-log-keep-bytes=0",
+    "--history-bytes-max=4MiB",
 ];
 
 const WRITERS_PER_NODE: usize = 2;
@@ -42,8 +47,12 @@ pub enum Phase {
     Bootstrap,
     /// While clients write through every node.
     Load,
-    /// Under load, just after a node starts writing a checkpoint.
+    /// Under load, while a node syncs the value files, journal or manifest of a checkpoint.
     Checkpoint,
+    /// Under load, while a node replaces value files whose history has been compacted.
+    Collection,
+    /// Under load, while a node merges its journals into a new base.
+    Compaction,
     /// Under load, while a lagging node receives or installs a snapshot.
     Snapshot,
     /// While idle, a few seconds after the last write.
@@ -66,7 +75,7 @@ pub enum Fault {
 pub enum FaultTarget {
     /// All nodes at once.
     All,
-    /// The node that is writing a checkpoint or receiving a snapshot, otherwise a random node.
+    /// The node that is in the chosen phase, or else a random node.
     One,
 }
 
@@ -107,6 +116,8 @@ pub struct Trial {
     cluster: Cluster,
     clients: Vec<Client>,
     ledgers: Vec<Ledger>,
+    overwrites: Overwrites,
+    interrupted_step: Option<String>,
     rng: StdRng,
 }
 
@@ -118,13 +129,11 @@ impl Trial {
     /// The server cannot be built, or the disks cannot be mounted.
     pub fn new(options: Options, random: StdRng) -> Result<Self> {
         let cluster = Cluster::prepare(options)?;
-        let clients = cluster
-            .nodes()
-            .iter()
-            .map(|node| node.client.clone())
-            .collect();
+        let clients = cluster.clients();
         Ok(Self {
             cluster,
+            overwrites: Overwrites::new(&clients),
+            interrupted_step: None,
             clients,
             ledgers: Vec::new(),
             rng: random,
@@ -149,6 +158,8 @@ impl Trial {
         let name = char::from(b'a' + u8::try_from(round)?).to_string();
         let writes =
             Workload::start_with_mix(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
+        self.overwrites.start();
+        self.interrupted_step = None;
         let reached = self.reach_phase(injection, writes).await;
         let (writes, target_node) = reached.with_context(|| format!("reach {injection}"))?;
         self.apply_fault(injection, target_node)?;
@@ -167,12 +178,20 @@ impl Trial {
             }
             None => Ledger::default(),
         };
+        self.overwrites.stop().await?;
         self.ledgers.push(writes);
         self.check().await?;
         Ok(self.ledgers[round..]
             .iter()
             .map(|ledger| ledger.count(Outcome::Acknowledged))
             .sum())
+    }
+
+    /// Returns the step that the last fault interrupted, if its phase is one of the storage
+    /// operations. See [`Disk::take_interrupted_step`].
+    #[must_use]
+    pub fn interrupted_step(&self) -> Option<&str> {
+        self.interrupted_step.as_deref()
     }
 
     /// Preserves the logs and each node's disk contents after its last power loss. Returns the
@@ -199,46 +218,32 @@ impl Trial {
     ) -> Result<(Option<Workload>, usize)> {
         let node = self.rng.random_range(0..self.clients.len());
         let min_writes = self.rng.random_range(1..30);
+        if injection.phase != Phase::Bootstrap {
+            writes
+                .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
+                .await?;
+        }
         match injection.phase {
             Phase::Bootstrap => {
                 (0..self.clients.len()).try_for_each(|i| self.cluster.spawn(i))?;
                 self.sleep_random(0..2000).await;
             }
-            Phase::Load => {
-                writes
-                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
-                    .await?;
-                self.sleep_random(0..100).await;
-            }
-            Phase::Checkpoint => {
-                writes
-                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
-                    .await?;
-                wait_state_dir_modified(&self.state_dir(node)).await?;
-                self.sleep_random(0..50).await;
+            Phase::Load => self.sleep_random(0..100).await,
+            Phase::Checkpoint | Phase::Collection | Phase::Compaction => {
+                self.stall_in_phase(node, injection.phase).await?;
             }
             Phase::Snapshot => {
-                writes
-                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
-                    .await?;
                 self.cluster.kill(node)?;
                 self.wait_logs_purged_past(node).await?;
-                self.cluster.spawn(node)?;
-                wait_state_dir_modified(&self.state_dir(node)).await?;
-                self.sleep_random(0..300).await;
+                self.stall_in_phase(node, injection.phase).await?;
             }
             Phase::Idle => {
-                writes
-                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
-                    .await?;
                 self.ledgers.push(writes.stop().await?);
+                self.overwrites.stop().await?;
                 self.sleep_random(1000..7000).await;
                 return Ok((None, node));
             }
             Phase::Start => {
-                writes
-                    .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
-                    .await?;
                 self.apply_fault(injection, node)?;
                 for i in (0..self.clients.len())
                     .filter(|i| !self.cluster.node(*i).is_started())
@@ -257,11 +262,15 @@ impl Trial {
             FaultTarget::All => (0..self.clients.len()).collect(),
             FaultTarget::One => vec![node],
         };
-        match (injection.fault, injection.target) {
-            (Fault::Power(loss), _) => self.cluster.lose_power(&nodes, loss, &mut self.rng),
-            (Fault::Kill, FaultTarget::All) => self.cluster.kill_all(),
-            (Fault::Kill, FaultTarget::One) => self.cluster.kill(node),
+        if let Fault::Power(loss) = injection.fault {
+            return self.cluster.lose_power(&nodes, loss, &mut self.rng);
         }
+        for i in &nodes {
+            self.cluster.node(*i).process()?.signal(Signal::KILL)?;
+        }
+        // A process cannot exit while it waits for a stalled disk.
+        self.disk(node)?.resume();
+        nodes.iter().try_for_each(|i| self.cluster.kill(*i))
     }
 
     async fn check(&mut self) -> Result<()> {
@@ -273,41 +282,54 @@ impl Trial {
                     .await
                     .with_context(|| format!("read from {}", node.name))?;
             }
+            let verified = self.overwrites.verify(client).await;
+            verified.with_context(|| format!("read the history from {}", node.name))?;
         }
         Ok(())
     }
 
     /// Waits until the other nodes have purged log entries that `stopped_node` is missing.
     async fn wait_logs_purged_past(&self, stopped_node: usize) -> Result<()> {
-        let others = || {
-            self.clients
-                .iter()
-                .enumerate()
-                .filter(|(i, _)| *i != stopped_node)
-                .map(|(_, client)| client)
-        };
+        let others = Vec::from_iter((0..self.clients.len()).filter(|i| *i != stopped_node));
         let mut last_index = 0;
-        for client in others() {
+        for client in others.iter().map(|i| &self.clients[*i]) {
             last_index = last_index.max(client.metric("hearth_raft_last_log_index").await?);
         }
-        wait::until(
-            WAIT_TIMEOUT,
-            "the logs are purged past the stopped node's last entry",
-            async || {
-                for client in others() {
-                    match client.metric("hearth_raft_purged_index").await {
-                        Ok(purged) if purged > last_index => {}
-                        other => return Err(format!("{other:?}, expected more than {last_index}")),
-                    }
-                }
-                Ok(())
-            },
-        )
-        .await
+        self.cluster.wait_purged_past(&others, last_index).await
     }
 
-    fn state_dir(&self, node: usize) -> PathBuf {
-        self.cluster.node(node).data_dir.join("state")
+    fn disk(&self, node: usize) -> Result<&Disk> {
+        let disk = self.cluster.node(node).disk.as_ref();
+        disk.context("the node has no simulated disk")
+    }
+
+    /// Stalls the disk of `node` at a random step of `phase`. Starts the node if it is stopped.
+    async fn stall_in_phase(&mut self, node: usize, phase: Phase) -> Result<()> {
+        // The step counts reach slightly beyond the end of each operation.
+        let (thread, first_file, steps) = match phase {
+            Phase::Collection => ("collect", VALUE_FILE_PREFIX, 7),
+            Phase::Compaction => ("compaction", "", 12),
+            Phase::Snapshot => ("", ".part", 40),
+            _ => ("checkpoint", "", 8),
+        };
+        let trigger = Trigger {
+            thread,
+            first_file,
+            steps: self.rng.random_range(0..steps),
+        };
+        self.disk(node)?.set_trigger(Some(trigger));
+        if !self.cluster.node(node).is_started() {
+            self.cluster.spawn(node)?;
+        }
+        let disk = self.disk(node)?;
+        let step = wait::until(WAIT_TIMEOUT, "the disk stalls", async || {
+            disk.take_interrupted_step()
+                .ok_or_else(|| format!("{trigger:?} has not fired"))
+        });
+        let step = step.await;
+        disk.set_trigger(None);
+        self.interrupted_step = Some(step?);
+        Ok(())
     }
 
     /// Sleeps for a random duration to vary the timing of the fault, since the worst case is
@@ -315,42 +337,4 @@ impl Trial {
     async fn sleep_random(&mut self, range_ms: std::ops::Range<u64>) {
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(range_ms))).await;
     }
-}
-
-/// Waits until a file under `state_dir` changes.
-async fn wait_state_dir_modified(state_dir: &Path) -> Result<()> {
-    let before = list_files(state_dir)?;
-    wait::until(
-        WAIT_TIMEOUT,
-        "the on-disk state changes",
-        async || match list_files(state_dir) {
-            Ok(now) if now != before => Ok(()),
-            Ok(_) => Err(format!("{before:?}")),
-            Err(error) => Err(error.to_string()),
-        },
-    )
-    .await
-}
-
-/// Lists the files under `directory` recursively, with their sizes and modification times.
-fn list_files(directory: &Path) -> io::Result<BTreeMap<PathBuf, (u64, SystemTime)>> {
-    let mut files = BTreeMap::new();
-    let mut directories = vec![directory.to_owned()];
-    while let Some(directory) = directories.pop() {
-        let entries = match fs::read_dir(&directory) {
-            // The directory may be removed concurrently.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            entries => entries?,
-        };
-        for entry in entries {
-            let path = entry?.path();
-            match fs::metadata(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-                Ok(metadata) if metadata.is_dir() => directories.push(path),
-                Ok(metadata) => _ = files.insert(path, (metadata.len(), metadata.modified()?)),
-            }
-        }
-    }
-    Ok(files)
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Role};
 use hearth_client::endpoint::Endpoint;
-use hearth_client::error::Error;
+use hearth_client::error::{Code, Error};
 use hearth_client::membership::{ChangeMode, MembershipChange, MembershipChangeResponse};
 use hearth_client::options::{Options, Token};
 
@@ -59,7 +59,7 @@ pub async fn remove_member(
         nodes.rotate_left(1);
         match result {
             Ok(changed) => Ok(Some(changed)),
-            Err(error) if error.has_code("member_not_found") => Ok(None),
+            Err(error) if error.has_code(Code::MemberNotFound) => Ok(None),
             Err(error) => Err(error.to_string()),
         }
     })

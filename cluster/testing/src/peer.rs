@@ -13,9 +13,9 @@ use crate::http::Client;
 /// The golden encoding of every message, one per line as `kind name: hexadecimal`.
 const GOLDEN_RECORDS: &str = include_str!("../../../raft/src/testing/golden/peer.txt");
 /// The peer protocol version that this module speaks.
-pub const VERSION: u8 = 8;
+pub const VERSION: u8 = 9;
 /// The feature level that this module claims to support.
-const FEATURE_LEVEL: u8 = 5;
+const FEATURE_LEVEL: u8 = 6;
 /// Timeout for the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -298,8 +298,9 @@ mod tests {
     fn introduction_matches_golden_record() {
         let golden = &golden_records("introduction of a member")[0];
         let encoded = encode_introduction(258, 258, "h:1");
-        // Only the trailing HTTP address differs.
-        assert_eq!(encoded[..30], golden[..30]);
+        // Only the feature level and the trailing HTTP address differ.
+        assert_eq!(encoded[..9], golden[..9]);
+        assert_eq!(encoded[10..30], golden[10..30]);
         assert_eq!(encoded.len() + "h:2".len(), golden.len());
     }
 }

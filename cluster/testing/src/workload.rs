@@ -32,7 +32,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// to a new age list.
 const AGE_MAX: u8 = 150;
 /// Maximum value size for [`WriteMix::Small`], in bytes.
-const VALUE_BYTES_MAX: usize = 300;
+const SMALL_VALUE_BYTES_MAX: usize = 300;
+/// Maximum value size accepted by the API, in bytes.
+pub const VALUE_BYTES_MAX: usize = 3 << 19;
 /// Maximum key size accepted by the API, in bytes.
 const KEY_BYTES_MAX: usize = 1024;
 /// Number of concurrent reads during verification.
@@ -44,7 +46,7 @@ pub enum WriteMix {
     /// Ages, and short keys with values of at most 300 bytes.
     Small,
     /// Ages and keys that stress the storage layer: keys of 1 to 1,024 bytes with long common
-    /// prefixes, values of 0 bytes to 1 MiB (mostly small), deletes, and writes with idempotency
+    /// prefixes, values of 0 bytes to 1.5 MiB (mostly small), deletes, and writes with idempotency
     /// keys that are retried until their outcome is known.
     Varied,
 }
@@ -211,9 +213,9 @@ impl Writer {
         let key = self.next_key();
         let value_bytes = match (self.mix, self.random.random_range(0..100)) {
             (WriteMix::Small, _) | (WriteMix::Varied, 10..) => {
-                self.random.random_range(0..VALUE_BYTES_MAX)
+                self.random.random_range(0..SMALL_VALUE_BYTES_MAX)
             }
-            (WriteMix::Varied, 0) => self.random.random_range(0..=1 << 20),
+            (WriteMix::Varied, 0) => self.random.random_range(0..=VALUE_BYTES_MAX),
             (WriteMix::Varied, _) => self.random.random_range(0..16 << 10),
         };
         let value = match self.mix {

@@ -54,7 +54,7 @@ impl Cluster {
     /// Waits until the first leader has committed the HTTP address of every started node.
     ///
     /// The leader does this with a membership change shortly after it becomes ready. Until then,
-    /// that change can consume a revision between two test requests, or block other membership
+    /// that change can add log entries between two test requests, or block other membership
     /// changes if a test partitions the network. The change is visible only in the nodes' log
     /// output, so this returns immediately with `--log-level=error`.
     ///
@@ -170,6 +170,24 @@ impl Cluster {
             states.into_iter().next().context("no members")
         });
         self.with_log_tails(equal)
+    }
+
+    /// Waits until `nodes` have purged their logs beyond `index`, so that a node whose log ends
+    /// there needs a snapshot. Entries are purged only once a checkpoint covers them.
+    ///
+    /// # Errors
+    /// Fails if the logs are not purged within [`READY_TIMEOUT`].
+    pub async fn wait_purged_past(&self, nodes: &[usize], index: u64) -> Result<()> {
+        wait::until(READY_TIMEOUT, "the logs are purged", async || {
+            for node in nodes.iter().map(|i| &self.nodes[*i]) {
+                match node.client.metric("hearth_raft_purged_index").await {
+                    Ok(purged) if purged > index => {}
+                    other => return Err(format!("{other:?}, expected more than {index}")),
+                }
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Adds the end of each node's log to an error, and preserves the cluster's directory.

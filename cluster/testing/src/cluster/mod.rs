@@ -17,6 +17,7 @@ use tempfile::TempDir;
 
 use self::node::Node;
 use self::options::Options;
+use crate::http::Client;
 use crate::network::Network;
 
 /// Maximum time for all nodes to become ready, even on a machine that is busy with a build.
@@ -79,6 +80,12 @@ impl Cluster {
     #[must_use]
     pub fn running_nodes(&self) -> Vec<&Node> {
         self.nodes.iter().filter(|node| node.is_started()).collect()
+    }
+
+    /// Returns a client for each node, whether running or not.
+    #[must_use]
+    pub fn clients(&self) -> Vec<Client> {
+        self.nodes.iter().map(|node| node.client.clone()).collect()
     }
 
     /// Returns the HTTP endpoints of all nodes that are not retired, whether running or not.

@@ -426,6 +426,34 @@ impl Client {
         }
     }
 
+    /// Returns the cluster's current revision, using a linearizable read.
+    ///
+    /// # Errors
+    /// The read fails.
+    pub async fn revision(&self) -> Result<u64> {
+        let page = self.get_json("v1/kv?limit=1").await?;
+        page["revision"].as_u64().context("no revision in the page")
+    }
+
+    /// Discards the history before the current revision, and returns that revision.
+    ///
+    /// # Errors
+    /// The request fails.
+    pub async fn compact(&self) -> Result<u64> {
+        let revision = self.revision().await?;
+        let body = json!({ "revision": revision }).to_string();
+        let reply = self
+            .request(Method::POST, "v1/compact", &[JSON], body)
+            .await?;
+        ensure!(
+            reply.status == 200,
+            "POST /v1/compact: {} {}",
+            reply.status,
+            reply.text()
+        );
+        Ok(revision)
+    }
+
     /// Returns the node's applied index and its state hash at that index.
     ///
     /// # Errors

@@ -29,7 +29,7 @@ use hearth_client::kv::Consistency;
 use hearth_client::membership::MembershipChange;
 use hearth_client::options::{Options as ClientOptions, Token};
 use hearth_workload::check::clients;
-use hearth_workload::check::record::{HISTORY_LOST, History};
+use hearth_workload::check::record::History;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
@@ -44,7 +44,7 @@ use crate::misbehaving::{self, Invariant, MisbehavingClients};
 use crate::power_loss::Disk;
 use crate::power_loss::rules::{DirectorySemantics, Loss};
 use crate::process::log_tail;
-use crate::{Cluster, Options, wait};
+use crate::{Cluster, Options, data_files, wait};
 
 const CLIENTS_PER_NODE: u32 = 4;
 /// Default number of contenders for the lock, and also for the semaphore.
@@ -64,13 +64,13 @@ const DELAY_MS: std::ops::Range<u64> = 5..300;
 const CLOCK_SKEW_SECONDS_MAX: i64 = 86_400;
 /// Timeout for a leadership transfer, which cannot complete without a quorum.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Server flags for frequent checkpoints, and for retaining enough log to resume any watch stream.
-/// Only joining nodes need a snapshot.
-const FLAGS: [&str; 4] = [
+/// Server flags for frequent checkpoints, snapshots and scrubs.
+const FLAGS: [&str; 5] = [
     misbehaving::HEARTBEAT_FLAG,
-    "--storage-checkpoint-entries=2000",
+    "--storage-checkpoint-commands=2000",
     "--storage-checkpoint-interval=3s",
-    "--raft-log-keep-entries=100000",
+    "--storage-scrub-interval=2s",
+    "--raft-log-keep-bytes=256KiB",
 ];
 const REJOIN_FLAG: &str = "--rejoin";
 
@@ -84,6 +84,8 @@ pub struct Nemesis {
     operations: usize,
     rounds: usize,
     contenders: usize,
+    /// The path and contents of a value file with a flipped bit that has not been detected yet.
+    corrupt_value_file: Option<(PathBuf, Vec<u8>)>,
 }
 
 /// An active fault.
@@ -129,14 +131,6 @@ impl fmt::Display for RoundReport {
             succeeded,
             state,
         } = self;
-        if *operations == 0 {
-            return write!(
-                f,
-                "no operations checked because no watch stream could be resumed; all states equal \
-                 at log index {}",
-                state.0
-            );
-        }
         write!(
             f,
             "{succeeded} of {operations} operations succeeded, with no violations; {acquisitions} \
@@ -181,6 +175,7 @@ impl Nemesis {
             operations: 0,
             rounds: 0,
             contenders,
+            corrupt_value_file: None,
         })
     }
 
@@ -228,25 +223,9 @@ impl Nemesis {
             .await
             .context("a contender is still waiting for a lock")??;
         let acquisitions = self.cluster.with_log_tails(acquisitions)?;
-        let history = match recorded {
-            Ok((history, ())) => history,
-            // All nodes lost power while a watch stream was disconnected.
-            Err(error) if error.to_string().contains(HISTORY_LOST) => {
-                let state = self.cluster.wait_replicas_equal().await?;
-                return Ok(RoundReport {
-                    acquisitions,
-                    checks,
-                    operations: 0,
-                    succeeded: 0,
-                    state,
-                });
-            }
-            Err(error) => {
-                return self
-                    .cluster
-                    .with_log_tails(Err(error).context("record the history"));
-            }
-        };
+        let (history, ()) = self
+            .cluster
+            .with_log_tails(recorded.context("record the history"))?;
         let violations = history.violations();
         if let Some(first) = violations.first() {
             let offending: Vec<_> = first
@@ -418,9 +397,8 @@ impl Nemesis {
             FaultKind::HungDisk => self.disk(node)?.cut_power(),
             FaultKind::FailedSync => {
                 // Always target a log segment, since no other file is synced continuously.
-                let newest = list_files(&self.cluster.node(node).data_dir.join("log"))?
-                    .into_iter()
-                    .max();
+                let log = self.cluster.node(node).data_dir.join("log");
+                let newest = data_files::list_files(&log)?.into_keys().max();
                 let name = newest.and_then(|path| path.file_name()?.to_str().map(str::to_owned));
                 self.disk(node)?
                     .fail_next_sync(&name.context("no log segment found")?);
@@ -542,11 +520,16 @@ impl Nemesis {
             .any(|flag| flag == REJOIN_FLAG);
         let started = Instant::now();
         while started.elapsed() < READY_TIMEOUT {
-            if let Some(status) = self.cluster.exit_status(node) {
+            let readiness = self.cluster.node(node).client.get("readyz").await;
+            let is_quarantined = readiness
+                .as_ref()
+                .is_ok_and(|reply| reply.text().contains("[-]state failed"));
+            let exit_status = self.cluster.exit_status(node);
+            if exit_status.is_some() || is_quarantined {
                 let output = log_tail(&self.cluster.node(node).log);
                 ensure!(
-                    output.contains("rejoin"),
-                    "the node exited with {status} without suggesting a rejoin: {output}"
+                    is_quarantined || output.contains("rejoin"),
+                    "the node exited with {exit_status:?} without suggesting a rejoin: {output}"
                 );
                 self.cluster.kill(node)?;
                 if !needs_rejoin {
@@ -554,14 +537,13 @@ impl Nemesis {
                 }
                 needs_rejoin = true;
                 self.cluster.spawn(node)?;
+                continue;
             }
-            if self
-                .cluster
-                .node(node)
-                .client
-                .get("readyz")
-                .await
-                .is_ok_and(|reply| reply.status == 200)
+            // A node starts without verifying its value files. It must either delete a corrupt one
+            // or find it in a scrub.
+            self.corrupt_value_file
+                .take_if(|(path, bytes)| !std::fs::read(path).is_ok_and(|found| found == *bytes));
+            if self.corrupt_value_file.is_none() && readiness.is_ok_and(|reply| reply.status == 200)
             {
                 self.cluster.remove_flag(node, REJOIN_FLAG);
                 // Until the node is a voter again, quorum depends on the other nodes.
@@ -650,7 +632,8 @@ impl Nemesis {
 
     /// Flips one bit in a random file of a stopped node.
     fn flip_random_bit(&mut self, node: usize) -> Result<()> {
-        let files = list_files(&self.cluster.node(node).data_dir)?;
+        let data_dir = &self.cluster.node(node).data_dir;
+        let files = Vec::from_iter(data_files::list_files(data_dir)?.into_keys());
         ensure!(
             !files.is_empty(),
             "the data directory has no files to corrupt"
@@ -664,28 +647,11 @@ impl Nemesis {
             .map_or(0, |last| last + 1);
         if written > 0 {
             bytes[self.random.random_range(0..written)] ^= 1 << self.random.random_range(0..8);
-            std::fs::write(path, bytes)?;
+            std::fs::write(path, &bytes)?;
+            if data_files::value_files(&data_dir.join("state"))?.contains_key(path) {
+                self.corrupt_value_file = Some((path.clone(), bytes));
+            }
         }
         Ok(())
     }
-}
-
-/// Lists the files under `directory` recursively.
-fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
-    let (mut files, mut directories) = (Vec::new(), vec![directory.to_owned()]);
-    while let Some(directory) = directories.pop() {
-        for entry in std::fs::read_dir(&directory)
-            .with_context(|| format!("read {}", directory.display()))?
-        {
-            let entry = entry?;
-            let list = if entry.file_type()?.is_dir() {
-                &mut directories
-            } else {
-                &mut files
-            };
-            list.push(entry.path());
-        }
-    }
-    files.sort_unstable();
-    Ok(files)
 }

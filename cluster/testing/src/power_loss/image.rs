@@ -247,11 +247,11 @@ impl Image {
         Ok(())
     }
 
-    /// Returns whether any directory links to the inode under `name`.
-    pub(super) fn has_name(&self, number: InodeNumber, name: &OsStr) -> bool {
-        self.inodes
-            .keys()
-            .any(|directory| self.lookup(*directory, name) == Ok(number))
+    /// Returns the name of the inode, or an empty name if it is the root or has been unlinked.
+    pub(super) fn name(&self, number: InodeNumber) -> &OsStr {
+        let directories = self.inodes.keys().flat_map(|inode| self.entries(*inode));
+        let entry = directories.flatten().find(|(_, inode)| **inode == number);
+        entry.map_or(OsStr::new(""), |(name, _)| name)
     }
 
     /// Simulates an fsync of a directory.

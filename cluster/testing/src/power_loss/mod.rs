@@ -14,6 +14,7 @@
 //! | `rules` | Power loss modes and directory durability semantics |
 //! | `image` | Inodes and directory entries in both images |
 //! | `requests` | FUSE request handlers |
+//! | `trigger` | Cutting the power at a chosen step |
 //!
 //! **Known limitations.** Linux only, and requires root and `/dev/fuse`. A page written several
 //! times since its last sync is either lost or keeps its latest contents, never an intermediate
@@ -24,6 +25,7 @@ mod contents;
 mod image;
 mod requests;
 pub mod rules;
+pub mod trigger;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -36,6 +38,7 @@ use rand::rngs::StdRng;
 use self::image::{Image, ROOT};
 use self::requests::{Power, SharedDisk};
 use self::rules::{DirectorySemantics, Loss};
+use self::trigger::Trigger;
 
 /// A disk that can simulate power loss. It is unmounted on drop.
 #[derive(Debug)]
@@ -75,6 +78,19 @@ impl Disk {
     /// the processes that use the disk, without waiting for them to exit.
     pub fn cut_power(&self) {
         self.shared.set_power(Power::Failing);
+    }
+
+    /// Arranges for the power to be cut, as by [`Disk::cut_power`], just before the step that
+    /// `trigger` selects. `None` cancels the previous trigger.
+    pub fn set_trigger(&self, trigger: Option<Trigger>) {
+        self.shared.set_trigger(trigger);
+    }
+
+    /// Returns the step at which the last trigger cut the power, such as `fsync values-00000007`.
+    /// Each step is returned once.
+    #[must_use]
+    pub fn take_interrupted_step(&self) -> Option<String> {
+        self.shared.take_interrupted_step()
     }
 
     /// Fails all blocked requests so that the killed processes can exit.

@@ -1,6 +1,6 @@
 //! FUSE request handlers, backed by the disk image.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -13,6 +13,7 @@ use fuser::{
 };
 
 use super::image::{FsError, Image, Inode, InodeKind, InodeNumber, SyncMode};
+use super::trigger::Trigger;
 
 /// TTL of the kernel's entry and attribute caches. It can be long because all changes go through
 /// the kernel.
@@ -50,6 +51,9 @@ struct State {
     sync_delay: Duration,
     /// Number of requests that waited for a sync delay or for power.
     delayed_requests: u64,
+    trigger: Option<Trigger>,
+    /// The step at which the trigger cut the power.
+    interrupted_step: Option<String>,
 }
 
 /// The disk state, shared between the FUSE thread and the test that controls the power.
@@ -64,6 +68,8 @@ impl SharedDisk {
             failing_sync_file: None,
             sync_delay: Duration::ZERO,
             delayed_requests: 0,
+            trigger: None,
+            interrupted_step: None,
         };
         Self(Arc::new((Mutex::new(state), Condvar::new())))
     }
@@ -91,6 +97,30 @@ impl SharedDisk {
 
     pub(super) fn delayed_requests(&self) -> u64 {
         self.lock().delayed_requests
+    }
+
+    pub(super) fn set_trigger(&self, trigger: Option<Trigger>) {
+        self.lock().trigger = trigger;
+    }
+
+    pub(super) fn take_interrupted_step(&self) -> Option<String> {
+        self.lock().interrupted_step.take()
+    }
+
+    /// Reports a step on the file named by `file` to the trigger, which may cut the power.
+    fn begin_step(&self, request: &Request, action: &str, file: impl FnOnce(&Image) -> OsString) {
+        let state = &mut *self.lock();
+        let Some(trigger) = &mut state.trigger else {
+            return;
+        };
+        // The request identifies the calling thread, not its process.
+        let thread = std::fs::read_to_string(format!("/proc/{}/comm", request.pid()));
+        let file = file(&state.image).to_string_lossy().into_owned();
+        if trigger.count(&thread.unwrap_or_default(), &file) {
+            state.power = Power::Failing;
+            state.trigger = None;
+            state.interrupted_step = Some(format!("{action} {file}"));
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -272,7 +302,8 @@ impl Filesystem for SharedDisk {
         reply.error(Errno::EPERM);
     }
 
-    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.begin_step(request, "unlink", |_| name.to_owned());
         reply_empty(self.with_image(|image| image.remove(parent.0, name)), reply);
     }
 
@@ -282,7 +313,7 @@ impl Filesystem for SharedDisk {
 
     fn rename(
         &self,
-        _: &Request,
+        request: &Request,
         parent: INodeNo,
         name: &OsStr,
         new_parent: INodeNo,
@@ -294,6 +325,7 @@ impl Filesystem for SharedDisk {
         if !flags.is_empty() {
             return reply.error(Errno::EINVAL);
         }
+        self.begin_step(request, "rename", |_| name.to_owned());
         reply_empty(
             self.with_image(|image| image.rename((parent.0, name), (new_parent.0, new_name))),
             reply,
@@ -446,12 +478,13 @@ impl Filesystem for SharedDisk {
 
     fn fsync(
         &self,
-        _: &Request,
+        request: &Request,
         number: INodeNo,
         _: FileHandle,
         data_only: bool,
         reply: ReplyEmpty,
     ) {
+        self.begin_step(request, "fsync", |image| image.name(number.0).to_owned());
         let delay = {
             let mut state = self.lock();
             state.delayed_requests += u64::from(!state.sync_delay.is_zero());
@@ -467,7 +500,7 @@ impl Filesystem for SharedDisk {
             } = &mut *state;
             if failing
                 .as_deref()
-                .is_some_and(|name| image.has_name(number.0, name.as_ref()))
+                .is_some_and(|name| image.name(number.0) == name)
             {
                 *failing = None;
                 image.fail_sync(number.0)?;
@@ -515,7 +548,15 @@ impl Filesystem for SharedDisk {
         }
     }
 
-    fn fsyncdir(&self, _: &Request, number: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+    fn fsyncdir(
+        &self,
+        request: &Request,
+        number: INodeNo,
+        _: FileHandle,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.begin_step(request, "fsync", |image| image.name(number.0).to_owned());
         reply_empty(
             self.with_image(|image| image.sync_directory(number.0)),
             reply,

@@ -102,10 +102,9 @@ pub(crate) fn resident_peak_bytes(pid: Pid) -> Result<u64> {
     Ok(status.vmhwm.context("no VmHWM in the process status")? * 1024)
 }
 
-pub(crate) fn reset_resident_peak(pid: Pid) -> Result<()> {
-    let path = format!("/proc/{}/clear_refs", pid.as_raw_pid());
-    // The kernel's code for "reset the peak resident set size", see proc(5).
-    std::fs::write(&path, "5").with_context(|| format!("write {path}"))
+pub(crate) fn anonymous_bytes(pid: Pid) -> Result<u64> {
+    let status = Process::new(pid.as_raw_pid())?.status()?;
+    Ok(status.rssanon.context("no RssAnon in the process status")? * 1024)
 }
 
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.

@@ -83,8 +83,9 @@ pub(crate) fn resident_peak_bytes(pid: Pid) -> Result<u64> {
     Ok(resource_usage(pid)?.ri_lifetime_max_phys_footprint)
 }
 
-pub(crate) fn reset_resident_peak(_pid: Pid) -> Result<()> {
-    bail!("resetting the peak memory of a process needs Linux (/proc/PID/clear_refs)")
+/// The physical footprint excludes clean file-backed pages.
+pub(crate) fn anonymous_bytes(pid: Pid) -> Result<u64> {
+    resident_bytes(pid)
 }
 
 /// Returns the CPU time that the whole machine has used since boot.

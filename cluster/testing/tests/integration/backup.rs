@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::http::{Client, Outcome};
+use hearth_testing::http::Outcome;
 use hearth_testing::workload::{Workload, WriteMix};
 use hearth_testing::{Cluster, Options, binary, cli, wait};
 use serde_json::Value;
@@ -71,12 +71,8 @@ fn prepare_single_node() -> Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
-    let mut cluster = Cluster::start(Options::stable_leader()).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let clients = cluster.clients();
     let before = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "before");
     before
         .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
@@ -104,7 +100,7 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
         .unwrap();
     workload_during.stop().await.unwrap();
     let revision = header["revision"].as_u64().unwrap();
-    let last_revision = cluster.wait_converged().await.unwrap();
+    let last_revision = clients[0].revision().await.unwrap();
     println!(
         "backup taken at revision {revision}; the cluster advanced to {last_revision}: {header}"
     );
@@ -117,13 +113,13 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     expect_success(&restore(&restored, &dir.join("b")));
     restored.restart_all().await.unwrap();
     let client = &restored.node(0).client;
-    let (applied, hash) = client.applied_index_and_hash().await.unwrap();
+    let (_, hash) = client.applied_index_and_hash().await.unwrap();
     assert_eq!(
         hash, header["state_hash"],
         "the restored state differs from the backup"
     );
     assert!(
-        applied > last_revision,
+        client.revision().await.unwrap() > last_revision,
         "the restored cluster reuses revisions of the old cluster"
     );
     before.verify(client).await.unwrap();
@@ -165,11 +161,7 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restores_backup_into_five_node_cluster() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "w");
     writes
         .wait_acknowledged(&[0, 1, 2], 30, WAIT_TIMEOUT)
@@ -210,9 +202,9 @@ async fn restores_backup_into_five_node_cluster() {
     wait::until(WAIT_TIMEOUT, "five voters", voters)
         .await
         .unwrap();
-    let (revision, hash) = restored.wait_replicas_equal().await.unwrap();
+    let (index, hash) = restored.wait_replicas_equal().await.unwrap();
     println!(
-        "backup revision {} was restored at revision {revision}",
+        "backup revision {} was restored at log index {index}",
         header["revision"]
     );
     assert_eq!(hash, header["state_hash"]);
@@ -243,14 +235,13 @@ async fn rejects_invalid_backup_without_side_effects() {
     let good = std::fs::read(dir.join("good")).unwrap();
     let mut flipped = good.clone();
     flipped[good.len() / 2] ^= 0x10;
-    let newer = String::from_utf8_lossy(&good[..16])
-        .replace('1', "2")
-        .into_bytes();
+    let after_format = good.iter().position(|byte| *byte == b'\n').unwrap();
+    let newer = [b"hearth-backup 99", &good[after_format..]].concat();
     let restored = prepare_single_node();
     for (name, bytes, expected) in [
         ("flipped", &flipped, "is damaged"),
         ("cut", &good[..good.len() / 2].to_vec(), "is truncated"),
-        ("newer", &[&newer, &good[16..]].concat(), ""),
+        ("newer", &newer, "has backup format 99"),
         ("empty", &Vec::new(), "is not a Hearth backup"),
     ] {
         let file = dir.join(name);

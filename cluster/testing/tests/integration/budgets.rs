@@ -7,7 +7,8 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::fixture::{
-    ApiClient, LONG_LOCK_WAIT, ThreeNodes, assert_error, read_status, start_single_node, wait_until,
+    ApiClient, LONG_LOCK_WAIT, ThreeNodes, assert_error, read_status, start_single_node,
+    value_file_bytes, wait_reclaimed, wait_until,
 };
 
 const ALLOCATED_BYTES_METRIC: &str = "hearth_allocator_allocated_bytes";
@@ -81,22 +82,23 @@ async fn an_election_stream_does_not_retain_deleted_values() {
     assert_deleted_values_freed_during(async |admin| admin.observe_election("job").await).await;
 }
 
+/// A request that kept an old view of the state would keep that view's value files on disk.
 async fn assert_deleted_values_freed_during<T>(open: impl AsyncFnOnce(&ApiClient) -> T) {
-    let (_cluster, admin) = start_single_node(&[
-        "--watch-history-bytes=64KiB",
+    let (cluster, admin) = start_single_node(&[
+        "--storage-checkpoint-interval=1s",
         "--watch-heartbeat-interval=10m",
     ])
     .await;
     admin.acquire_lock("job").await;
     admin.put_megabytes("large/", 16).await;
     let _request = open(&admin).await;
-    let before = admin.metric(ALLOCATED_BYTES_METRIC).await;
-    admin.send_ok("DELETE /v1/kv?prefix=large/", "").await;
-    wait_until("the values are freed", async || {
-        sleep(Duration::from_millis(200)).await;
-        admin.metric(ALLOCATED_BYTES_METRIC).await + 10_000_000 < before
+    let node = cluster.node(0);
+    wait_until("the values are on disk", async || {
+        value_file_bytes(node) > 16_000_000
     })
     .await;
+    admin.send_ok("DELETE /v1/kv?prefix=large/", "").await;
+    wait_reclaimed(node, 1_000_000).await;
     assert_eq!(
         admin.metric("hearth_watch_streams").await,
         1,

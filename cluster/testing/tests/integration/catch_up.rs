@@ -1,16 +1,18 @@
 //! The leader retains the log entries that a lagging node will need, up to a limit.
 
-use std::collections::BTreeSet;
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use hearth_testing::cluster::options::NetworkMode;
+use hearth_testing::data_files::incoming_directory;
 use hearth_testing::http::Client;
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+
+use crate::fixture::wait_until;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum duration of a pause. A node that is unresponsive for 5 s is considered down and no log
@@ -19,12 +21,9 @@ const PAUSE_DURATION_MAX: Duration = Duration::from_secs(4);
 const ATTEMPTS: usize = 10;
 /// Serializes these tests, because concurrent clusters would use up the time available for a pause.
 static SERIAL: Mutex<()> = Mutex::const_new(());
-/// Number of entries between checkpoints.
-const CHECKPOINT_ENTRIES: u64 = 50;
-/// Number of entries that are always retained behind the latest checkpoint.
-const KEEP_ENTRIES: u64 = 20;
-/// Enough keys that a follower can be paused while it receives the snapshot.
-const KEYS: usize = 320;
+/// Delay per 64 KiB, so that a follower can be paused while it receives the snapshot.
+const TRANSFER_DELAY: Duration = Duration::from_millis(10);
+const KEYS: usize = 120;
 const VALUE_BYTES: usize = 60_000;
 
 /// Observations from pausing a follower while it receives a snapshot.
@@ -40,12 +39,13 @@ struct PauseObservation {
 
 async fn start(catch_up_bytes: &str) -> Result<Cluster> {
     let flags = vec![
-        format!("--storage-checkpoint-entries={CHECKPOINT_ENTRIES}"),
-        format!("--raft-log-keep-entries={KEEP_ENTRIES}"),
+        "--storage-checkpoint-commands=50".to_owned(),
+        "--raft-log-keep-bytes=0".to_owned(),
         format!("--raft-log-catch-up-bytes={catch_up_bytes}"),
     ];
     Cluster::start(Options {
         flags,
+        network: NetworkMode::Simulated,
         ..Options::default()
     })
     .await
@@ -78,31 +78,19 @@ async fn wait_purged(client: &Client, index: u64) -> Result<()> {
     .await
 }
 
-/// Returns the base directories of a state directory. A received snapshot always creates new
-/// directories with unused names.
-fn base_directories(dir: &Path) -> BTreeSet<OsString> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .filter(|entry| entry.path().is_dir())
-        .map(|entry| entry.file_name())
-        .collect()
-}
-
-/// A follower that has started to receive a snapshot.
+/// A follower that was paused while receiving a snapshot.
 struct SnapshotReceiver {
     leader: usize,
     follower: usize,
     other_follower: usize,
-    /// The follower's state directory.
-    state_dir: PathBuf,
-    /// The base directories that existed before the transfer.
-    initial_bases: BTreeSet<OsString>,
+    /// The directory that holds the partial snapshot.
+    incoming: PathBuf,
     /// The leader's term.
     term: u64,
 }
 
 impl SnapshotReceiver {
-    async fn start_transfer(cluster: &mut Cluster) -> Result<Self> {
+    async fn pause_in_transfer(cluster: &mut Cluster) -> Result<Self> {
         let leader = cluster.leader().await?;
         let (node, other) = ((leader + 1) % 3, (leader + 2) % 3);
         let leader_client = cluster.node(leader).client.clone();
@@ -114,27 +102,24 @@ impl SnapshotReceiver {
         }
         wait_purged(&leader_client, last_index_at_kill).await?;
 
-        let state_dir = cluster.node(node).data_dir.join("state");
-        let before = base_directories(&state_dir);
-        let term = leader_client.metric("hearth_raft_term").await?;
         let receiver = Self {
             leader,
             follower: node,
             other_follower: other,
-            state_dir,
-            initial_bases: before,
-            term,
+            incoming: incoming_directory(&cluster.node(node).data_dir),
+            term: leader_client.metric("hearth_raft_term").await?,
         };
+        let delay = [(cluster.node(node).name.clone(), TRANSFER_DELAY)];
+        cluster.network().unwrap().set_delays(delay);
         cluster.spawn(node)?;
-        let started = Instant::now();
-        while !receiver.is_receiving() && started.elapsed() < WAIT_TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
+        wait_until("the transfer starts", async || receiver.is_receiving()).await;
+        cluster.pause(node)?;
+        cluster.network().unwrap().set_delays([]);
         Ok(receiver)
     }
 
     fn is_receiving(&self) -> bool {
-        !base_directories(&self.state_dir).is_subset(&self.initial_bases)
+        self.incoming.exists()
     }
 }
 
@@ -144,7 +129,7 @@ impl SnapshotReceiver {
 /// Returns `None` if the attempt is inconclusive: the pause took too long, the leader had not heard
 /// from the follower beforehand, or a new leader was elected and started its own snapshot.
 async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObservation>> {
-    let receiver = SnapshotReceiver::start_transfer(cluster).await?;
+    let receiver = SnapshotReceiver::pause_in_transfer(cluster).await?;
     let SnapshotReceiver {
         leader,
         follower: node,
@@ -152,22 +137,21 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
         term,
         ..
     } = receiver;
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let (leader_client, other_client) = (&clients[leader], &clients[other]);
-    cluster.pause(node)?;
     let paused_at = Instant::now();
     let last = leader_client.metric("hearth_raft_last_log_index").await?;
+    // Exceed the smallest catch-up limit.
+    for _ in 0..2 {
+        put(leader_client, 0..8, 10_000).await?;
+    }
     // Both nodes check twice a second whether they can purge. Once the leader's checkpoint allows a
     // purge, further purges on the other node show that the leader has also had time to check.
     let mut purges = Vec::new();
     while purges.len() < 3 && paused_at.elapsed() < PAUSE_DURATION_MAX {
         put(leader_client, 0..8, 10).await?;
         let purged = other_client.metric("hearth_raft_purged_index").await?;
-        if leader_client.metric("hearth_raft_snapshot_index").await? > last + KEEP_ENTRIES
+        if leader_client.metric("hearth_raft_snapshot_index").await? > last
             && purged > purges.last().map_or(last, |before| *before)
         {
             purges.push(purged);
@@ -284,14 +268,18 @@ async fn snapshot_transfer_survives_stalled_receiver() {
     const STALL_DURATION: Duration = Duration::from_secs(7);
     let _serial = SERIAL.lock().await;
     let mut cluster = start("64MiB").await.unwrap();
-    let receiver = SnapshotReceiver::start_transfer(&mut cluster)
+    let receiver = SnapshotReceiver::pause_in_transfer(&mut cluster)
         .await
         .unwrap();
-    cluster.pause(receiver.follower).unwrap();
+    let log = cluster.node(receiver.leader).log.clone();
+    let logged_bytes = std::fs::read(&log).unwrap().len();
     assert!(receiver.is_receiving());
     tokio::time::sleep(STALL_DURATION).await;
     cluster.resume(receiver.follower).unwrap();
     cluster.wait_ready().await.unwrap();
-    let log = std::fs::read_to_string(&cluster.node(receiver.leader).log).unwrap();
-    assert!(!log.contains("failed to send a snapshot"), "{log}");
+    let log = std::fs::read_to_string(&log).unwrap();
+    assert!(
+        !log[logged_bytes..].contains("failed to send a snapshot"),
+        "{log}"
+    );
 }

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::http::{Client, Outcome};
+use hearth_testing::http::Outcome;
 use hearth_testing::{Cluster, Options};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -16,11 +16,7 @@ async fn corrupt_log_prevents_start_without_affecting_other_nodes() {
     })
     .await
     .unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     for number in 0..50 {
         assert_eq!(
             clients[0].put_key(&format!("k{number}"), "value").await,

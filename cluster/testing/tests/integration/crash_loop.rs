@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hearth_testing::http::{Client, Outcome};
+use hearth_testing::http::Outcome;
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
@@ -27,19 +27,15 @@ fn rounds() -> Result<usize> {
 async fn random_kills_cause_no_data_loss_or_divergence() {
     // Use small limits, so that checkpoints, purges and snapshots happen within a round.
     let flags = [
-        "--storage-checkpoint-entries=200",
-        "--raft-log-keep-entries=100",
+        "--storage-checkpoint-commands=200",
+        "--raft-log-keep-bytes=16KiB",
     ];
     let options = Options {
         flags: flags.map(String::from).to_vec(),
         ..Options::default()
     };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let mut random = seed::rng(0);
     let mut ledgers = Vec::new();
     for round in 1..=rounds().unwrap() {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use hearth_testing::http::{Client, Outcome};
+use hearth_testing::http::Outcome;
 use hearth_testing::workload::{Ledger, Workload};
 use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
@@ -25,11 +25,7 @@ fn print_outcomes(round: &str, ledger: &Ledger) {
 async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
     let mut random = seed::rng(u64::MAX);
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
 
     // Kill the leader while clients write through every node. The machine may be busy, so only the
     // fastest of several elections must meet the limit.
@@ -108,11 +104,7 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_leader_is_replaced_and_resumes_without_data_loss() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
     let survivors: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
     let writes = Workload::start(&clients, WRITERS_PER_NODE, "paused");

@@ -53,8 +53,8 @@ fn clients(cluster: &Cluster) -> Result<Vec<Client>> {
 async fn each_append_is_applied_once_while_leaders_are_killed() {
     // Use small limits, so that cached responses are also restored from checkpoints and snapshots.
     let flags = [
-        "--storage-checkpoint-entries=200",
-        "--raft-log-keep-entries=50",
+        "--storage-checkpoint-commands=200",
+        "--raft-log-keep-bytes=0",
     ];
     let options = Options {
         flags: flags.map(String::from).to_vec(),

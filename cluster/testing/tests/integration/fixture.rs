@@ -9,7 +9,7 @@ use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
 use hearth_testing::events::{Event, EventStream};
 use hearth_testing::http::{Client, Reply, raw};
 use hearth_testing::membership::wait_for_members;
-use hearth_testing::{Cluster, Node, Options, wait};
+use hearth_testing::{Cluster, Node, Options, data_files, wait};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
@@ -172,9 +172,7 @@ impl ApiClient {
 
     /// Returns the current revision, from a linearizable read.
     pub async fn revision(&self) -> u64 {
-        self.send_ok("GET /v1/kv?limit=1", "").await["revision"]
-            .as_u64()
-            .unwrap()
+        self.client.revision().await.unwrap()
     }
 
     /// Opens a session that outlives the test.
@@ -256,6 +254,24 @@ pub async fn next_event(events: &mut EventStream) -> Event {
         .expect("the stream sent only heartbeats")
         .unwrap()
         .expect("the stream ended")
+}
+
+/// Returns the total length of the value files of `node`, in bytes.
+pub fn value_file_bytes(node: &Node) -> u64 {
+    let files = data_files::value_files(&node.data_dir).unwrap();
+    files.values().sum()
+}
+
+/// Compacts the history until the value files of `node` take at most `bytes_max`. The node must
+/// write checkpoints frequently.
+pub async fn wait_reclaimed(node: &Node, bytes_max: u64) {
+    wait_until("the value files shrink", async || {
+        // The file with the newest revision is never collected.
+        node.client.put_key("marker", "").await;
+        node.client.compact().await.unwrap();
+        value_file_bytes(node) <= bytes_max
+    })
+    .await;
 }
 
 /// Reads a response and returns its status.

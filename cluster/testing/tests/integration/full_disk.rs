@@ -5,7 +5,10 @@ use std::time::Duration;
 use anyhow::Result;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Client, Outcome};
+use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
+
+use crate::fixture::{value_file_bytes, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const MIB: u64 = 1 << 20;
@@ -45,11 +48,7 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
     })
     .await
     .unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     for key in ["a", "b"] {
         assert_eq!(
             clients[0].put_key(key, "value").await,
@@ -207,6 +206,57 @@ async fn deletes_succeed_when_another_process_fills_disk() {
     );
 }
 
+/// Deleting large values frees their space without operator action, even on a completely full disk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a tmpfs"]
+async fn deleting_large_values_frees_full_disk() {
+    const KEYS: usize = 40;
+    let flags = [
+        "--storage-disk-free-min=8MiB",
+        "--storage-checkpoint-interval=1s",
+        "--storage-checkpoint-bytes=4MiB",
+        "--raft-log-keep-bytes=0",
+    ];
+    let options = Options {
+        nodes: 1,
+        flags: flags.map(str::to_owned).to_vec(),
+        volume_bytes: Some(192 * MIB),
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let client = cluster.node(0).client.clone();
+    let value = |number: usize| format!("{number:04}").repeat(250_000);
+    for number in 0..KEYS {
+        let outcome = client.put_key(&format!("k{number}"), &value(number)).await;
+        assert_eq!(outcome, Outcome::Acknowledged);
+    }
+    // The restart writes a checkpoint and empties the cache.
+    assert!(cluster.terminate(0).await.unwrap().success());
+    cluster.restart(0).await.unwrap();
+    let node = cluster.node(0);
+    node.volume.as_ref().unwrap().fill_leaving(0).unwrap();
+    wait_status(&client, "readyz", 503).await.unwrap();
+
+    for number in 0..KEYS {
+        let key = format!("k{number}");
+        assert!(
+            client.get_key(&key).await.unwrap() == Some(value(number)),
+            "{key}"
+        );
+        if number > 0 {
+            assert_eq!(client.delete_key_status(&key).await.unwrap(), 204);
+        }
+    }
+    wait_until("the space is freed", async || {
+        value_file_bytes(node) < 10 * MIB
+    })
+    .await;
+    put_until_acknowledged(&client, "new", &value(1), WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    assert!(client.get_key("k0").await.unwrap() == Some(value(0)));
+}
+
 /// When even the ballast is used up, log appends block. The node stops leading, and recovers
 /// automatically once space is available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -225,11 +275,7 @@ async fn log_appends_block_on_full_disk_and_resume() {
     })
     .await
     .unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     let leader_log = cluster.node(leader).log.clone();

@@ -272,7 +272,7 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
     wait_quarantined(&cluster, corrupt).await.unwrap();
 
     cluster.block_replication(&[healthy]).unwrap();
-    let workload = Workload::start(&[cluster.node(leader).client.clone()], 8, "last");
+    let workload = Workload::start(&[cluster.node(leader).client.clone()], 1, "last");
     workload
         .wait_acknowledged(&[0], WRITES, 2 * READY_TIMEOUT)
         .await
@@ -320,11 +320,7 @@ async fn two_node_mismatch_identifies_corrupt_member_without_quarantine() {
 async fn healthy_members_never_differ() {
     const KILLS: usize = 5;
     let mut cluster = start(3).await.unwrap();
-    let clients: Vec<_> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let workload = Workload::start(&clients, 4, "equal");
     for i in (0..KILLS).map(|round| round % 3) {
         let (findings, response) = verify(&cluster, i).await.unwrap();

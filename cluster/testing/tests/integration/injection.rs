@@ -56,7 +56,7 @@ fn samples() -> Vec<(&'static str, Value)> {
     ]);
     let conditions = json!([
         {"key": "k", "text": "t"}, {"key": "k", "value": "dA=="}, {"key": "k", "exists": true},
-        {"key": "k", "revision": 1}, {"key": "l", "token": 1},
+        {"key": "k", "revision": 1}, {"key": "k", "version": 1}, {"key": "l", "token": 1},
     ]);
     vec![
         ("put /age", json!({"name": "Ada", "age": 36})),
@@ -77,6 +77,7 @@ fn samples() -> Vec<(&'static str, Value)> {
             "post /v1/txn",
             json!({"if": conditions, "then": operations, "else": operations}),
         ),
+        ("post /v1/compact", json!({"revision": 1})),
         ("post /v1/cluster/leader", json!({"to": "n1"})),
         (
             "post /v1/cluster/members",

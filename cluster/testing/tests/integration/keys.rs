@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Client, Reply};
 use hearth_testing::{Cluster, Options, seed};
@@ -26,14 +28,6 @@ async fn start() -> Result<Cluster> {
     .await
 }
 
-fn clients(cluster: &Cluster) -> Vec<Client> {
-    cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect()
-}
-
 async fn send(
     client: &Client,
     method: Method,
@@ -47,7 +41,7 @@ async fn send(
 #[tokio::test]
 async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
     let cluster = start().await.unwrap();
-    let clients = clients(&cluster);
+    let clients = cluster.clients();
     let [a, b, c] = &clients[..] else { panic!() };
 
     // If-None-Match: *, then If-Match with the returned ETag.
@@ -116,8 +110,8 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
         204
     );
 
-    // Paginate forwards and backwards. No page may be older than the first.
-    let mut last_revision = 0;
+    // Paginate forwards and backwards. All pages are read at one revision.
+    let mut last_revision: u64 = 0;
     for n in 0..7 {
         let path = format!("v1/kv/list/{n}");
         let put = send(
@@ -131,18 +125,23 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
         .unwrap();
         last_revision = put.header("hearth-revision").parse().unwrap();
     }
+    // This key is newer than the revision of the pages.
+    send(a, Method::PUT, "v1/kv/list/7", &[], "7")
+        .await
+        .unwrap();
     for reverse in [false, true] {
-        // The node that serves the first page may be lagging.
-        let (mut keys, mut after, mut at) = (Vec::new(), String::new(), last_revision);
+        // The node that serves a page may be lagging.
+        let (mut keys, mut after) = (Vec::new(), String::new());
         for client in clients.iter().cycle() {
-            let path =
-                format!("v1/kv?prefix=list/&limit=3&values=true&reverse={reverse}&at={at}{after}");
-            let page = client
-                .get_json(&format!("{path}&consistency=local"))
-                .await
-                .unwrap();
-            assert!(page["revision"].as_u64().unwrap() >= at);
-            at = at.max(page["revision"].as_u64().unwrap());
+            let path = format!(
+                "v1/kv?prefix=list/&limit=3&values=true&count=true&reverse={reverse}\
+                 &revision={last_revision}&consistency=local{after}"
+            );
+            let page = client.get_json(&path).await.unwrap();
+            assert_eq!(
+                (&page["revision"], &page["count"]),
+                (&json!(last_revision), &json!(7))
+            );
             keys.extend(
                 page["items"]
                     .as_array()
@@ -168,7 +167,7 @@ async fn supports_preconditions_lists_transactions_and_idempotency_keys() {
         .unwrap();
     assert_eq!(
         (deleted.status, &deleted.json().unwrap()["deleted"]),
-        (200, &json!(7))
+        (200, &json!(8))
     );
     assert_eq!(
         send(c, Method::DELETE, "v1/kv", &[], "")
@@ -260,7 +259,7 @@ struct ModelEntry {
 #[tokio::test]
 async fn nodes_match_reference_model() {
     let cluster = start().await.unwrap();
-    let clients = clients(&cluster);
+    let clients = cluster.clients();
     let mut random = seed::rng(77);
     let mut model = BTreeMap::new();
     for number in 0..STEPS {
@@ -437,26 +436,7 @@ async fn check_against_model(
         .get_json(&format!("v1/kv?values=true&reverse={reverse}"))
         .await?;
     let items = listed["items"].as_array().cloned().unwrap_or_default();
-    let base64 = |text: &str| -> Value {
-        // A minimal RFC 4648 encoder for short strings.
-        const ALPHABET: &[u8; 64] =
-            b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-        let mut out = String::new();
-        for chunk in text.as_bytes().chunks(3) {
-            let bits = (0..3).fold(0, |bits, at| {
-                bits << 8 | u32::from(chunk.get(at).copied().unwrap_or(0))
-            });
-            for at in 0..4 {
-                let digit = (bits >> (18 - 6 * at) & 63) as usize;
-                out.push(if at <= chunk.len() {
-                    char::from(ALPHABET[digit])
-                } else {
-                    '='
-                });
-            }
-        }
-        out.into()
-    };
+    let base64 = |text: &str| json!(BASE64_STANDARD.encode(text));
     let mut expected: Vec<(Value, Value, Value, Value)> = model
         .iter()
         .map(|(key, found)| {

@@ -1,6 +1,6 @@
 //! Linearizable reads are never stale, regardless of leader faults.
 //!
-//! One key is written and read through all nodes. Its ETag is the log index of its last write,
+//! One key is written and read through all nodes. Its ETag is the revision of its last write,
 //! which only increases. A read must therefore return at least the highest ETag that any request
 //! returned before the read began. The faults target naive read index implementations: the leader
 //! is paused until it is replaced and then queried as it resumes, or it is killed and restarted
@@ -90,11 +90,7 @@ async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
     })
     .await
     .unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let observations = Arc::new(Observations::default());
     let stop = Arc::new(AtomicBool::new(false));
     let mut load = JoinSet::new();

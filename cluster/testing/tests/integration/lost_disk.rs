@@ -2,13 +2,12 @@
 //! restarts. No acknowledged write may be lost, and the node must not silently rejoin with its old
 //! member ID.
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::http::{Client, Outcome};
+use hearth_testing::data_files::copy_directory;
+use hearth_testing::http::Outcome;
 use hearth_testing::membership::{remove_member, wait_for_members, wait_removed};
 use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, seed, wait};
@@ -97,11 +96,7 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
     let mut random = seed::rng(2);
     for round in 0..LOAD_ROUNDS {
         let mut cluster = Cluster::start(Options::default()).await.unwrap();
-        let clients: Vec<Client> = cluster
-            .nodes()
-            .iter()
-            .map(|node| node.client.clone())
-            .collect();
+        let clients = cluster.clients();
         let victim = random.random_range(0..3);
         let (restarted, survivor) = ((victim + 1) % 3, (victim + 2) % 3);
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
@@ -132,17 +127,6 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
     }
 }
 
-fn copy_directory(from: &Path, to: &Path) {
-    assert!(
-        Command::new("cp")
-            .arg("-a")
-            .args([from, to])
-            .status()
-            .unwrap()
-            .success()
-    );
-}
-
 /// Simulates rolling back to a VM snapshot or a file-level copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_data_directory_prevents_start() {
@@ -162,7 +146,7 @@ async fn rolled_back_data_directory_prevents_start() {
         cluster.directory().join("old"),
     );
     assert_eq!(cluster.terminate(victim).await.unwrap().code(), Some(0));
-    copy_directory(&data_dir, &old);
+    copy_directory(&data_dir, &old).unwrap();
     cluster.restart(victim).await.unwrap();
     for key in ["a", "b", "c"] {
         assert_eq!(client.put_key(key, "v").await, Outcome::Acknowledged);
@@ -171,7 +155,7 @@ async fn rolled_back_data_directory_prevents_start() {
 
     cluster.kill(victim).unwrap();
     cluster.wipe_data_dir(victim).unwrap();
-    copy_directory(&old, &data_dir);
+    copy_directory(&old, &data_dir).unwrap();
     cluster.spawn(victim).unwrap();
     let exit = wait::until(READY_TIMEOUT, "the node exits", async || {
         cluster

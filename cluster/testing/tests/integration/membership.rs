@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use futures_util::{StreamExt, stream};
-use hearth_client::error::Error;
+use hearth_client::error::{Code, Error};
 use hearth_client::membership::{MembershipChange, NewMember, NewRole};
 use hearth_testing::churn::Churn;
 use hearth_testing::cluster::READY_TIMEOUT;
@@ -92,11 +92,7 @@ async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
     wait_for_members(&cluster, &["n1", "n2", "n3", "n4", "n5"], &[], WAIT_TIMEOUT)
         .await
         .unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let all_node_writes = Workload::start(&clients, 1, "all");
     all_node_writes
         .wait_acknowledged(&[0, 1, 2, 3, 4], 5, WAIT_TIMEOUT)
@@ -269,11 +265,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     })
     .await
     .unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let writes = Workload::start(&clients, 1, "r");
 
     // The leader transfers leadership before it is removed.
@@ -805,8 +797,9 @@ async fn writes_resume_while_transfer_target_is_paused() {
             .map_or_else(ToString::to_string, |_| "the transfer succeeded".to_owned());
         // The leader returns these errors when it has started the transfer but the target did not
         // take over.
-        let is_failed_transfer =
-            |error: Error| error.has_code("impossible_change") || error.has_code("outcome_unknown");
+        let is_failed_transfer = |error: Error| {
+            error.has_code(Code::InvalidChange) || error.has_code(Code::OutcomeUnknown)
+        };
         let is_conclusive = put == Outcome::Acknowledged
             && result.is_err_and(is_failed_transfer)
             && term_at_pause.is_ok_and(|term_at_pause| term_at_pause == term);

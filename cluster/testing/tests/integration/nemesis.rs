@@ -75,7 +75,6 @@ async fn run_for_at_least(duration: Duration) {
         nemesis.operations(),
         nemesis.fault_counts()
     );
-    // A round in which no watch stream could be resumed checks no operations.
     assert!(nemesis.operations() > 0, "no operations were checked");
     let missed = nemesis.ineffective_kinds();
     assert!(

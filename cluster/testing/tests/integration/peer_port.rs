@@ -1,12 +1,12 @@
 //! Hostile and invalid input on the peer port. Such input never stops a node, and rejected peers
 //! receive a reason.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_testing::address::free_address;
 use hearth_testing::cluster::node::node_arguments;
+use hearth_testing::data_files::copy_directory;
 use hearth_testing::peer::{
     CHANNELS, Channel, Handshake, PeerConnection, VERSION, encode_write_request,
 };
@@ -250,18 +250,6 @@ async fn mismatched_initial_cluster_is_reported_without_flooding_log() {
     let output = output.await.unwrap();
     let rejections = output.matches("rejected a peer").count();
     assert!(rejections <= 5, "{rejections} lines: {output}");
-}
-
-fn copy_directory(from: &Path, to: &Path) -> std::io::Result<()> {
-    std::fs::create_dir(to)?;
-    for entry in std::fs::read_dir(from)? {
-        let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => copy_directory(&entry.path(), &to.join(entry.file_name()))?,
-            false => drop(std::fs::copy(entry.path(), to.join(entry.file_name()))?),
-        }
-    }
-    Ok(())
 }
 
 #[tokio::test]

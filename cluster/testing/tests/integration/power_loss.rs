@@ -275,7 +275,8 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
     );
 }
 
-/// Three nodes lose power during bootstrap, under load, during a checkpoint and while idle.
+/// Three nodes lose power during bootstrap, under load, during a checkpoint, a collection and a
+/// snapshot transfer, and while idle.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
 async fn acknowledged_writes_survive_power_loss() {
@@ -290,6 +291,8 @@ async fn acknowledged_writes_survive_power_loss() {
         (Phase::Bootstrap, Loss::Dirents, FaultTarget::All),
         (Phase::Load, Loss::Sectors, FaultTarget::All),
         (Phase::Checkpoint, Loss::Pages, FaultTarget::All),
+        (Phase::Collection, Loss::All, FaultTarget::All),
+        (Phase::Snapshot, Loss::Dirents, FaultTarget::One),
         (Phase::Idle, Loss::All, FaultTarget::One),
     ] {
         let injection = Injection {

@@ -13,11 +13,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovers_cluster_from_single_survivor() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "old");
     writes
         .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
@@ -25,6 +21,7 @@ async fn recovers_cluster_from_single_survivor() {
         .unwrap();
     let ledger = writes.stop().await.unwrap();
     let last_index = cluster.wait_converged().await.unwrap();
+    let last_revision = clients[0].revision().await.unwrap();
     let (_, hash) = clients[0].applied_index_and_hash().await.unwrap();
     let recover = |data_dir: &Path, flags: &[&str]| {
         let mut command = cli::command(&[], &["cluster", "recover", "--data-dir"]).unwrap();
@@ -106,10 +103,11 @@ async fn recovers_cluster_from_single_survivor() {
     std::fs::rename(&survivor, &single_node.node(0).data_dir).unwrap();
     single_node.restart_all().await.unwrap();
     let client = &single_node.node(0).client;
-    let (applied, recovered_hash) = client.applied_index_and_hash().await.unwrap();
+    let (_, recovered_hash) = client.applied_index_and_hash().await.unwrap();
+    let revision = client.revision().await.unwrap();
     assert!(
-        recovered_hash == hash && applied > last_index,
-        "hash {recovered_hash} at index {applied}, previously {hash} at index {last_index}"
+        recovered_hash == hash && revision > last_revision,
+        "hash {recovered_hash} at revision {revision}, previously {hash} at {last_revision}"
     );
     ledger.verify(client).await.unwrap();
     assert_eq!(
@@ -148,11 +146,7 @@ async fn fatal_error(cluster: &mut Cluster, i: usize) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "old");
     writes
         .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)

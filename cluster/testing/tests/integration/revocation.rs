@@ -46,7 +46,7 @@ async fn predicted_session_id_does_not_bypass_ownership() {
         admin.create_tenant("intruder").await,
         admin.create_tenant("owner").await,
     );
-    // A session's ID is its revision. Several guesses allow for background log entries.
+    // A session's ID is its revision. Several guesses allow for background writes.
     let next_revision = admin.revision().await + 1;
     let put = |id| {
         intruder.withhold_body(

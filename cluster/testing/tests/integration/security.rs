@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use hearth_testing::address::process_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::http::{Client, Outcome};
+use hearth_testing::http::Outcome;
 use hearth_testing::membership::status_from_leader;
 use hearth_testing::peer::{
     CHANNELS, Channel, Handshake, PeerConnection, cluster_id, encode_introduction, golden_records,
@@ -96,11 +96,7 @@ async fn terms(cluster: &Cluster) -> Result<Vec<u64>> {
 }
 
 fn start_writes(cluster: &Cluster) -> Workload {
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     Workload::start(&clients, 1, "s")
 }
 

@@ -1,34 +1,35 @@
 //! Catching up by snapshot after the other nodes have purged the entries that a node missed.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use hearth_testing::cluster::options::NetworkMode;
+use hearth_testing::data_files::{incoming_directory, list_files, value_files};
 use hearth_testing::http::Client;
 use hearth_testing::workload::{Ledger, Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
 
+use crate::fixture::wait_until;
+
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// Flags with which a node that misses a few dozen writes needs a snapshot.
+const PURGE_FLAGS: [&str; 2] = [
+    "--raft-log-keep-bytes=0",
+    "--storage-checkpoint-commands=50",
+];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_catches_up_by_snapshot_under_load() {
-    let flags = [
-        "--raft-log-keep-entries=20",
-        "--storage-checkpoint-entries=50",
-    ];
     let options = Options {
-        flags: flags.map(String::from).to_vec(),
+        flags: PURGE_FLAGS.map(String::from).to_vec(),
         ..Options::default()
     };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
     let lagging = (leader + 1) % 3;
     let others = [leader, (leader + 2) % 3];
@@ -44,24 +45,7 @@ async fn follower_catches_up_by_snapshot_under_load() {
         .metric("hearth_raft_last_log_index")
         .await
         .unwrap();
-    wait::until(
-        WAIT_TIMEOUT,
-        "the other nodes purge their logs past the killed node's last entry",
-        async || {
-            for other in others {
-                let purged = clients[other].metric("hearth_raft_purged_index").await;
-                let purged = purged.map_err(|error| format!("{error:#}"))?;
-                if purged <= last_index {
-                    return Err(format!(
-                        "purged up to {purged}, expected more than {last_index}"
-                    ));
-                }
-            }
-            Ok(())
-        },
-    )
-    .await
-    .unwrap();
+    cluster.wait_purged_past(&others, last_index).await.unwrap();
 
     cluster.restart(lagging).await.unwrap();
     writes
@@ -115,31 +99,23 @@ async fn local_values(client: &Client, ledger: &Ledger) -> Result<Vec<Option<Str
 const KILLS: usize = 9;
 /// Maximum wait for the snapshot transfer to start, measured from the node's first response.
 const TRANSFER_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Initial maximum delay between the start of the transfer and the kill. It shrinks after each kill
-/// that comes too late, so that one hits the transfer even on a fast machine.
+/// Maximum delay between the start of the transfer and the kill. The delay starts lower, grows
+/// after each kill that hits the transfer, and shrinks after each that comes too late.
 const KILL_DELAY_MS_MAX: u64 = 400;
 /// Enough keys that receiving and installing the snapshot takes a few hundred milliseconds.
-const KEYS: usize = 320;
+const KEYS: usize = 160;
 const VALUE_BYTES: usize = 60_000;
 
 /// A follower is killed repeatedly while it receives and installs a snapshot. It must always
 /// restart with either its old state or the new one, and eventually catch up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_install_is_atomic_under_kills() {
-    let flags = [
-        "--raft-log-keep-entries=20",
-        "--storage-checkpoint-entries=50",
-    ];
     let options = Options {
-        flags: flags.map(String::from).to_vec(),
+        flags: PURGE_FLAGS.map(String::from).to_vec(),
         ..Options::default()
     };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let mut random = seed::rng(7);
     let leader = cluster.leader().await.unwrap();
     let lagging = (leader + 1) % 3;
@@ -153,7 +129,7 @@ async fn snapshot_install_is_atomic_under_kills() {
         .unwrap();
     let (mut old_starts, mut new_starts, mut kills_while_receiving, mut kills_after_install) =
         (0, 0, 0, 0);
-    let (mut round, mut max_kill_delay_ms) = (0, KILL_DELAY_MS_MAX);
+    let (mut round, mut max_kill_delay_ms) = (0, KILL_DELAY_MS_MAX / 16);
     cluster.wait_converged().await.unwrap();
     let mut old_state = clients[lagging].applied_index_and_hash().await.unwrap();
     for kill in 0..KILLS {
@@ -164,10 +140,12 @@ async fn snapshot_install_is_atomic_under_kills() {
             put_all(&clients[leader], &mut hashes, |number| value(number, round))
                 .await
                 .unwrap();
-            wait_purged(&clients[leader], old_state.0).await.unwrap();
+            cluster
+                .wait_purged_past(&[leader], old_state.0)
+                .await
+                .unwrap();
         }
-        let state_dir = cluster.node(lagging).data_dir.join("state");
-        let before = base_directories(&state_dir);
+        let incoming = incoming_directory(&cluster.node(lagging).data_dir);
         cluster.spawn(lagging).unwrap();
         let started = Instant::now();
         let recovered = first_reported_state(&clients[lagging]).await.unwrap();
@@ -202,34 +180,24 @@ async fn snapshot_install_is_atomic_under_kills() {
         }
         // Kill at a random moment after the transfer starts. A node that has the new state needs no
         // transfer.
-        let manifest = std::fs::read(state_dir.join("manifest")).unwrap();
-        let has_transfer_started = || !base_directories(&state_dir).is_subset(&before);
         while recovered.0 <= old_state.0
-            && !has_transfer_started()
+            && !incoming.exists()
             && responded.elapsed() < TRANSFER_START_TIMEOUT
         {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        tokio::time::sleep(Duration::from_millis(
-            random.random_range(0..max_kill_delay_ms),
-        ))
-        .await;
+        let delay_ms = random.random_range(0..max_kill_delay_ms);
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         let killed_after = started.elapsed();
         cluster.kill(lagging).unwrap();
-        let manifest_changed = std::fs::read(state_dir.join("manifest")).unwrap() != manifest;
-        let phase = match (manifest_changed, has_transfer_started()) {
-            (false, true) => {
-                kills_while_receiving += 1;
-                max_kill_delay_ms = (max_kill_delay_ms * 2).min(KILL_DELAY_MS_MAX);
-                "while receiving the snapshot"
-            }
-            (true, _) => {
-                kills_after_install += 1;
-                // The kill came too late, so shorten the delay.
-                max_kill_delay_ms = (max_kill_delay_ms / 4).max(1);
-                "after installing the snapshot"
-            }
-            _ => "outside a transfer",
+        let phase = if incoming.exists() {
+            kills_while_receiving += 1;
+            max_kill_delay_ms = (max_kill_delay_ms * 4).min(KILL_DELAY_MS_MAX);
+            "while receiving the snapshot"
+        } else {
+            kills_after_install += 1;
+            max_kill_delay_ms = (max_kill_delay_ms / 4).max(1);
+            "after installing the snapshot"
         };
         println!(
             "kill {kill}: started with the {state_kind} state, killed after {} ms, {phase}",
@@ -254,14 +222,63 @@ async fn snapshot_install_is_atomic_under_kills() {
     }
 }
 
-/// Returns the base directories of a state directory. A received snapshot always creates new
-/// directories with unused names.
-fn base_directories(dir: &Path) -> BTreeSet<OsString> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .filter(|entry| entry.path().is_dir())
-        .map(|entry| entry.file_name())
-        .collect()
+/// The bytes received before a crash are not sent again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_transfer_resumes() {
+    /// Only value files are larger.
+    const INTERRUPT_BYTES: u64 = 3 << 19;
+    let mut options = Options {
+        network: NetworkMode::Simulated,
+        ..Options::stable_leader()
+    };
+    options.flags.extend(PURGE_FLAGS.map(String::from));
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let (leader, clients) = (cluster.leader().await.unwrap(), cluster.clients());
+    let lagging = (leader + 1) % 3;
+    let index = cluster.wait_converged().await.unwrap();
+    cluster.kill(lagging).unwrap();
+    let value = |number: usize| format!("{number}:{}", "v".repeat(VALUE_BYTES));
+    put_all(&clients[leader], &mut BTreeMap::new(), value)
+        .await
+        .unwrap();
+    cluster.wait_purged_past(&[leader], index).await.unwrap();
+
+    let data_dir = cluster.node(lagging).data_dir.clone();
+    let delay = (
+        cluster.node(lagging).name.clone(),
+        Duration::from_millis(20),
+    );
+    cluster.network().unwrap().set_delays([delay]);
+    cluster.spawn(lagging).unwrap();
+    let large_file = || {
+        let files = list_files(&incoming_directory(&data_dir)).unwrap();
+        files
+            .into_iter()
+            .find(|(_, file)| file.len() > INTERRUPT_BYTES)
+    };
+    wait_until("part of the snapshot arrives", async || {
+        large_file().is_some()
+    })
+    .await;
+    cluster.kill(lagging).unwrap();
+    // While the file is open, its inode number cannot be reused.
+    let (path, partial) = large_file().expect("the transfer finished before the kill");
+    let _open = File::open(path).unwrap();
+
+    cluster.network().unwrap().set_delays([]);
+    cluster.restart(lagging).await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    let installed = value_files(&data_dir).unwrap();
+    assert!(
+        installed
+            .keys()
+            .any(|path| path.metadata().unwrap().ino() == partial.ino()),
+        "the partial file was discarded: {installed:?}"
+    );
+    for number in 0..KEYS {
+        let found = clients[lagging].get_key_local(&format!("k{number}")).await;
+        assert!(found.unwrap() == Some(value(number)), "k{number}");
+    }
 }
 
 async fn put_all(
@@ -283,18 +300,6 @@ async fn put_all(
         hashes.extend([client.applied_index_and_hash().await?]);
     }
     Ok(())
-}
-
-async fn wait_purged(client: &Client, index: u64) -> Result<()> {
-    let purged = wait::until(
-        WAIT_TIMEOUT,
-        "the log is purged past the killed node's last entry",
-        async || match client.metric("hearth_raft_purged_index").await {
-            Ok(purged) if purged > index => Ok(()),
-            other => Err(format!("{other:?}, expected more than {index}")),
-        },
-    );
-    purged.await
 }
 
 /// Returns the first state that a node reports after starting. Polls, because the node may not know

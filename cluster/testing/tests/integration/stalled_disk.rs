@@ -24,11 +24,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         ..Options::default()
     };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let writes = Workload::start(&clients, 2, "follower");
     writes
         .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)

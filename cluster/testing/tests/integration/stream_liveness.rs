@@ -18,12 +18,12 @@ use crate::fixture::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn session_expires_while_watch_history_overflows() {
-    let (_cluster, admin) = start_single_node(&["--watch-history-events=1"]).await;
+async fn session_expires_while_history_is_compacted() {
+    let (_cluster, admin) = start_single_node(&[]).await;
     let session = admin.send_ok("POST /v1/sessions?ttl=2s", "").await["session"].clone();
     wait_until("the session expires", async || {
-        // Concurrent writes are applied in one batch, which the history cannot hold.
         join_all((0..12).map(|_| admin.open_session())).await;
+        admin.client.compact().await.unwrap();
         sleep(Duration::from_millis(200)).await;
         admin
             .send(&format!("GET /v1/sessions/{session}"), &[], "")
@@ -35,14 +35,22 @@ async fn session_expires_while_watch_history_overflows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
-    let flags = [&STABLE_LEADER_FLAGS[..], &["--watch-history-events=4"]].concat();
+async fn streams_and_waits_survive_a_burst_of_writes() {
+    assert_streams_survive_burst(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_waits_and_elections_survive_compaction_of_their_events() {
+    assert_streams_survive_burst(true).await;
+}
+
+async fn assert_streams_survive_burst(is_compacted: bool) {
     let ThreeNodes {
         cluster,
         leader,
         follower,
         follower_index,
-    } = ThreeNodes::start(&flags).await;
+    } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let holder = leader.acquire_lock("job").await;
     let (waiter, wait) = follower.spawn_lock_wait("job", LONG_LOCK_WAIT).await;
     let mut watch = follower.client.watch("config", "").await.unwrap();
@@ -56,9 +64,16 @@ async fn streams_and_waits_survive_a_batch_larger_than_the_history() {
     for line in [&burst[..], &[&release], &burst].concat() {
         leader.send_ok(line, "").await;
     }
+    if is_compacted {
+        leader.client.compact().await.unwrap();
+    }
     cluster.block_replication(&[]).unwrap();
     for _ in 0..16 {
-        assert_eq!(next_event(&mut watch).await.kind, "put");
+        let event = next_event(&mut watch).await;
+        if is_compacted && event.kind == "overflow" {
+            break;
+        }
+        assert_eq!(event.kind, "put");
     }
     assert_eq!(wait.await.unwrap().status, 200);
     assert_eq!(next_event(&mut election).await.data["session"], waiter);
@@ -82,7 +97,7 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
         );
     }
     admin.send_ok("PUT /v1/kv/bulk/extra", "").await;
-    let before = admin.revision().await;
+    let before = admin.metric("hearth_raft_last_log_index").await;
     for _ in 0..ATTEMPTS {
         assert_error(
             &admin.send("DELETE /v1/kv?prefix=bulk/", &[], "").await,
@@ -90,7 +105,7 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
             "prefix_too_large",
         );
     }
-    let proposed = admin.revision().await - before;
+    let proposed = admin.metric("hearth_raft_last_log_index").await - before;
 
     admin.send_ok("DELETE /v1/kv/bulk/extra", "").await;
     let mut prefix_watch = admin.client.watch("bulk/", "").await.unwrap();

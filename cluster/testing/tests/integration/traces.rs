@@ -121,8 +121,12 @@ async fn traces_write_from_follower_to_leader_disk() {
     assert_eq!(request.attributes["hearth.request_id"], "r-1");
     assert_eq!(request.attributes["http.response.status_code"], "200");
     assert_eq!(span("forward").attributes["hearth.leader"], name(leader));
-    let revision = written.json().unwrap()["revision"].to_string();
-    assert_eq!(span("propose").attributes["hearth.log_index"], revision);
+    let leader_client = &cluster.node(leader).client;
+    let (index, _) = leader_client.applied_index_and_hash().await.unwrap();
+    assert_eq!(
+        span("propose").attributes["hearth.log_index"],
+        index.to_string()
+    );
     assert!(!format!("{spans:?}").contains("secret"), "{spans:?}");
     // At 0% sampling, only requests that the client marks as sampled are traced.
     assert_eq!(collector.spans(None).len(), spans.len());

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::events::Event;
 use hearth_testing::http::{Client, Reply};
 use hearth_testing::{Cluster, Options, seed, wait};
@@ -44,11 +45,7 @@ struct Change {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_receive_exactly_written_changes_across_failovers() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
     let mut watchers = JoinSet::new();
     for (number, prefix, events_max) in
@@ -376,164 +373,67 @@ async fn send_with_retries(
     }
 }
 
-/// A node's watch history begins when it starts. Older revisions return 410 on that node, but are
-/// still available on others.
-#[tokio::test]
-async fn restarted_node_reports_oldest_revision() {
-    let mut cluster = Cluster::start(Options::stable_leader()).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
-    let mut random = seed::rng(97);
-    // Apply each put exactly once, even across leader changes, because a duplicate would produce
-    // another event.
-    let mut put = async |number: usize| {
-        let path = format!("v1/kv/k{number}");
-        let reply = send_with_retries(&clients, &mut random, Method::PUT, &path, "v", "")
-            .await
-            .unwrap();
-        assert_eq!(reply.status, 201, "{}", reply.text());
-        reply
-    };
-    for number in 0..3 {
-        put(number).await;
-    }
-    // A graceful shutdown writes a checkpoint, so no entries are replayed on restart.
-    cluster.wait_converged().await.unwrap();
-    assert!(cluster.terminate(0).await.unwrap().success());
-    cluster.restart(0).await.unwrap();
-    let compacted = clients[0].get("v1/watch?prefix=k&after=0").await.unwrap();
-    let problem = compacted.json().unwrap();
-    assert_eq!(
-        (compacted.status, &problem["code"]),
-        (410, &json!("compacted")),
-        "{}",
-        compacted.text()
-    );
-    let oldest: u64 = compacted.header("hearth-oldest-revision").parse().unwrap();
-    assert!(
-        problem["detail"]
-            .as_str()
-            .unwrap()
-            .ends_with(&format!(" is {oldest}")),
-        "{problem}"
-    );
-    let mut other_node_watch = clients[1].watch("k", "0").await.unwrap();
-    let mut restarted_node_watch = clients[0].watch("k", &oldest.to_string()).await.unwrap();
-    for number in 0..3 {
-        let event = other_node_watch.next_event().await.unwrap().unwrap();
-        assert_eq!(event.data["key"], json!(format!("k{number}")));
-        assert!(event.data["revision"].as_u64().unwrap() <= oldest);
-    }
-    let put = put(3).await;
-    for events in [&mut restarted_node_watch, &mut other_node_watch] {
-        let event = events.next_event().await.unwrap().unwrap();
-        assert_eq!(
-            (event.id.as_str(), &event.data["key"]),
-            (put.header("hearth-revision"), &json!("k3"))
-        );
-    }
-}
-
-/// A node that catches up by snapshot has a gap in its history. It notifies its watchers, which
-/// resume on another node without missing events.
+/// A snapshot includes the history, so the watchers of a node that installs one miss nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn installing_snapshot_closes_watch_streams() {
-    const WRITES_PER_WRITER: usize = 400;
-    let flags = [
-        "--raft-log-keep-entries=20",
-        "--storage-checkpoint-entries=50",
-    ];
-    // With long election timeouts, the snapshot ends the streams before the node counts as stale.
-    let options = Options {
-        flags: flags
-            .into_iter()
-            .chain(hearth_testing::cluster::options::STABLE_LEADER_FLAGS)
-            .map(String::from)
-            .collect(),
-        ..Options::default()
+async fn watch_streams_survive_snapshot_install() {
+    const WRITES: usize = 200;
+    // With long election timeouts, the node never counts as stale.
+    let mut options = Options {
+        network: NetworkMode::Simulated,
+        ..Options::stable_leader()
     };
+    let flags = [
+        "--storage-checkpoint-commands=50",
+        "--raft-log-keep-bytes=0",
+        "--raft-log-catch-up-bytes=64KiB",
+    ];
+    options.flags.extend(flags.map(String::from));
     let mut cluster = Cluster::start(options).await.unwrap();
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
-    let (lagging, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let lagging = (leader + 1) % 3;
     let mut busy = clients[lagging].watch("k", "").await.unwrap();
     let mut quiet = clients[lagging].watch("quiet", "").await.unwrap();
-    let (healthy, mut random) = (
-        [leader, other].map(|node| clients[node].clone()),
-        seed::rng(98),
-    );
-    let mut put = async |number: usize| {
-        let path = format!("v1/kv/k{number}");
-        let reply = send_with_retries(&healthy, &mut random, Method::PUT, &path, "v", "")
-            .await
-            .unwrap();
-        assert_eq!(reply.status, 201, "{}", reply.text());
+    let value = |number: usize| format!("{number:04}").repeat(500);
+    let put = async |key: &str, value: &str| {
+        let reply = clients[leader].put_key_reply(key, value).await.unwrap();
+        assert!(reply.status < 300, "{}", reply.text());
     };
-    put(0).await;
-    assert_eq!(busy.next_event().await.unwrap().unwrap().data["key"], "k0");
 
-    cluster.pause(lagging).unwrap();
-    let last_index = clients[leader]
-        .metric("hearth_raft_last_log_index")
-        .await
-        .unwrap();
-    for number in 1..WRITES_PER_WRITER {
-        put(number).await;
-    }
-    wait::until(
-        WAIT_TIMEOUT,
-        "the logs are purged past the paused node's last entry",
-        async || {
-            for node in [leader, other] {
-                let purged = clients[node].metric("hearth_raft_purged_index").await;
-                let purged = purged.map_err(|error| format!("{error:#}"))?;
-                if purged <= last_index + 20 {
-                    return Err(format!(
-                        "purged up to {purged}, expected more than {last_index} plus in-flight \
-                         entries"
-                    ));
-                }
-            }
-            Ok(())
-        },
-    )
-    .await
-    .unwrap();
-    cluster.resume(lagging).unwrap();
-
-    let mut received = 1;
-    let overflow = loop {
-        let event = busy.next_event().await.unwrap().unwrap();
-        if event.kind == "overflow" {
-            break event;
+    // Resetting the connections discards the entries that the leader has already sent.
+    let mut written = 0;
+    let installs = async || {
+        let metric = "hearth_raft_snapshot_installs_total";
+        clients[lagging].metric(metric).await.unwrap()
+    };
+    let installed = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+        cluster.block_replication(&[lagging])?;
+        let (index, _) = clients[leader].applied_index_and_hash().await?;
+        for _ in 0..WRITES * round {
+            put("k", &value(written)).await;
+            written += 1;
         }
-        assert_eq!(event.data["key"], json!(format!("k{received}")));
-        received += 1;
-    };
-    assert!(
-        received < WRITES_PER_WRITER,
-        "the watcher received every event despite the snapshot"
-    );
-    assert_eq!(overflow.data["resume_after"], json!(busy.last_id()));
-    assert_eq!(busy.next_event().await.unwrap(), None);
-    assert_eq!(quiet.next_event().await.unwrap().unwrap().kind, "overflow");
+        cluster.wait_purged_past(&[leader], index + 100).await?;
+        let network = cluster.network().unwrap();
+        network.reset_connections(&cluster.node(lagging).name);
+        cluster.block_replication(&[])?;
+        cluster.wait_converged().await?;
+        ensure!(installs().await > 0, "caught up without a snapshot");
+        Ok(())
+    });
+    installed.await.unwrap();
 
-    let mut other_node_watch = clients[other].watch("k", busy.last_id()).await.unwrap();
-    for number in received..WRITES_PER_WRITER {
-        assert_eq!(
-            other_node_watch.next_event().await.unwrap().unwrap().data["key"],
-            json!(format!("k{number}"))
+    for number in 0..written {
+        let event = busy.next_event().await.unwrap().unwrap();
+        assert_eq!(event.kind, "put", "{event:?}");
+        assert!(
+            parse_change(&event).unwrap().value == value(number),
+            "event {number}"
         );
     }
-    println!(
-        "{received} events before the snapshot, {} from another node",
-        WRITES_PER_WRITER - received
-    );
+    for (key, stream) in [("k", &mut busy), ("quiet", &mut quiet)] {
+        put(key, "last").await;
+        let event = stream.next_event().await.unwrap().unwrap();
+        assert_eq!(parse_change(&event).unwrap().value, "last");
+    }
 }

@@ -280,29 +280,20 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
 
 #[tokio::test]
 async fn watch_from_compacted_revision_fails() {
-    let mut options = Options::stable_leader();
-    options.flags.push("--watch-history-events=10".to_owned());
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let client = client(&cluster).unwrap();
-    let mut first_revision = 0;
-    for number in 0..40 {
-        let written = client
-            .kv_put("k", number.to_string(), &PutOptions::default())
-            .await
-            .unwrap();
-        first_revision = if number == 0 {
-            written.revision
-        } else {
-            first_revision
-        };
-    }
+    let options = PutOptions::default();
+    let put = async |value| client.kv_put("k", value, &options).await.unwrap().revision;
+    let first_revision = put("first").await;
+    put("second").await;
+    let compacted_revision = cluster.node(0).client.compact().await.unwrap();
     assert!(
         client
             .kv_delete("k", &DeleteOptions::default())
             .await
             .unwrap()
     );
-    // Each node has its own history, and a lagging node would still advance its oldest revision.
+    // A lagging node would still have the history.
     cluster.wait_converged().await.unwrap();
     let options = WatchOptions {
         after: Some(first_revision.to_string()),
@@ -316,10 +307,7 @@ async fn watch_from_compacted_revision_fails() {
     else {
         panic!("{error:?}")
     };
-    assert!(
-        oldest > first_revision,
-        "{oldest} is not after {first_revision}"
-    );
+    assert_eq!(oldest, compacted_revision);
     // Watching from the oldest revision succeeds.
     let options = WatchOptions {
         after: Some(oldest.to_string()),

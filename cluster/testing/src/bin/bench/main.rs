@@ -17,8 +17,7 @@ mod requests;
 mod scale;
 mod sessions;
 mod setup;
-mod snapshot_transfer;
-mod space;
+mod storage;
 mod versus;
 mod watchers;
 
@@ -50,8 +49,7 @@ enum Command {
     Overload(overload::Arguments),
     Isolation(isolation::Arguments),
     Sessions(sessions::Arguments),
-    SnapshotTransfer(snapshot_transfer::Arguments),
-    Space(space::Arguments),
+    Storage(storage::Arguments),
     Watchers(watchers::Arguments),
     PeerFlood(peer_flood::Arguments),
 }
@@ -84,8 +82,7 @@ async fn run(command: Command) -> Result<()> {
         Command::Overload(arguments) => overload::run(arguments).await,
         Command::Isolation(arguments) => isolation::run(arguments).await,
         Command::Sessions(arguments) => sessions::run(arguments).await,
-        Command::SnapshotTransfer(arguments) => snapshot_transfer::run(arguments).await,
-        Command::Space(arguments) => space::run(arguments).await,
+        Command::Storage(arguments) => storage::run(arguments).await,
         Command::Watchers(arguments) => watchers::run(arguments).await,
         Command::PeerFlood(arguments) => peer_flood::run(arguments).await,
     }

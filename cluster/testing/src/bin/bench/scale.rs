@@ -1,10 +1,9 @@
-//! `bench scale`: measures startup time, memory usage and the impact of checkpoints on reads in a
-//! cluster with a million keys.
+//! `bench scale`: measures memory usage and the impact of checkpoints on reads in a cluster with a
+//! million keys.
 //!
 //! Three nodes are loaded over HTTP. Each round overwrites a quarter of the keys, reads from all
 //! nodes until the resulting checkpoint has been written, and compares the reads during the
-//! checkpoint with those before it. Finally, a node is killed and restarted twice: once with a
-//! fresh checkpoint, and once with a quarter of the keys to replay from the log.
+//! checkpoint with those before it.
 //!
 //! Known limitation: the three nodes and the load generator share this machine's CPUs, so three
 //! concurrent checkpoints slow reads down more than they would on separate machines.
@@ -34,7 +33,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(40);
 /// Maximum time for a checkpoint to start and complete.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Measure memory, restart time and read latency during checkpoints with many keys.
+/// Measure memory and read latency during checkpoints with many keys.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Number of keys.
@@ -62,15 +61,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         "--storage-checkpoint-interval={}s",
         CHECKPOINT_INTERVAL.as_secs()
     );
-    let mut cluster = arguments.servers.start(3, &[&interval]).await?;
+    let cluster = arguments.servers.start(3, &[&interval]).await?;
     setup::print_machine()?;
 
     let nodes = setup::client_addresses(&cluster);
-    let clients: Vec<_> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let checkpoints = CheckpointMonitor::start(&clients);
     let started = Instant::now();
     requests::put_keys(
@@ -93,37 +88,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     checkpoints.wait_checkpointed(CHECKPOINT_TIMEOUT).await?;
     print_memory(&cluster, "after the checkpoint", data_bytes)?;
 
-    measure_reads(&arguments, &nodes, &checkpoints).await?;
-
-    println!("\nkill -9 to ready, target 8 s");
-    let follower = (cluster.leader().await? + 1) % nodes.len();
-    restart(&mut cluster, follower, "nothing to replay").await?;
-    print_memory(&cluster, "after restarting one node", data_bytes)?;
-    checkpoints.wait_checkpointed(CHECKPOINT_TIMEOUT).await?;
-    let quarter = arguments.keys / 4;
-    requests::put_keys(&nodes, FILL_CONNECTIONS, 0..quarter, arguments.value_bytes).await?;
-    restart(
-        &mut cluster,
-        follower,
-        &format!("at most {quarter} entries to replay"),
-    )
-    .await?;
-    print_memory(&cluster, "after restarting one node", data_bytes)
-}
-
-/// Kills and restarts a node, and prints the time until it is ready.
-async fn restart(cluster: &mut Cluster, node: usize, description: &str) -> Result<()> {
-    let metrics = async |name| cluster.node(node).client.metric(name).await;
-    let since_checkpoint =
-        metrics("hearth_raft_applied_index").await? - metrics("hearth_raft_snapshot_index").await?;
-    cluster.kill(node)?;
-    let started = Instant::now();
-    cluster.restart(node).await?;
-    println!(
-        "{:.2} s  {description} ({since_checkpoint} applied since its checkpoint)",
-        started.elapsed().as_secs_f64()
-    );
-    Ok(())
+    measure_reads(&arguments, &nodes, &checkpoints).await
 }
 
 /// Measures reads before and during checkpoints.

@@ -15,7 +15,7 @@ use super::scenarios::{
 
 /// Maximum number of unread responses, over all connections. Beyond it, the oldest is closed.
 const UNREAD_MAX: usize = 200;
-/// Revisions skipped at the start of the watch history, which the victim's puts keep evicting.
+/// Revisions skipped at the start of the history, which may be compacted at any time.
 const REPLAY_MARGIN: u64 = 16;
 
 /// The result of one measured request.

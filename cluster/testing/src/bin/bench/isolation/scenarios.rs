@@ -100,7 +100,7 @@ pub fn all() -> Vec<Scenario> {
         ("put-1mib", large, Repeat(put(MIB)), 200, 0),
         // The largest put that is not paced.
         ("put-unpaced", large, Repeat(put(MIB / 2)), 200, 0),
-        ("put-oversized", Empty, Repeat(put(MIB + 1)), 413, 0),
+        ("put-oversized", Empty, Repeat(put(2 * MIB)), 413, 0),
         ("get-1mib", large, get("v1/kv/data/0"), 200, MIB),
         ("list-4mib", page, get(list), 200, 3 * MIB),
         (

@@ -40,7 +40,7 @@ mod grpc;
 pub mod options;
 mod report;
 mod round;
-mod target;
+pub mod target;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -124,8 +124,8 @@ async fn preload(target: &TargetCluster, keys: u32) -> Result<()> {
         target.version,
         start.elapsed().as_secs_f64()
     );
-    // Both systems take a snapshot at about 100,000 writes. Trigger it now, or the first round
-    // would pay for it.
+    // etcd takes a snapshot at about 100,000 writes. Trigger it now, or the first round would pay
+    // for it.
     let mut load = Load::start(
         target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?,
         keys,

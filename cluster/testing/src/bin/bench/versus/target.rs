@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use hearth_testing::address::process_loopback;
@@ -129,9 +129,22 @@ impl TargetCluster {
     /// Opens `count` connections round-robin. The first goes to the leader, so all systems get the
     /// same distribution.
     pub async fn connect(&self, operation: Operation, count: u32) -> Result<Vec<TargetClient>> {
+        let leader = self.leader().await?;
+        let nodes: Vec<_> = (leader..leader + NODES).map(|i| i % NODES).collect();
+        self.connect_to(&nodes, operation, count, VALUE_BYTES).await
+    }
+
+    /// Opens `count` connections, round-robin over the indexes in `nodes`.
+    pub async fn connect_to(
+        &self,
+        nodes: &[usize],
+        operation: Operation,
+        count: u32,
+        value_bytes: usize,
+    ) -> Result<Vec<TargetClient>> {
         let mut clients = Vec::new();
-        for (number, i) in (0..count).zip((0..NODES).cycle().skip(self.leader().await?)) {
-            let value = requests::random_value(number.into(), VALUE_BYTES);
+        for (number, &i) in (0..count).zip(nodes.iter().cycle()) {
+            let value = requests::random_value(number.into(), value_bytes);
             clients.push(match &self.backend {
                 Backend::Hearth(cluster, tls) => {
                     let address = cluster.node(i).http;
@@ -149,6 +162,52 @@ impl TargetCluster {
             });
         }
         Ok(clients)
+    }
+
+    /// Returns the cluster, unless the system is etcd.
+    pub fn hearth(&self) -> Option<&Cluster> {
+        match &self.backend {
+            Backend::Hearth(cluster, _) => Some(cluster),
+            Backend::Etcd(_) => None,
+        }
+    }
+
+    /// Returns the client address of node `i`.
+    pub fn address(&self, i: usize) -> SocketAddr {
+        match &self.backend {
+            Backend::Hearth(cluster, _) => cluster.node(i).http,
+            Backend::Etcd(etcd) => etcd.members[i].address,
+        }
+    }
+
+    /// Returns the process of the running node `i`.
+    pub fn process(&self, i: usize) -> Result<&Process> {
+        match &self.backend {
+            Backend::Hearth(cluster, _) => cluster.node(i).process(),
+            Backend::Etcd(etcd) => etcd.members[i].process.as_ref().context("etcd is down"),
+        }
+    }
+
+    /// Kills node `i` with SIGKILL.
+    pub fn kill(&mut self, i: usize) -> Result<()> {
+        match &mut self.backend {
+            Backend::Hearth(cluster, _) => cluster.kill(i)?,
+            Backend::Etcd(etcd) => etcd.members[i].process = None,
+        }
+        Ok(())
+    }
+
+    /// Starts the killed node `i`, and returns the time until it serves linearizable reads.
+    pub async fn restart(&mut self, i: usize) -> Result<Duration> {
+        let started = Instant::now();
+        match &mut self.backend {
+            Backend::Hearth(cluster, _) => {
+                cluster.restart(i).await?;
+                cluster.node(i).client.get_key("any").await?;
+            }
+            Backend::Etcd(etcd) => etcd.restart_all().await?,
+        }
+        Ok(started.elapsed())
     }
 
     /// Returns the end of each server's log, for error messages.

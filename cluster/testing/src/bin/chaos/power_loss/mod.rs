@@ -1,7 +1,7 @@
 //! `chaos power-loss`: repeatedly cuts the power of three real nodes, and checks that every node
 //! restarts unaided and that no acknowledged write is lost. Exits with 1 otherwise.
 //!
-//! Each cluster runs one round per phase and is then replaced. Over 60 rounds, every phase is
+//! Each cluster runs one round per phase and is then replaced. Over 80 rounds, every phase is
 //! combined with every fault, once on one node and once on all nodes.
 
 mod etcd;
@@ -23,7 +23,7 @@ use self::report::Report;
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Total number of faults to inject.
-    #[arg(long, default_value_t = 60)]
+    #[arg(long, default_value_t = 80)]
     rounds: usize,
     /// Number of clusters in the plan to skip. Use with HEARTH_TEST_SEED to reproduce a failure.
     #[arg(long, default_value_t = 0)]
@@ -124,7 +124,7 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
             .await?;
         }
     }
-    println!("{}", report.table());
+    println!("{}\n{}", report.table(), report.step_table());
     println!(
         "{} rounds, {} failed; seed {}",
         report.rounds,
@@ -210,6 +210,9 @@ async fn run_trial(
                 "{error:#}\nlogs and disk contents after the last power loss: {}",
                 data_dir.display()
             );
+        }
+        if let Some(step) = trial.interrupted_step() {
+            report.record_step(injection.phase, step);
         }
         let failed = preserved_writes.is_err();
         report.record_round(

@@ -16,6 +16,8 @@ pub struct Report {
     pub failures: usize,
     /// Numbers of rounds and failures by phase, and by fault and target.
     cells: BTreeMap<Phase, BTreeMap<String, (usize, usize)>>,
+    /// Number of faults by phase, and by the step that they interrupted.
+    steps: BTreeMap<(Phase, String), usize>,
 }
 
 impl Report {
@@ -47,6 +49,32 @@ impl Report {
             "{} cluster {cluster} ({semantics}): {injection}: {result} ({seconds:.1} s)",
             self.rounds
         );
+    }
+
+    /// Counts a fault that interrupted `step`, ignoring the numbers in its file name.
+    pub fn record_step(&mut self, phase: Phase, step: &str) {
+        let (action, file) = step.split_once(' ').unwrap_or((step, ""));
+        let mut words = file.split(['-', '.']);
+        let is_name = |word: &&str| word.bytes().all(|byte| byte.is_ascii_lowercase());
+        let kind = words.find(is_name).unwrap_or("file");
+        *self
+            .steps
+            .entry((phase, format!("{action} {kind}")))
+            .or_default() += 1;
+    }
+
+    /// Returns a table of the number of faults that interrupted each step.
+    pub fn step_table(&self) -> Table {
+        let mut table = Table::new();
+        table.set_header(["phase", "interrupted step", "faults"]);
+        for ((phase, step), count) in &self.steps {
+            table.add_row([
+                format!("{phase:?}").to_lowercase(),
+                step.clone(),
+                count.to_string(),
+            ]);
+        }
+        table
     }
 
     /// Returns a table of passed and total rounds, by phase and fault.

@@ -1,0 +1,197 @@
+//! `bench storage`: measures the cost of holding a lot of data, next to etcd or an earlier build.
+//!
+//! ```text
+//! bench storage --before old/hearthd
+//! bench storage --only recovery --rounds 3
+//! bench storage --only large --large-mib 4096 --memory-mib 256
+//! ```
+//!
+//! Known limitation: all nodes and the load generator share this machine's CPUs and disk.
+
+mod disk;
+mod large;
+mod recovery;
+mod small_keys;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::{ValueEnum, value_parser};
+use hearth_testing::{cli, process};
+
+use crate::output::{self, median};
+use crate::setup::{self, ServerArguments};
+use crate::versus::options::System;
+use crate::versus::target::TargetCluster;
+
+/// Number of connections used to load data.
+const FILL_CONNECTIONS: u32 = 64;
+/// Number of times that a restart or a restore is repeated on the same data.
+const REPEATS: usize = 3;
+
+/// Measure memory, restart, catch-up, restore and disk usage with a lot of data.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Scenarios to run, in order.
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "recovery,small-keys,disk"
+    )]
+    only: Vec<Scenario>,
+    /// Number of clusters per system in `recovery` and `small-keys`. The tables show medians.
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Data size in `recovery`, in MiB. `disk` uses a quarter of it.
+    #[arg(long, default_value_t = 512, value_parser = value_parser!(u32).range(4..=4096))]
+    data_mib: u32,
+    /// Puts per second while a follower catches up.
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    rate: u32,
+    /// Number of keys in `small-keys`.
+    #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u32).range(1000..))]
+    keys: u32,
+    /// Duration of the overwrites in `disk`, in seconds.
+    #[arg(long, default_value_t = 40, value_parser = value_parser!(u64).range(10..))]
+    seconds: u64,
+    /// Data size in `large`, in MiB. The run needs about twice as much free disk space.
+    #[arg(long, default_value_t = 16_384, value_parser = value_parser!(u32).range(4..=1 << 20))]
+    large_mib: u32,
+    /// Memory limit of the node in `large`, including its page cache, in MiB.
+    #[arg(long, default_value_t = 1024)]
+    memory_mib: u64,
+    /// etcd 3.5 or later, as a path or a name on PATH. etcdctl and etcdutl must be next to it.
+    #[arg(long, value_name = "PATH", default_value = "etcd")]
+    etcd: PathBuf,
+    /// Do not measure etcd.
+    #[arg(long)]
+    skip_etcd: bool,
+    /// Baseline hearthd executable for `small-keys`.
+    #[arg(long, value_name = "PATH")]
+    before: Option<PathBuf>,
+    #[command(flatten)]
+    servers: ServerArguments,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Scenario {
+    /// Catch-up, restart, memory and restore with 4 KiB values, next to etcd.
+    Recovery,
+    /// Restart and memory with many 256-byte values, next to --before.
+    SmallKeys,
+    /// Disk usage under continuous overwrites.
+    Disk,
+    /// One node with far more data than memory. Needs root and Linux.
+    Large,
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    setup::print_machine()?;
+    for scenario in &arguments.only {
+        match scenario {
+            Scenario::Recovery => recovery::run(&arguments).await?,
+            Scenario::SmallKeys => small_keys::run(&arguments).await?,
+            Scenario::Disk => disk::run(&arguments).await?,
+            Scenario::Large => large::run(&arguments).await?,
+        }
+    }
+    Ok(())
+}
+
+/// A row of a comparison.
+struct Quantity {
+    /// The name, including the unit.
+    name: &'static str,
+    /// Maximum ratio of Hearth's result to that of the reference system, if there is a target.
+    ratio_max: Option<f64>,
+}
+
+/// Runs `measure` on new clusters of each of `systems` in alternation, and prints the medians. Only
+/// one cluster runs at a time. A second system serves as the reference for the first.
+async fn compare<const N: usize>(
+    systems: &[(System, &Path)],
+    servers: &ServerArguments,
+    rounds: u32,
+    quantities: [Quantity; N],
+    measure: impl AsyncFn(&mut TargetCluster, &Path) -> Result<[f64; N]>,
+) -> Result<()> {
+    let mut results = vec![Vec::new(); systems.len()];
+    for _ in 0..rounds {
+        for (&(system, program), results) in systems.iter().zip(&mut results) {
+            let directory = tempfile::TempDir::with_prefix("hearth-storage-")?;
+            let mut target = TargetCluster::start(system, program, directory.path(), servers)
+                .await
+                .with_context(|| format!("cannot start {}", program.display()))?;
+            let measured = measure(&mut target, directory.path()).await;
+            let measured = measured.with_context(|| target.log_tails())?;
+            eprintln!("{system}, {}: {measured:.2?}", target.version);
+            results.push(measured);
+        }
+    }
+    let mut header = vec![String::new()];
+    header.extend(systems.iter().map(|(system, _)| system.to_string()));
+    header.extend(["ratio", "target"].map(str::to_owned));
+    let mut table = output::table(1, header);
+    for (i, quantity) in quantities.iter().enumerate() {
+        let medians: Vec<f64> = results
+            .iter()
+            .map(|rounds| median(rounds.iter().map(|round| round[i]).collect()))
+            .collect();
+        let mut row = vec![quantity.name.to_owned()];
+        row.extend(medians.iter().map(|median| format!("{median:.2}")));
+        if let [hearth, reference] = medians[..] {
+            row.push(format!("{:.2}", hearth / reference));
+            row.extend(quantity.ratio_max.map(|max| format!("at most {max:.2}")));
+        }
+        table.add_row(row);
+    }
+    println!("{table}");
+    Ok(())
+}
+
+/// Kills and restarts `node` repeatedly. Returns the median time until it serves linearizable
+/// reads, in seconds, and its median anonymous memory a second later, in MiB.
+async fn measure_restarts(target: &mut TargetCluster, node: usize) -> Result<(f64, f64)> {
+    let (mut seconds, mut memory_mib) = (Vec::new(), Vec::new());
+    for _ in 0..REPEATS {
+        target.kill(node)?;
+        seconds.push(target.restart(node).await?.as_secs_f64());
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        memory_mib.push(output::mib(target.process(node)?.anonymous_bytes()?));
+    }
+    Ok((median(seconds), median(memory_mib)))
+}
+
+/// Returns the command that saves a backup from the Hearth node at `address` to `file`.
+fn backup_command(address: SocketAddr, file: &Path) -> Result<Command> {
+    let mut command = cli::command(&[address.into()], &["backup", "save"])?;
+    command.arg(file);
+    Ok(command)
+}
+
+/// Returns the command `program ARGUMENTS`.
+fn command(program: &Path, arguments: &[&str]) -> Command {
+    let mut command = process::command(program, &[]);
+    command.args(arguments);
+    command
+}
+
+/// Runs a command that must succeed, and returns its duration in seconds.
+fn time_command(command: &mut Command) -> Result<f64> {
+    let started = Instant::now();
+    let output = command
+        .output()
+        .with_context(|| format!("run {}", command.get_program().display()))?;
+    ensure!(
+        output.status.success(),
+        "{} failed with {}: {}",
+        command.get_program().display(),
+        output.status,
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(started.elapsed().as_secs_f64())
+}

@@ -1,0 +1,147 @@
+//! Catch-up, restart, memory and restore on three nodes, next to etcd.
+//!
+//! A follower is down while the data is loaded, and is then started under a fixed write rate. Next,
+//! the other follower is killed and restarted, so it has a log to replay. A node counts as
+//! recovered once it serves a linearizable read. The restore time is that of the offline command.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_testing::binary;
+use hearth_testing::load::Load;
+use hearth_workload::load::Requester;
+use tokio::time::Interval;
+
+use super::{
+    Arguments, FILL_CONNECTIONS, Quantity, REPEATS, backup_command, command, compare,
+    measure_restarts, time_command,
+};
+use crate::output::median;
+use crate::requests::{self, Operation};
+use crate::versus::options::System;
+use crate::versus::target::{TargetClient, TargetCluster};
+
+const VALUE_BYTES: usize = 4096;
+const KEYS_PER_MIB: u32 = 256;
+/// Number of connections that share the write rate during catch-up.
+const WRITERS: u32 = 32;
+
+pub(super) async fn run(arguments: &Arguments) -> Result<()> {
+    println!(
+        "\n{} MiB of 4 KiB values on three nodes; catch-up under {} puts/s",
+        arguments.data_mib, arguments.rate
+    );
+    let mut systems = vec![(System::Hearth, binary::hearthd()?)];
+    if !arguments.skip_etcd {
+        systems.push((System::Etcd, &arguments.etcd));
+    }
+    let quantities = [
+        ("load, s", None),
+        ("catch-up, s", Some(0.5)),
+        ("puts/s during catch-up", None),
+        ("put p99 during catch-up, ms", None),
+        ("restart after kill -9, s", Some(0.25)),
+        ("anonymous memory after restart, MiB", Some(1.0)),
+        ("backup, s", None),
+        ("restore, s", Some(0.8)),
+    ];
+    compare(
+        &systems,
+        &arguments.servers,
+        arguments.rounds,
+        quantities.map(|(name, ratio_max)| Quantity { name, ratio_max }),
+        async |target, directory| measure(arguments, target, directory).await,
+    )
+    .await
+}
+
+async fn measure(
+    arguments: &Arguments,
+    target: &mut TargetCluster,
+    directory: &Path,
+) -> Result<[f64; 8]> {
+    let keys = arguments.data_mib * KEYS_PER_MIB;
+    let leader = target.leader().await?;
+    let (lagging, follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    target.kill(lagging)?;
+    let running = [leader, follower];
+    let connect = |count| target.connect_to(&running, Operation::Put, count, VALUE_BYTES);
+    let started = Instant::now();
+    requests::send_each(connect(FILL_CONNECTIONS).await?, 0..keys).await?;
+    let load_seconds = started.elapsed().as_secs_f64();
+
+    let period = Duration::from_secs(WRITERS.into()) / arguments.rate;
+    let writers = connect(WRITERS).await?.into_iter().zip(0..);
+    let writers = writers.map(|(client, number)| PacedClient {
+        client,
+        schedule: tokio::time::interval_at(
+            (Instant::now() + period * number / WRITERS).into(),
+            period,
+        ),
+    });
+    let mut writes = Load::start(writers.collect(), keys);
+    writes.run_for(Duration::from_secs(2)).await;
+    let catch_up = target.restart(lagging).await?;
+    let during_catch_up = writes.finish().await?;
+
+    let (restart_seconds, memory_mib) = measure_restarts(target, follower).await?;
+    let (backup_seconds, restore_seconds) = measure_restore(arguments, target, directory)?;
+    Ok([
+        load_seconds,
+        catch_up.as_secs_f64(),
+        during_catch_up.rate(),
+        during_catch_up.quantile_ms(0.99),
+        restart_seconds,
+        memory_mib,
+        backup_seconds,
+        restore_seconds,
+    ])
+}
+
+/// Returns the time to save a backup and the median time to restore it, in seconds.
+fn measure_restore(
+    arguments: &Arguments,
+    target: &TargetCluster,
+    directory: &Path,
+) -> Result<(f64, f64)> {
+    let (file, restored) = (directory.join("backup"), directory.join("restored"));
+    let (mut save, mut restore) = if target.system == System::Etcd {
+        let tool =
+            |name, action| command(&arguments.etcd.with_file_name(name), &["snapshot", action]);
+        let mut save = tool("etcdctl", "save");
+        save.arg(&file)
+            .arg(format!("--endpoints={}", target.address(0)));
+        (save, tool("etcdutl", "restore"))
+    } else {
+        (
+            backup_command(target.address(0), &file)?,
+            command(binary::hearthd()?, &["restore"]),
+        )
+    };
+    let backup_seconds = time_command(&mut save)?;
+    restore.arg(&file).arg("--data-dir").arg(&restored);
+    let mut restore_seconds = Vec::new();
+    for _ in 0..REPEATS {
+        restore_seconds.push(time_command(&mut restore)?);
+        std::fs::remove_dir_all(&restored)?;
+    }
+    Ok((backup_seconds, median(restore_seconds)))
+}
+
+/// A connection that sends at a fixed rate. Latency counts from the time that a request was due, so
+/// it includes any backlog.
+struct PacedClient {
+    client: TargetClient,
+    schedule: Interval,
+}
+
+impl Requester for PacedClient {
+    async fn ready(&mut self, _: Instant) -> Option<Instant> {
+        Some(self.schedule.tick().await.into_std())
+    }
+
+    async fn send_request(&mut self, operation: usize, key: u32) -> Result<(), String> {
+        self.client.send_request(operation, key).await
+    }
+}

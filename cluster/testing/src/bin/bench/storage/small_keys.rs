@@ -1,0 +1,55 @@
+//! Restart time and memory with many small keys, next to an earlier build.
+//!
+//! The killed follower has a checkpoint of all keys, so both builds have no log to replay.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use hearth_testing::binary;
+use hearth_testing::checkpoints::CheckpointMonitor;
+
+use super::{Arguments, FILL_CONNECTIONS, Quantity, compare, measure_restarts};
+use crate::requests::{self, BATCH_PUTS, Operation};
+use crate::setup::ServerArguments;
+use crate::versus::options::System;
+use crate::versus::target::TargetCluster;
+
+const CHECKPOINT_FLAG: &str = "--storage-checkpoint-interval=10s";
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) async fn run(arguments: &Arguments) -> Result<()> {
+    println!("\n{} keys with 256-byte values", arguments.keys);
+    let mut systems = vec![(System::Hearth, binary::hearthd()?)];
+    systems.extend(
+        arguments
+            .before
+            .as_deref()
+            .map(|before| (System::Baseline, before)),
+    );
+    let servers = ServerArguments {
+        flags: arguments.servers.options(3, &[CHECKPOINT_FLAG]).flags,
+    };
+    let quantities = [
+        ("restart after kill -9, s", Some(1.5)),
+        ("anonymous memory after restart, MiB", None),
+    ];
+    compare(
+        &systems,
+        &servers,
+        arguments.rounds,
+        quantities.map(|(name, ratio_max)| Quantity { name, ratio_max }),
+        async |target, _| measure(arguments.keys, target).await,
+    )
+    .await
+}
+
+async fn measure(keys: u32, target: &mut TargetCluster) -> Result<[f64; 2]> {
+    let writers = target.connect(Operation::Batch, FILL_CONNECTIONS).await?;
+    requests::send_each(writers, 0..keys / u32::try_from(BATCH_PUTS)?).await?;
+    let cluster = target.hearth().context("the system is not Hearth")?;
+    CheckpointMonitor::start(&cluster.clients())
+        .wait_checkpointed(CHECKPOINT_TIMEOUT)
+        .await?;
+    let follower = (target.leader().await? + 1) % 3;
+    Ok(measure_restarts(target, follower).await?.into())
+}

@@ -1,0 +1,69 @@
+//! Past reads and watches survive restarts and crashes, until the history is compacted.
+
+use std::time::Duration;
+
+use hearth_testing::overwrites::Overwrites;
+use hearth_testing::{Cluster, Options};
+
+use crate::fixture::{assert_error, wait_until};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_survives_rolling_restart_and_crash() {
+    // Part of the history is in value files, and part only in the log.
+    let mut cluster = Cluster::start(Options {
+        flags: vec!["--storage-checkpoint-commands=100".to_owned()],
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    let clients = cluster.clients();
+    let mut overwrites = Overwrites::new(&clients);
+    let mut write = async || {
+        overwrites.start();
+        tokio::time::sleep(Duration::from_millis(150)).await;
+        overwrites.stop().await.unwrap();
+    };
+    for i in 0..3 {
+        write().await;
+        assert!(cluster.terminate(i).await.unwrap().success());
+        cluster.restart(i).await.unwrap();
+    }
+    write().await;
+    cluster.kill_all().unwrap();
+    cluster.restart_all().await.unwrap();
+    for client in &clients {
+        let (oldest, events) = overwrites.verify(client).await.unwrap();
+        assert!(oldest == 1 && events >= 4, "{events} events after {oldest}");
+    }
+
+    // A compaction is replicated and durable.
+    let mut revision = 0;
+    wait_until("the history is compacted", async || {
+        clients[0].compact().await.map(|to| revision = to).is_ok()
+    })
+    .await;
+    cluster.kill_all().unwrap();
+    cluster.restart_all().await.unwrap();
+    for client in &clients {
+        assert_eq!(overwrites.verify(client).await.unwrap(), (revision, 0));
+        for (path, status, code) in [
+            (
+                format!("v1/kv/k?revision={}", revision - 1),
+                410,
+                "compacted",
+            ),
+            (format!("v1/watch?after={}", revision - 1), 410, "compacted"),
+            (
+                format!("v1/kv/k?revision={}", revision + 1),
+                400,
+                "future_revision",
+            ),
+        ] {
+            let reply = client.get(&path).await.unwrap();
+            assert_error(&reply, status, code);
+            let problem = reply.json().unwrap();
+            let range = ["oldest_revision", "newest_revision"].map(|name| problem[name].as_u64());
+            assert_eq!(range, [Some(revision); 2], "{path}: {problem}");
+        }
+    }
+}
