@@ -145,7 +145,7 @@ spec:
             capabilities: {drop: [ALL]}
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            # While it installs a snapshot, a node needs memory for three times its data size.
+            # Values of up to 512 bytes are held in memory, twice while a node installs a snapshot.
             limits: {memory: 4Gi}
           volumeMounts:
             - {name: data, mountPath: /data}
