@@ -294,7 +294,7 @@ const CLOCK_WARNING: &str = "the system time is earlier than the time of a previ
 /// Prints warnings about a new cluster to standard error.
 fn print_warnings(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
     let mut stderr = io::stderr();
-    if cluster.inventory.kept_tokens > 0 {
+    if cluster.counts.kept_tokens > 0 {
         writeln!(
             stderr,
             "hearthd: warning: tokens that were revoked after revision {} are valid again. Review \
@@ -322,7 +322,7 @@ fn format_summary(cluster: &NewCluster) -> String {
         name,
         revision,
         source_revision,
-        inventory,
+        counts,
         ..
     } = cluster;
     let RestoreCounts {
@@ -334,7 +334,7 @@ fn format_summary(cluster: &NewCluster) -> String {
         locks,
         kept_tokens,
         dropped_tokens,
-    } = inventory;
+    } = counts;
     format!(
         "{name} is the only member of the new cluster {cluster_id:032x}.\n\
          It has the data of revision {source_revision}, and continues at revision {revision}.\n\
@@ -407,7 +407,7 @@ Writes after index 4711 that other nodes acknowledged will be lost. If you can s
 
     #[test]
     fn summary_lists_kept_and_dropped_data() {
-        let inventory = RestoreCounts {
+        let counts = RestoreCounts {
             keys: 1,
             age_lists: 2,
             expired_keys: 3,
@@ -422,7 +422,7 @@ Writes after index 4711 that other nodes acknowledged will be lost. If you can s
             name: "n1".to_owned(),
             revision: 900,
             source_revision: 8,
-            inventory,
+            counts,
             is_clock_behind: false,
             previous_data: None,
         };

@@ -23,7 +23,7 @@ use crate::http::Outcome;
 use crate::membership::{
     change_membership, leaders_by_term, status_from, status_from_leader, voters,
 };
-use crate::workload::{Ledger, Workload};
+use crate::workload::{Workload, WriteHistory};
 use crate::{Cluster, Node, Options, wait};
 
 /// Number of steps between two checks of the writes.
@@ -155,16 +155,16 @@ impl Churn {
         let Some(writes) = self.writes.take() else {
             return Ok(());
         };
-        let ledger: Ledger = writes.stop().await?;
+        let write_history: WriteHistory = writes.stop().await?;
         self.cluster.wait_replicas_equal().await?;
         for i in self.cluster.active_indexes() {
             let node = self.cluster.node(i);
-            ledger
+            write_history
                 .verify(&node.client)
                 .await
                 .with_context(|| format!("read from {}", node.name))?;
         }
-        self.writes_acknowledged += ledger.count(Outcome::Acknowledged);
+        self.writes_acknowledged += write_history.count(Outcome::Acknowledged);
         leaders_by_term(&self.cluster).map(drop)
     }
 

@@ -21,7 +21,7 @@ use crate::overwrites::Overwrites;
 use crate::power_loss::Disk;
 use crate::power_loss::rules::Loss;
 use crate::power_loss::trigger::Trigger;
-use crate::workload::{Ledger, Workload, WriteMix};
+use crate::workload::{Workload, WriteHistory, WriteMix};
 use crate::{Cluster, Options, wait};
 
 /// Maximum number of injections per trial. Each round of writes uses a different letter as its key
@@ -115,7 +115,7 @@ impl fmt::Display for Fault {
 pub struct Trial {
     cluster: Cluster,
     clients: Vec<Client>,
-    ledgers: Vec<Ledger>,
+    write_histories: Vec<WriteHistory>,
     overwrites: Overwrites,
     interrupted_step: Option<String>,
     rng: StdRng,
@@ -135,7 +135,7 @@ impl Trial {
             overwrites: Overwrites::new(&clients),
             interrupted_step: None,
             clients,
-            ledgers: Vec::new(),
+            write_histories: Vec::new(),
             rng: random,
         })
     }
@@ -148,10 +148,10 @@ impl Trial {
     /// A node fails to start, a write is lost, the states differ, or the phase is not reached.
     pub async fn inject(&mut self, injection: Injection) -> Result<usize> {
         ensure!(
-            self.ledgers.len() < INJECTIONS_MAX,
+            self.write_histories.len() < INJECTIONS_MAX,
             "a trial supports at most {INJECTIONS_MAX} injections"
         );
-        let round = self.ledgers.len();
+        let round = self.write_histories.len();
         if injection.phase != Phase::Bootstrap {
             self.cluster.restart_all().await?;
         }
@@ -176,14 +176,14 @@ impl Trial {
                     .context("write after the restart")?;
                 writes.stop().await?
             }
-            None => Ledger::default(),
+            None => WriteHistory::default(),
         };
         self.overwrites.stop().await?;
-        self.ledgers.push(writes);
+        self.write_histories.push(writes);
         self.check().await?;
-        Ok(self.ledgers[round..]
+        Ok(self.write_histories[round..]
             .iter()
-            .map(|ledger| ledger.count(Outcome::Acknowledged))
+            .map(|write_history| write_history.count(Outcome::Acknowledged))
             .sum())
     }
 
@@ -238,7 +238,7 @@ impl Trial {
                 self.stall_in_phase(node, injection.phase).await?;
             }
             Phase::Idle => {
-                self.ledgers.push(writes.stop().await?);
+                self.write_histories.push(writes.stop().await?);
                 self.overwrites.stop().await?;
                 self.sleep_random(1000..7000).await;
                 return Ok((None, node));
@@ -276,8 +276,8 @@ impl Trial {
     async fn check(&mut self) -> Result<()> {
         self.cluster.wait_replicas_equal().await?;
         for (client, node) in self.clients.iter().zip(self.cluster.nodes()) {
-            for ledger in &self.ledgers {
-                ledger
+            for write_history in &self.write_histories {
+                write_history
                     .verify(client)
                     .await
                     .with_context(|| format!("read from {}", node.name))?;

@@ -1,7 +1,7 @@
 //! Writers that overwrite and delete a few large values, and verification of the resulting history.
 //!
 //! Each write is retried with an idempotency key until it is acknowledged, so the revision of every
-//! change is known. That determines the result of any past read and the events of any watch.
+//! change is known. That determines the result of any historical read and the events of any watch.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -91,9 +91,9 @@ impl Overwrites {
         ensure_no_violations(&failures.collect::<Vec<_>>())
     }
 
-    /// Verifies the current values, past reads and a watch of the entire retained history on the
-    /// node of `client`. The writers must be stopped. Returns the oldest revision that was read and
-    /// the number of events after it.
+    /// Verifies the current values, historical reads and a watch of the entire retained history on
+    /// the node of `client`. The writers must be stopped. Returns the oldest revision that was read
+    /// and the number of events after it.
     ///
     /// # Errors
     /// A request fails, or a response differs from the acknowledged writes.

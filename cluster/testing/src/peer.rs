@@ -171,10 +171,10 @@ pub fn caller_name(handshake: &[u8]) -> Option<String> {
     String::from_utf8(name.to_vec()).ok()
 }
 
-/// Encodes the introduction record, which identifies a process by its incarnation, the log index of
+/// Encodes the node info record, which identifies a process by its incarnation, the log index of
 /// its latest membership configuration and its peer address.
 #[must_use]
-pub fn encode_introduction(incarnation: u64, membership_index: u64, peer_address: &str) -> Vec<u8> {
+pub fn encode_node_info(incarnation: u64, membership_index: u64, peer_address: &str) -> Vec<u8> {
     let (membership_index, address_len) = (
         membership_index.to_le_bytes(),
         (peer_address.len() as u64).to_le_bytes(),
@@ -209,19 +209,19 @@ impl PeerConnection {
         Self::handshake(
             TcpStream::connect(address).await?,
             &handshake.encode(),
-            &encode_introduction(incarnation, 0, ""),
+            &encode_node_info(incarnation, 0, ""),
         )
         .await
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> PeerConnection<S> {
-    /// Performs the handshake. Sends the `handshake` record, followed by `introduction` on channels
+    /// Performs the handshake. Sends the `handshake` record, followed by `node_info` on channels
     /// that identify the calling process.
     ///
     /// # Errors
     /// The node rejects the handshake. The error contains its raw response as lossy UTF-8.
-    pub async fn handshake(mut stream: S, handshake: &[u8], introduction: &[u8]) -> Result<Self> {
+    pub async fn handshake(mut stream: S, handshake: &[u8], node_info: &[u8]) -> Result<Self> {
         let exchange = async move {
             write_frame(&mut stream, 0, handshake).await?;
             let (_, response) = read_frame(&mut stream).await?;
@@ -232,7 +232,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PeerConnection<S> {
             );
             if caller_channel(handshake) != Some(Channel::Bootstrap) {
                 read_frame(&mut stream).await?;
-                write_frame(&mut stream, 0, introduction).await?;
+                write_frame(&mut stream, 0, node_info).await?;
                 let (_, admission) = read_frame(&mut stream).await?;
                 ensure!(
                     admission.get(1) == Some(&0),
@@ -295,9 +295,9 @@ mod tests {
     }
 
     #[test]
-    fn introduction_matches_golden_record() {
-        let golden = &golden_records("introduction of a member")[0];
-        let encoded = encode_introduction(258, 258, "h:1");
+    fn node_info_matches_golden_record() {
+        let golden = &golden_records("node-info of a member")[0];
+        let encoded = encode_node_info(258, 258, "h:1");
         // Only the feature level and the trailing HTTP address differ.
         assert_eq!(encoded[..9], golden[..9]);
         assert_eq!(encoded[10..30], golden[10..30]);

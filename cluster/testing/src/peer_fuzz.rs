@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use crate::address::free_address;
 use crate::cluster::READY_TIMEOUT;
 use crate::peer::{
-    CHANNELS, Channel, Handshake, VERSION, cluster_id, encode_frame, encode_introduction,
+    CHANNELS, Channel, Handshake, VERSION, cluster_id, encode_frame, encode_node_info,
     encode_write_request, golden_records, read_frame,
 };
 use crate::{Cluster, Options, wait};
@@ -251,10 +251,10 @@ impl Fuzzer {
         .encode();
         let mut records = match channel {
             Channel::Bootstrap => vec![handshake],
-            _ if random.random() => vec![handshake, encode_introduction(INCARNATION, 0, "")],
+            _ if random.random() => vec![handshake, encode_node_info(INCARNATION, 0, "")],
             _ => vec![
                 handshake,
-                encode_introduction(INCARNATION, 0, &self.address.to_string()),
+                encode_node_info(INCARNATION, 0, &self.address.to_string()),
             ],
         };
         if random.random_ratio(1, 8) {
@@ -313,8 +313,8 @@ impl Fuzzer {
         let is_bootstrap = handshake.get(13) == Some(&(Channel::Bootstrap as u8));
         let mut handshake_reply = encode_frame(0, &[1, 0, 0, 0, 0, VERSION, 0]);
         if !is_bootstrap {
-            handshake_reply.extend(encode_frame(0, &encode_introduction(INCARNATION, 0, "")));
-            // Admit the caller right away. The node does not check that its own introduction came
+            handshake_reply.extend(encode_frame(0, &encode_node_info(INCARNATION, 0, "")));
+            // Admit the caller right away. The node does not check that its own node info came
             // first.
             handshake_reply.extend(encode_frame(0, &[1, 0, 0, 0, 0]));
         }

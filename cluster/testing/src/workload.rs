@@ -6,7 +6,7 @@
 //! ascending).
 //!
 //! Verification uses the checker of `hearth check`, [`hearth_workload::check`]. This module only
-//! translates a [`Ledger`] and the values read back into histories for the checker.
+//! translates a [`WriteHistory`] and the values read back into histories for the checker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ pub struct KeyWrite {
 
 /// A record of all writes sent and their outcomes.
 #[derive(Clone, Debug, Default)]
-pub struct Ledger {
+pub struct WriteHistory {
     /// The keys, each written once.
     pub keys: Vec<KeyWrite>,
     /// The ages sent for each name, in order. Each age is sent only once.
@@ -112,7 +112,7 @@ impl Workload {
                     random: seed::rng(number as u64),
                     acknowledged: acknowledged.clone(),
                     stop: stop.clone(),
-                    ledger: Ledger::default(),
+                    write_history: WriteHistory::default(),
                     ages_sent: 0,
                 };
                 all_writers.push(writer);
@@ -153,16 +153,16 @@ impl Workload {
         .await
     }
 
-    /// Stops each writer after its in-flight write, and returns their merged ledgers.
+    /// Stops each writer after its in-flight write, and returns their merged histories.
     ///
     /// # Errors
     /// A writer panicked.
-    pub async fn stop(mut self) -> Result<Ledger> {
+    pub async fn stop(mut self) -> Result<WriteHistory> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut merged = Ledger::default();
-        for Writer { ledger, .. } in self.writers.stop().await? {
-            merged.keys.extend(ledger.keys);
-            merged.ages.extend(ledger.ages);
+        let mut merged = WriteHistory::default();
+        for Writer { write_history, .. } in self.writers.stop().await? {
+            merged.keys.extend(write_history.keys);
+            merged.ages.extend(write_history.ages);
         }
         Ok(merged)
     }
@@ -185,7 +185,7 @@ struct Writer {
     random: StdRng,
     acknowledged: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
-    ledger: Ledger,
+    write_history: WriteHistory,
     /// Number of ages sent so far.
     ages_sent: usize,
 }
@@ -233,7 +233,7 @@ impl Writer {
                 value: &value,
             })
             .await;
-        self.ledger.keys.push(KeyWrite {
+        self.write_history.keys.push(KeyWrite {
             key,
             value,
             outcome,
@@ -244,7 +244,7 @@ impl Writer {
 
     /// Deletes a random key if it is known to exist. Otherwise puts a new key.
     async fn delete_key(&mut self) -> Outcome {
-        let keys = &mut self.ledger.keys;
+        let keys = &mut self.write_history.keys;
         let index = self.random.random_range(0..keys.len().max(1));
         match keys.get_mut(index) {
             Some(write) if write.outcome == Outcome::Acknowledged && write.deletion.is_none() => {
@@ -257,14 +257,14 @@ impl Writer {
     }
 
     async fn append_age(&mut self) -> Outcome {
-        let (batch, age) = (
+        let (list_number, age) = (
             self.ages_sent / (AGE_MAX as usize + 1),
             self.ages_sent % (AGE_MAX as usize + 1),
         );
         let age = u8::try_from(age).unwrap_or(AGE_MAX);
-        let name = format!("{}-w{}-{batch}", self.prefix, self.id);
+        let name = format!("{}-w{}-{list_number}", self.prefix, self.id);
         let outcome = self.send(Write::Age { name: &name, age }).await;
-        self.ledger
+        self.write_history
             .ages
             .entry(name)
             .or_default()
@@ -275,7 +275,7 @@ impl Writer {
 
     /// Returns a key that no other writer uses.
     fn next_key(&mut self) -> String {
-        let count = self.ledger.keys.len();
+        let count = self.write_history.keys.len();
         let key = format!("{}-w{}/{count}", self.prefix, self.id);
         match self.mix {
             WriteMix::Small => key,
@@ -301,7 +301,7 @@ impl Writer {
                 Write::Age { name, age } => self.client.put_age(name, age).await,
             };
         }
-        let number = self.ledger.keys.len() + self.ages_sent;
+        let number = self.write_history.keys.len() + self.ages_sent;
         let idempotency_key = format!("{}-w{}-{number}", self.prefix, self.id);
         let mut maybe_applied = false;
         loop {
@@ -362,7 +362,7 @@ pub async fn put_until_acknowledged(
     }
 }
 
-impl Ledger {
+impl WriteHistory {
     /// Returns the number of writes with the given outcome.
     #[must_use]
     pub fn count(&self, outcome: Outcome) -> usize {
@@ -381,7 +381,7 @@ impl Ledger {
                 .count()
     }
 
-    /// Verifies the ledger with linearizable reads through one node. Every acknowledged write must
+    /// Verifies the history with linearizable reads through one node. Every acknowledged write must
     /// be present, and ages must be in the order of their acknowledgement. No write may appear
     /// twice, and no rejected write may appear. A write with an unknown outcome may or may not be
     /// present.
@@ -482,8 +482,8 @@ fn age_list_violation(sent: &[(u8, Outcome)], found: &[u8]) -> Option<String> {
         .map(|violation| format!("{}; sent {sent:?}, found {found:?}", violation.description))
 }
 
-/// A writer sends one request at a time, so a request's position serves as both its time and its
-/// revision.
+/// Builds an operation for the checker. A writer sends one request at a time, so a request's
+/// position serves as both its time and its revision.
 fn operation(position: u64, request: Request, outcome: Outcome) -> Operation {
     let response = match outcome {
         Outcome::Acknowledged => Response::Applied { revision: position },

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use hearth_node::compute::very_important_value;
-use hearth_node::config::{self, Task};
+use hearth_node::config::{self, Action};
 use hearth_node::{dev, node, reaper, recovery, runtime};
 use rustix::fs::Mode;
 
@@ -16,29 +16,29 @@ use rustix::fs::Mode;
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
-    let task = match config::load(std::env::args_os()) {
-        Ok(task) => task,
+    let action = match config::load(std::env::args_os()) {
+        Ok(action) => action,
         Err(error) => {
             print_error(&error);
             return ExitCode::from(2);
         }
     };
-    let result = match task {
-        Task::Print(text) => print(&text),
-        Task::CheckConfig(options) => node::check(&options).and_then(|()| {
+    let result = match action {
+        Action::Print(text) => print(&text),
+        Action::CheckConfig(options) => node::check(&options).and_then(|()| {
             options
                 .warnings()
                 .for_each(|warning| print_error(&format!("warning: {warning}")));
             print("the configuration is valid\n")
         }),
-        Task::VeryImportantValue { lock } => {
+        Action::VeryImportantValue { lock } => {
             Ok(ExitCode::from(very_important_value::run(lock.into_iter())))
         }
-        Task::Dev(options) => run(dev::run(options)),
-        Task::Bootstrap(options) => recovery::bootstrap(&options).and_then(|text| print(&text)),
-        Task::Restore(options) => run(recovery::restore(options)).and_then(|text| print(&text)),
-        Task::Recover(options) => run(recovery::recover(options)).and_then(|text| print(&text)),
-        Task::Node(options) => run(node::run(*options)),
+        Action::Dev(options) => run(dev::run(options)),
+        Action::Bootstrap(options) => recovery::bootstrap(&options).and_then(|text| print(&text)),
+        Action::Restore(options) => run(recovery::restore(options)).and_then(|text| print(&text)),
+        Action::Recover(options) => run(recovery::recover(options)).and_then(|text| print(&text)),
+        Action::Node(options) => run(node::run(*options)),
     };
     result.unwrap_or_else(|error| {
         print_error(&format_error_chain(&error));

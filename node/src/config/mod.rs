@@ -92,7 +92,7 @@ enum Command {
 
 /// The action requested on the command line.
 #[derive(Debug)]
-pub enum Task {
+pub enum Action {
     /// Run a node.
     Node(Box<NodeOptions>),
     /// Validate a node's configuration.
@@ -126,19 +126,19 @@ const CONFIG_VARIABLE: &str = "HEARTH_CONFIG";
 ///
 /// # Errors
 /// Returns a [`ConfigError`] that names the source of the invalid value.
-pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Task, ConfigError> {
-    let mut task = parse_task(args.into_iter().collect(), |name| std::env::var_os(name))?;
-    if let Task::Node(options) | Task::CheckConfig(options) = &mut task {
+pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Action, ConfigError> {
+    let mut action = parse_action(args.into_iter().collect(), |name| std::env::var_os(name))?;
+    if let Action::Node(options) | Action::CheckConfig(options) = &mut action {
         let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
         options.warnings.extend(variables::unknown_warnings(names));
     }
-    Ok(task)
+    Ok(action)
 }
 
-fn parse_task(
+fn parse_action(
     args: Vec<OsString>,
     variable: impl Fn(&OsStr) -> Option<OsString>,
-) -> Result<Task, ConfigError> {
+) -> Result<Action, ConfigError> {
     // Variables are read manually below, so that errors can name them.
     let without_variables =
         |command: clap::Command| command.mut_args(|arg| arg.env(None::<&'static str>));
@@ -157,7 +157,7 @@ fn parse_task(
                 .try_get_matches_from(&args)
                 .err()
                 .unwrap_or(error);
-            return Ok(Task::Print(full.render().to_string()));
+            return Ok(Action::Print(full.render().to_string()));
         }
         Err(error) => return Err(ConfigError(format_clap_error(&error, &no_sources))),
     };
@@ -213,11 +213,13 @@ fn parse_task(
         .map_err(|error| ConfigError(format_clap_error(&error, &sources)))?;
 
     match command {
-        Some(Command::Dev(options)) => return Ok(Task::Dev(options)),
-        Some(Command::Bootstrap(options)) => return Ok(Task::Bootstrap(options)),
-        Some(Command::Restore(options)) => return Ok(Task::Restore(options)),
-        Some(Command::Recover(options)) => return Ok(Task::Recover(options)),
-        Some(Command::VeryImportantValue { lock }) => return Ok(Task::VeryImportantValue { lock }),
+        Some(Command::Dev(options)) => return Ok(Action::Dev(options)),
+        Some(Command::Bootstrap(options)) => return Ok(Action::Bootstrap(options)),
+        Some(Command::Restore(options)) => return Ok(Action::Restore(options)),
+        Some(Command::Recover(options)) => return Ok(Action::Recover(options)),
+        Some(Command::VeryImportantValue { lock }) => {
+            return Ok(Action::VeryImportantValue { lock });
+        }
         None => {}
     }
     if !sources.contains("name") {
@@ -232,11 +234,11 @@ fn parse_task(
         ))
     })?;
     Ok(if print_config {
-        Task::Print(print::to_toml(&settings, Secrets::Include))
+        Action::Print(print::to_toml(&settings, Secrets::Include))
     } else if check_config {
-        Task::CheckConfig(Box::new(options))
+        Action::CheckConfig(Box::new(options))
     } else {
-        Task::Node(Box::new(options))
+        Action::Node(Box::new(options))
     })
 }
 

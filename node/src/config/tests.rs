@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::*;
 
 /// Parses `hearthd ARGS` with the given environment variables.
-fn parse(variables: &[(&str, &str)], args: &[&str]) -> Result<Task, ConfigError> {
+fn parse(variables: &[(&str, &str)], args: &[&str]) -> Result<Action, ConfigError> {
     let args = std::iter::once("hearthd")
         .chain(args.iter().copied())
         .map(OsString::from)
@@ -16,7 +16,7 @@ fn parse(variables: &[(&str, &str)], args: &[&str]) -> Result<Task, ConfigError>
             .find(|(known, _)| *known == name)
             .map(|(_, value)| value.into())
     };
-    parse_task(args, value)
+    parse_action(args, value)
 }
 
 fn file(content: &str) -> tempfile::NamedTempFile {
@@ -27,7 +27,7 @@ fn file(content: &str) -> tempfile::NamedTempFile {
 
 fn print_config(variables: &[(&str, &str)], args: &[&str]) -> String {
     match parse(variables, &[args, &["--print-config"]].concat()) {
-        Ok(Task::Print(text)) => text,
+        Ok(Action::Print(text)) => text,
         other => panic!("{other:?}"),
     }
 }
@@ -480,7 +480,7 @@ fn subcommands_read_environment_variables() {
         ("HEARTH_DATA_DIR", ""),
         ("HEARTH_PEER_ADVERTISE", "h:1"),
     ];
-    let Ok(Task::Restore(options)) =
+    let Ok(Action::Restore(options)) =
         parse(&variables, &["restore", "file", "--peer-advertise", "i:2"])
     else {
         panic!("expected a restore task")
@@ -554,7 +554,7 @@ fn errors_name_the_line_in_the_file() {
 #[test]
 fn warns_about_suspicious_settings() {
     let warnings_for = |args: &[&str]| match parse(&[], args) {
-        Ok(Task::Node(options)) => options.warnings().collect::<Vec<_>>().join("\n"),
+        Ok(Action::Node(options)) => options.warnings().collect::<Vec<_>>().join("\n"),
         other => panic!("{args:?}: {other:?}"),
     };
     let open = ["--insecure", "--no-auth"];
@@ -629,7 +629,7 @@ fn warns_about_suspicious_settings() {
 #[test]
 fn reachable_node_bootstraps_only_with_initial_cluster() {
     let member_count = |args: &[&str]| match parse(&[], args) {
-        Ok(Task::Node(options)) => options.store.initial_cluster.len(),
+        Ok(Action::Node(options)) => options.store.initial_cluster.len(),
         other => panic!("{args:?}: {other:?}"),
     };
     assert_eq!(member_count(&[]), 1);
@@ -762,7 +762,8 @@ fn configuration_reference_is_current() {
 /// Otherwise, running one after the other in the same directory would fail.
 #[test]
 fn dev_cluster_and_node_use_separate_data_dirs() {
-    let (Ok(Task::Dev(dev)), Ok(Task::Node(node))) = (parse(&[], &["dev"]), parse(&[], &[])) else {
+    let (Ok(Action::Dev(dev)), Ok(Action::Node(node))) = (parse(&[], &["dev"]), parse(&[], &[]))
+    else {
         panic!("expected a dev task and a node task")
     };
     let (dev, node) = (dev.data_dir, node.store.data_dir);
@@ -775,7 +776,7 @@ fn dev_cluster_and_node_use_separate_data_dirs() {
 #[test]
 fn resolves_lock_file_of_bundled_program() {
     let lock_file = |args: &[&str]| match parse(&[], args) {
-        Ok(Task::Node(options)) => options.lock_file,
+        Ok(Action::Node(options)) => options.lock_file,
         other => panic!("{args:?}: {other:?}"),
     };
     let variable = "--compute-local-program-env=VERY_IMPORTANT_LOCK=/run/a";
@@ -794,7 +795,7 @@ fn help_and_version_are_not_errors() {
     for flag in ["--help", "--version"] {
         // An invalid variable must not prevent the user from reading the help.
         let result = parse(&[("HEARTH_NAME", "a b")], &[flag]);
-        assert!(matches!(result, Ok(Task::Print(text)) if text.contains("hearthd")));
+        assert!(matches!(result, Ok(Action::Print(text)) if text.contains("hearthd")));
     }
 }
 
@@ -809,7 +810,7 @@ fn value_of<'a>(text: &'a str, key: &str) -> &'a str {
 #[test]
 fn supervisor_grace_period_exceeds_shutdown_time() {
     let shutdown_max = |variables: &[(&str, &str)], args: &[&str]| match parse(variables, args) {
-        Ok(Task::Node(options)) => options.shutdown_duration_max(),
+        Ok(Action::Node(options)) => options.shutdown_duration_max(),
         other => panic!("{other:?}"),
     };
     assert_eq!(
@@ -873,7 +874,7 @@ fn redacted_config_has_no_secrets() {
         "--compute-local-program-args=--password=s3cret",
         "--compute-local-program-env=TOKEN=s3cret",
     ];
-    let Ok(Task::Node(options)) = parse(&[], &args) else {
+    let Ok(Action::Node(options)) = parse(&[], &args) else {
         panic!("expected a node task")
     };
     assert!(print_config(&[], &args).contains("s3cret"));

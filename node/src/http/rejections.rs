@@ -68,12 +68,12 @@ impl RejectionCounters {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{self, Task};
+    use crate::config::{self, Action};
 
     #[test]
     fn every_limit_has_a_counter_and_a_configuration_key() {
         let counters = RejectionCounters::register(&Registry::new()).unwrap();
-        let Ok(Task::Print(configuration)) =
+        let Ok(Action::Print(configuration)) =
             config::load(["hearthd", "--print-config"].map(Into::into))
         else {
             panic!("--print-config did not print the configuration");

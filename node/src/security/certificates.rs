@@ -120,8 +120,8 @@ fn check_issuers<'a>(
     Ok(())
 }
 
-/// Accepts signatures that clients may support but x509-parser cannot verify, including some
-/// RSA-PSS variants.
+/// Returns whether `issuer` signed `certificate`. Also returns `true` for signatures that clients
+/// may support but x509-parser cannot verify, including all RSA-PSS signatures.
 fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
     let verified = certificate.verify_signature(Some(issuer.public_key()));
     matches!(

@@ -1,4 +1,4 @@
-//! Compares reads of the past with a model that keeps a copy of all keys at every revision.
+//! Compares historical reads with a model that keeps a copy of all keys at every revision.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;

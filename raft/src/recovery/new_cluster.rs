@@ -80,7 +80,7 @@ pub struct NewCluster {
     /// The last revision of the source state.
     pub source_revision: u64,
     /// Counts of the kept and dropped items.
-    pub inventory: RestoreCounts,
+    pub counts: RestoreCounts,
     /// Whether the system time is earlier than the time of a previous restore. If so, restoring an
     /// older backup later could repeat revisions.
     pub is_clock_behind: bool,
@@ -143,7 +143,7 @@ impl StagedCluster {
         let (revision, is_clock_behind) =
             first_revision(source_revision.max(state.applied_index()), now_ms);
         state.clock_ms = state.clock_ms.max(now_ms);
-        let inventory = drop_transient(&mut state, tokens);
+        let counts = drop_transient(&mut state, tokens);
         let log = self.importer.finish().map_err(io_error)?;
         state.history = History::open(log, revision, Vec::new());
         state.revision = revision;
@@ -155,7 +155,7 @@ impl StagedCluster {
             name,
             revision,
             source_revision,
-            inventory,
+            counts,
             is_clock_behind,
             previous_data,
         })
@@ -183,7 +183,7 @@ fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
 /// Removes everything that the old cluster may have expired or revoked since `state` was current.
 fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
     let sessions: BTreeSet<u64> = state.sessions_after(0).map(|session| session.id).collect();
-    let mut inventory = RestoreCounts {
+    let mut counts = RestoreCounts {
         age_lists: state.ages.len() as u64,
         sessions: sessions.len() as u64,
         ..RestoreCounts::default()
@@ -195,23 +195,23 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
             // used.
             let token = str::from_utf8(id).ok().and_then(|id| state.token(id));
             if tokens == TokenPolicy::Keep && token.is_some_and(|token| !token.name.is_empty()) {
-                inventory.kept_tokens += 1;
+                counts.kept_tokens += 1;
                 continue;
             }
-            inventory.dropped_tokens += 1;
+            counts.dropped_tokens += 1;
         } else if key.is_internal() {
             locks.extend(lock_name_of_key(key));
         } else if record.session().is_some() {
-            inventory.session_keys += 1;
+            counts.session_keys += 1;
         } else if record.expires_in_ms(state.clock_ms) == Some(0) {
-            inventory.expired_keys += 1;
+            counts.expired_keys += 1;
         } else {
-            inventory.keys += 1;
+            counts.keys += 1;
             continue;
         }
         dropped.push(key.clone());
     }
-    inventory.locks = locks.len() as u64;
+    counts.locks = locks.len() as u64;
     for key in dropped {
         state.discard_key(&key);
     }
@@ -228,7 +228,7 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
             state.remove_cached_response(response.key());
         }
     }
-    inventory
+    counts
 }
 
 /// Checks that the disk has enough free space for a state of `data_bytes` in `items` items.

@@ -30,7 +30,7 @@ pub(crate) struct History {
     pub(crate) deletions: OrdMap<(Key, u64), Tombstone>,
 }
 
-/// The record of a deleted key, which reads of the past need in order to find the key.
+/// The record of a deleted key, which historical reads need in order to find the key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tombstone {
     pub(crate) created_revision: u64,

@@ -15,7 +15,7 @@
 //!
 //! **Invariants.**
 //! - Applying is deterministic: the state never depends on a clock or randomness, and a failed read
-//!   stops the node instead of changing a result (invariant 3).
+//!   stops the node instead of changing a result (invariant 3 in `architecture.md`).
 //! - A view includes every entry whose reply was sent before the view was taken, so an acknowledged
 //!   write is visible to all later reads on this node.
 

@@ -80,7 +80,7 @@ pub struct StoreOptions {
     pub idempotency_keys_max: u64,
     /// Interval at which the leader compares the state of all members. Zero disables the check.
     pub verify_interval: Duration,
-    /// Time for which changes are retained for watches and reads of the past.
+    /// Time for which changes are retained for watches and historical reads.
     pub history_retention: Duration,
     /// Maximum size of the retained changes on disk, in bytes. It overrides `history_retention`.
     pub history_bytes_max: u64,

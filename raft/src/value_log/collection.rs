@@ -2,7 +2,7 @@
 //!
 //! A segment is *cold* once none of its revisions exceeds the compacted revision. Its changes are
 //! then garbage. A value in it is live if a key still has it, or if a change after the compacted
-//! revision replaced it, because reads of the past need it.
+//! revision replaced it, because historical reads need it.
 //!
 //! Cold segments without live values are deleted, which needs no free space. The others are
 //! rewritten if at least a third of them is garbage, so cold files are at most 1.5 times the size

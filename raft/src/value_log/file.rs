@@ -208,7 +208,7 @@ pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
 ///
 /// A write that finds the disk full may be repeated, because it loses no earlier data. After any
 /// other failure, and after any failed sync, the kernel may have dropped dirty pages, so every
-/// later call fails (invariant 6).
+/// later call fails (invariant 6 in `architecture.md`).
 pub(super) struct FileWriter {
     pub(super) handle: Arc<ValueFile>,
     /// Created by the first write, and closed once the file is finished.

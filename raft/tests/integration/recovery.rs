@@ -299,7 +299,7 @@ async fn restores_backup_written_by_commit_5c7bca9() {
         kept_tokens: 0,
         dropped_tokens: 1,
     };
-    assert_eq!(restored.inventory, expected);
+    assert_eq!(restored.counts, expected);
 
     let store = open(&data_dir).await.unwrap();
     let append = Op::AgeAppend {

@@ -41,7 +41,7 @@ fn missing_member_is_reported_unless_faults_were_injected() {
             streams,
             lists,
             missing_members: missing,
-            past_reads: Ok(Vec::new()),
+            historical_reads: Ok(Vec::new()),
         };
         Verdict::new(
             CheckRun {

@@ -390,7 +390,7 @@ fn find_inconclusive_reasons(
     if !reasons.is_empty() {
         reasons.push("increase --duration".to_owned());
     }
-    if let Err(error) = &run.history.past_reads {
+    if let Err(error) = &run.history.historical_reads {
         reasons.push(format!("a read at a past revision failed: {error}"));
     }
     // A node that was killed deliberately may not have restarted yet.

@@ -61,7 +61,7 @@ struct EventOutput<'a> {
     key: &'a str,
     revision: u64,
     #[serde(flatten)]
-    set: Option<PutEventOutput<'a>>,
+    put: Option<PutEventOutput<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     previous: Option<PreviousOutput<'a>>,
 }
@@ -184,7 +184,7 @@ fn event_output(event: &Event) -> EventOutput<'_> {
         id: &event.id,
         key: &event.key,
         revision: event.revision,
-        set: put,
+        put,
         previous: event.previous.as_ref().map(|previous| PreviousOutput {
             revision: previous.revision,
             created_revision: previous.created_revision,

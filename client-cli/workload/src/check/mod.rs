@@ -4,10 +4,10 @@
 //! revision. A read, or a write that changes nothing, reports the revision of the state that it
 //! observed. Revisions therefore define the order, and there is no need to search for a
 //! linearization. Watch streams report what each revision changed. [`replay`] rebuilds the state at
-//! each revision and checks every response against it, and [`past_reads`] does the same for reads
-//! at past revisions. [`order`] checks revisions against real time: an operation that starts after
-//! another has finished must be ordered after it. etcd's robustness tests use the same approach
-//! (`tests/robustness/model/replay.go`).
+//! each revision and checks every response against it, and [`historical_reads`] does the same for
+//! reads at past revisions. [`order`] checks revisions against real time: an operation that starts
+//! after another has finished must be ordered after it. etcd's robustness tests use the same
+//! approach (`tests/robustness/model/replay.go`).
 //!
 //! The workload does not use `/v1/batch`, in which several writes may share a new revision.
 //!
@@ -25,9 +25,9 @@ use std::time::Duration;
 pub mod ages;
 pub mod clients;
 pub mod compute;
+pub mod historical_reads;
 pub mod lists;
 pub mod order;
-pub mod past_reads;
 pub mod record;
 pub mod replay;
 pub mod search;

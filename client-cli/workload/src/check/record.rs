@@ -12,8 +12,8 @@ use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::PutOptions;
 use tokio::time::{sleep, timeout};
 
+use super::historical_reads::{self, HistoricalRead};
 use super::lists::{self, Lists};
-use super::past_reads::{self, PastRead};
 use super::streams::{WatchStream, describe_difference};
 use super::{Change, Key, Operation, Violation, check_history, clients};
 
@@ -36,7 +36,7 @@ pub struct History {
     /// Names of the members that did not return their final age lists.
     pub missing_members: Vec<String>,
     /// The results of reads at past revisions, or the reason why one of these reads failed.
-    pub past_reads: Result<Vec<PastRead>, String>,
+    pub historical_reads: Result<Vec<HistoricalRead>, String>,
 }
 
 impl History {
@@ -76,14 +76,15 @@ impl History {
             lists::read_from_all_members(client, endpoints, &operations, &options.prefix).await?;
         let changes = streams.first().map_or(&[][..], |(_, changes)| changes);
         // A failure here must not hide violations in the rest of the history.
-        let past_reads = past_reads::sample(&node_clients, changes, &options.prefix).await;
+        let historical_reads =
+            historical_reads::sample(&node_clients, changes, &options.prefix).await;
         Ok((
             Self {
                 operations,
                 streams,
                 lists,
                 missing_members: missing,
-                past_reads: past_reads.map_err(|error| error.to_string()),
+                historical_reads: historical_reads.map_err(|error| error.to_string()),
             },
             output,
         ))
@@ -118,8 +119,8 @@ impl History {
             report(format!("{first_name} and {other} have different age lists"));
         }
         violations.extend(check_history(&self.operations, self.changes(), ages));
-        let reads = self.past_reads.as_deref().unwrap_or_default();
-        violations.extend(past_reads::check(reads, self.changes()));
+        let reads = self.historical_reads.as_deref().unwrap_or_default();
+        violations.extend(historical_reads::check(reads, self.changes()));
         violations
     }
 

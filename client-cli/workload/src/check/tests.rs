@@ -330,7 +330,7 @@ fn unapplied_write_is_checked_like_a_read() {
 }
 
 #[tokio::test]
-async fn past_reads_skip_compacted_revisions_and_must_match_the_changes() {
+async fn historical_reads_skip_compacted_revisions_and_must_match_the_changes() {
     let headers = vec!["ETag: \"10\"".to_owned(), "Hearth-Version: 1".to_owned()];
     let first_value = Reply::Response("200 OK", headers, b"1".to_vec());
     let server = MockServer::start(vec![
@@ -342,12 +342,12 @@ async fn past_reads_skip_compacted_revisions_and_must_match_the_changes() {
     ])
     .await;
     let changes = [change(10, K, Some(1)), change(12, K, None)];
-    let reads = past_reads::sample(&[server.client()], &changes, "p/")
+    let reads = historical_reads::sample(&[server.client()], &changes, "p/")
         .await
         .unwrap();
     let revisions: Vec<_> = reads.iter().map(|read| read.revision).collect();
     assert_eq!(revisions, [10, 11, 12]);
-    let violations = past_reads::check(&reads, &changes);
+    let violations = historical_reads::check(&reads, &changes);
     assert!(
         violations.len() == 1 && violations[0].description.contains("at past revision 12"),
         "{violations:?}"

@@ -37,7 +37,7 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
     let mut cluster = Cluster::start(options).await.unwrap();
     let clients = cluster.clients();
     let mut random = seed::rng(0);
-    let mut ledgers = Vec::new();
+    let mut write_histories = Vec::new();
     for round in 1..=rounds().unwrap() {
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
         writes
@@ -61,21 +61,21 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
                 "all nodes"
             }
         };
-        let ledger = writes.stop().await.unwrap();
+        let write_history = writes.stop().await.unwrap();
         cluster.restart_all().await.unwrap();
         let (index, hash) = cluster.wait_replicas_equal().await.unwrap();
-        let acknowledged = ledger.count(Outcome::Acknowledged);
+        let acknowledged = write_history.count(Outcome::Acknowledged);
         println!(
             "round {round}: killed {victim}, {acknowledged} acknowledged; all nodes at index \
              {index}, hash {hash}"
         );
-        ledger
+        write_history
             .verify(&clients[random.random_range(0..3)])
             .await
             .unwrap();
-        ledgers.push(ledger);
+        write_histories.push(write_history);
     }
-    for ledger in &ledgers {
-        ledger.verify(&clients[0]).await.unwrap();
+    for write_history in &write_histories {
+        write_history.verify(&clients[0]).await.unwrap();
     }
 }

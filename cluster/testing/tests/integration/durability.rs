@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use hearth_testing::http::Outcome;
-use hearth_testing::workload::{Ledger, Workload};
+use hearth_testing::workload::{Workload, WriteHistory};
 use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
 
@@ -14,10 +14,10 @@ const ALL_KILLED_ROUNDS: usize = 4;
 /// The failover guarantee: maximum time from the leader's death until a new leader responds.
 const FAILOVER_TIME_MAX: Duration = Duration::from_secs(2);
 
-fn print_outcomes(round: &str, ledger: &Ledger) {
+fn print_outcomes(round: &str, write_history: &WriteHistory) {
     let [acknowledged, not_applied, unknown] =
         [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown]
-            .map(|outcome| ledger.count(outcome));
+            .map(|outcome| write_history.count(outcome));
     println!("{round}: {acknowledged} acknowledged, {not_applied} not applied, {unknown} unknown");
 }
 
@@ -29,7 +29,7 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
 
     // Kill the leader while clients write through every node. The machine may be busy, so only the
     // fastest of several elections must meet the limit.
-    let mut ledgers = Vec::new();
+    let mut write_histories = Vec::new();
     let killed = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
         let leader = cluster.leader().await.unwrap();
         let survivors: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
@@ -58,17 +58,17 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
             .wait_acknowledged(&survivors, 100, WRITES_TIMEOUT)
             .await
             .unwrap();
-        let ledger = writes.stop().await.unwrap();
-        print_outcomes("leader killed", &ledger);
+        let write_history = writes.stop().await.unwrap();
+        print_outcomes("leader killed", &write_history);
         for survivor in &survivors {
-            ledger.verify(&clients[*survivor]).await.unwrap();
+            write_history.verify(&clients[*survivor]).await.unwrap();
         }
 
         // The killed node restarts and catches up.
         cluster.restart(leader).await.unwrap();
         cluster.wait_converged().await.unwrap();
-        ledger.verify(&clients[leader]).await.unwrap();
-        ledgers.push(ledger);
+        write_history.verify(&clients[leader]).await.unwrap();
+        write_histories.push(write_history);
         ensure!(
             failover_time < FAILOVER_TIME_MAX,
             "electing a new leader took {failover_time:?}"
@@ -87,16 +87,17 @@ async fn acknowledged_writes_survive_killing_leader_and_all_nodes() {
             .await
             .unwrap();
         cluster.kill_all().unwrap();
-        let ledger = writes.stop().await.unwrap();
-        print_outcomes("all killed", &ledger);
-        ledgers.push(ledger);
+        let write_history = writes.stop().await.unwrap();
+        print_outcomes("all killed", &write_history);
+        write_histories.push(write_history);
         cluster.restart_all().await.unwrap();
         cluster.wait_converged().await.unwrap();
-        for (client, ledger) in clients
-            .iter()
-            .flat_map(|client| ledgers.iter().map(move |ledger| (client, ledger)))
-        {
-            ledger.verify(client).await.unwrap();
+        for (client, write_history) in clients.iter().flat_map(|client| {
+            write_histories
+                .iter()
+                .map(move |write_history| (client, write_history))
+        }) {
+            write_history.verify(client).await.unwrap();
         }
     }
 }
@@ -130,9 +131,9 @@ async fn paused_leader_is_replaced_and_resumes_without_data_loss() {
         .await
         .unwrap();
 
-    let ledger = writes.stop().await.unwrap();
-    print_outcomes("leader paused", &ledger);
+    let write_history = writes.stop().await.unwrap();
+    print_outcomes("leader paused", &write_history);
     for client in &clients {
-        ledger.verify(client).await.unwrap();
+        write_history.verify(client).await.unwrap();
     }
 }

@@ -278,7 +278,7 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
         .await
         .unwrap();
     cluster.kill(leader).unwrap();
-    let ledger = workload.stop().await.unwrap();
+    let write_history = workload.stop().await.unwrap();
     cluster.block_replication(&[]).unwrap();
 
     let killed_at = Instant::now();
@@ -287,7 +287,10 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
     put_until_acknowledged(&cluster.node(healthy).client, "after", "v", READY_TIMEOUT)
         .await
         .unwrap();
-    ledger.verify(&cluster.node(healthy).client).await.unwrap();
+    write_history
+        .verify(&cluster.node(healthy).client)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -338,8 +341,8 @@ async fn healthy_members_never_differ() {
         );
         cluster.restart(i).await.unwrap();
     }
-    let ledger = workload.stop().await.unwrap();
-    ledger.verify(&cluster.node(0).client).await.unwrap();
+    let write_history = workload.stop().await.unwrap();
+    write_history.verify(&cluster.node(0).client).await.unwrap();
     let (findings, response) = verify(&cluster, 0).await.unwrap();
     assert_eq!(findings, ["equal"; 3], "{response}");
     assert!(count_verifications(&cluster, "equal").await.unwrap() > 0);

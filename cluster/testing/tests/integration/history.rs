@@ -1,4 +1,4 @@
-//! Past reads and watches survive restarts and crashes, until the history is compacted.
+//! Historical reads and watches survive restarts and crashes, until the history is compacted.
 
 use std::time::Duration;
 

@@ -119,10 +119,13 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
             .wait_acknowledged(&[restarted, survivor], 20, READY_TIMEOUT)
             .await
             .unwrap();
-        let ledger = writes.stop().await.unwrap();
-        println!("{} acknowledged", ledger.count(Outcome::Acknowledged));
+        let write_history = writes.stop().await.unwrap();
+        println!(
+            "{} acknowledged",
+            write_history.count(Outcome::Acknowledged)
+        );
         for node in [restarted, survivor] {
-            ledger.verify(&clients[node]).await.unwrap();
+            write_history.verify(&clients[node]).await.unwrap();
         }
     }
 }

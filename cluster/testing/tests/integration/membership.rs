@@ -129,15 +129,18 @@ async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
         .wait_acknowledged(&[0, 2, 4], 5, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let ledgers = [
+    let write_histories = [
         writes.stop().await.unwrap(),
         all_node_writes.stop().await.unwrap(),
     ];
     cluster.wait_replicas_equal().await.unwrap();
-    for ledger in &ledgers {
-        println!("{} acknowledged", ledger.count(Outcome::Acknowledged));
+    for write_history in &write_histories {
+        println!(
+            "{} acknowledged",
+            write_history.count(Outcome::Acknowledged)
+        );
         for i in cluster.active_indexes() {
-            ledger.verify(&cluster.node(i).client).await.unwrap();
+            write_history.verify(&cluster.node(i).client).await.unwrap();
         }
     }
     leaders_by_term(&cluster).unwrap();
@@ -207,10 +210,10 @@ async fn replaces_dead_voter_with_new_or_same_name() {
         .wait_acknowledged(&[0, 1], 5, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
     for i in cluster.active_indexes() {
-        ledger.verify(&cluster.node(i).client).await.unwrap();
+        write_history.verify(&cluster.node(i).client).await.unwrap();
     }
 }
 
@@ -326,10 +329,10 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     for removed in [leader, offline] {
         cluster.retire(removed).unwrap();
     }
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
     for i in others {
-        ledger.verify(&cluster.node(i).client).await.unwrap();
+        write_history.verify(&cluster.node(i).client).await.unwrap();
     }
 }
 

@@ -19,7 +19,7 @@ async fn recovers_cluster_from_single_survivor() {
         .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     let last_index = cluster.wait_converged().await.unwrap();
     let last_revision = clients[0].revision().await.unwrap();
     let (_, hash) = clients[0].applied_index_and_hash().await.unwrap();
@@ -109,7 +109,7 @@ async fn recovers_cluster_from_single_survivor() {
         recovered_hash == hash && revision > last_revision,
         "hash {recovered_hash} at revision {revision}, previously {hash} at {last_revision}"
     );
-    ledger.verify(client).await.unwrap();
+    write_history.verify(client).await.unwrap();
     assert_eq!(
         client.put_key("after", "value").await,
         Outcome::Acknowledged
@@ -152,7 +152,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
         .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     cluster.wait_converged().await.unwrap();
     let victim = (cluster.leader().await.unwrap() + 1) % 3;
     let data_dir = cluster.node(victim).data_dir.clone();
@@ -183,7 +183,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     cluster.wait_ready().await.unwrap();
     cluster.restart(victim).await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
-    ledger.verify(&clients[victim]).await.unwrap();
+    write_history.verify(&clients[victim]).await.unwrap();
     let aside = std::fs::read_dir(&data_dir)
         .unwrap()
         .map(|entry| entry.unwrap().path());

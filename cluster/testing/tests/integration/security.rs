@@ -11,7 +11,7 @@ use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::Outcome;
 use hearth_testing::membership::status_from_leader;
 use hearth_testing::peer::{
-    CHANNELS, Channel, Handshake, PeerConnection, cluster_id, encode_introduction, golden_records,
+    CHANNELS, Channel, Handshake, PeerConnection, cluster_id, encode_node_info, golden_records,
 };
 use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, credentials, wait};
@@ -181,9 +181,9 @@ async fn rejects_peers_without_secret() {
     unaffected.await.unwrap();
 
     assert_eq!(status_from_leader(&cluster).await.unwrap().members.len(), 3);
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
-    ledger.verify(&cluster.node(0).client).await.unwrap();
+    write_history.verify(&cluster.node(0).client).await.unwrap();
 }
 
 /// Runs a three-step credential rotation under load, and asserts that no write fails. Each step
@@ -225,11 +225,11 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
         .wait_acknowledged(&[0, 1], 5, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     assert_eq!(
         (
-            ledger.count(Outcome::NotApplied),
-            ledger.count(Outcome::Unknown)
+            write_history.count(Outcome::NotApplied),
+            write_history.count(Outcome::Unknown)
         ),
         (0, 0)
     );
@@ -237,7 +237,7 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
-    ledger.verify(&cluster.node(0).client).await.unwrap();
+    write_history.verify(&cluster.node(0).client).await.unwrap();
 }
 
 /// Returns the number of times that node `i` has reloaded its files.
@@ -353,11 +353,10 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
     other_id[33..41].copy_from_slice(&3_u64.to_le_bytes());
     for handshake in [handshake(3), other_id] {
         let stream = connect(n1_address, 1, &n2_dir).await;
-        let rejection =
-            PeerConnection::handshake(stream, &handshake, &encode_introduction(1, 0, ""))
-                .await
-                .unwrap_err()
-                .to_string();
+        let rejection = PeerConnection::handshake(stream, &handshake, &encode_node_info(1, 0, ""))
+            .await
+            .unwrap_err()
+            .to_string();
         // The rejection states that the certificate is not valid for n3.
         assert!(
             rejection.ends_with("\u{8}\0\0\0\u{2}\0\0\0\0\0\0\0n3"),
@@ -402,9 +401,9 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
             }
             .encode();
             let stream = connect(cluster.node(i).peer, i + 1, &n4_dir).await;
-            let forged_introduction = encode_introduction(1, u64::MAX, "");
+            let forged_node_info = encode_node_info(1, u64::MAX, "");
             let mut intruder =
-                PeerConnection::handshake(stream, &handshake, &forged_introduction).await?;
+                PeerConnection::handshake(stream, &handshake, &forged_node_info).await?;
             intruder.send(&append_request(4, term + 1)).await?;
             let response = intruder.receive(WAIT_TIMEOUT).await;
             ensure!(
@@ -444,8 +443,8 @@ async fn sole_voter_does_not_follow_non_member() {
     }
     .encode();
     let stream = TcpStream::connect(node.peer).await.unwrap();
-    let forged_introduction = encode_introduction(1, u64::MAX, "");
-    let mut intruder = PeerConnection::handshake(stream, &handshake, &forged_introduction)
+    let forged_node_info = encode_node_info(1, u64::MAX, "");
+    let mut intruder = PeerConnection::handshake(stream, &handshake, &forged_node_info)
         .await
         .unwrap();
     intruder
@@ -485,9 +484,9 @@ async fn enables_peer_secret_by_rolling_restart() {
         .wait_acknowledged(&[0, 1, 2], 5, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
-    ledger.verify(&cluster.node(0).client).await.unwrap();
+    write_history.verify(&cluster.node(0).client).await.unwrap();
     let handshake = Handshake {
         channel: Channel::Bootstrap,
         cluster_id: 0,

@@ -9,7 +9,7 @@ use anyhow::Result;
 use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::data_files::{incoming_directory, list_files, value_files};
 use hearth_testing::http::Client;
-use hearth_testing::workload::{Ledger, Workload, put_until_acknowledged};
+use hearth_testing::workload::{Workload, WriteHistory, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
 
@@ -58,39 +58,47 @@ async fn follower_catches_up_by_snapshot_under_load() {
         .unwrap();
     assert!(installs >= 1, "caught up without a snapshot");
 
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     let applied = cluster.wait_converged().await.unwrap();
     println!(
         "killed at log index {last_index} or earlier, caught up to {applied}, {installs} \
          snapshots installed"
     );
-    let values = local_values(&clients[lagging], &ledger).await.unwrap();
+    let values = local_values(&clients[lagging], &write_history)
+        .await
+        .unwrap();
     assert!(
         values.iter().flatten().count() > 50,
         "too few keys for a meaningful comparison"
     );
     for other in others {
         assert!(
-            local_values(&clients[other], &ledger).await.unwrap() == values,
+            local_values(&clients[other], &write_history).await.unwrap() == values,
             "the replicas differ"
         );
     }
-    ledger.verify(&clients[lagging]).await.unwrap();
+    write_history.verify(&clients[lagging]).await.unwrap();
 
     // The data from the snapshot is durable.
     cluster.kill(lagging).unwrap();
     cluster.restart(lagging).await.unwrap();
     cluster.wait_converged().await.unwrap();
     assert!(
-        local_values(&clients[lagging], &ledger).await.unwrap() == values,
+        local_values(&clients[lagging], &write_history)
+            .await
+            .unwrap()
+            == values,
         "the restart lost data from the snapshot"
     );
 }
 
-/// Reads every key in `ledger` from the node's local state.
-async fn local_values(client: &Client, ledger: &Ledger) -> Result<Vec<Option<String>>> {
-    let mut values = Vec::with_capacity(ledger.keys.len());
-    for write in &ledger.keys {
+/// Reads every key in `write_history` from the node's local state.
+async fn local_values(
+    client: &Client,
+    write_history: &WriteHistory,
+) -> Result<Vec<Option<String>>> {
+    let mut values = Vec::with_capacity(write_history.keys.len());
+    for write in &write_history.keys {
         values.push(client.get_key_local(&write.key).await?);
     }
     Ok(values)

@@ -128,16 +128,16 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)
         .await
         .unwrap();
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     cluster.wait_converged().await.unwrap();
     println!(
         "{} acknowledged, {} not applied, {} unknown",
-        ledger.count(Outcome::Acknowledged),
-        ledger.count(Outcome::NotApplied),
-        ledger.count(Outcome::Unknown)
+        write_history.count(Outcome::Acknowledged),
+        write_history.count(Outcome::NotApplied),
+        write_history.count(Outcome::Unknown)
     );
     for client in &clients {
-        ledger.verify(client).await.unwrap();
+        write_history.verify(client).await.unwrap();
     }
     let log = std::fs::read_to_string(&cluster.node(leader).log).unwrap();
     assert!(
@@ -211,9 +211,9 @@ async fn node_with_stalled_disk_still_shuts_down() {
     drop(frozen);
     assert_eq!(cluster.wait_stopped(0).await.unwrap().code(), Some(1));
 
-    let ledger = writes.stop().await.unwrap();
+    let write_history = writes.stop().await.unwrap();
     cluster.restart(0).await.unwrap();
-    ledger.verify(&client).await.unwrap();
+    write_history.verify(&client).await.unwrap();
 }
 
 /// Waits until the node reports a stalled disk.

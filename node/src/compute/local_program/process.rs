@@ -18,8 +18,9 @@ use crate::compute::local_program::error::LocalProgramError;
 use crate::compute::local_program::output::Output;
 use crate::sys;
 
-/// Maximum time that dropping a [`Group`] blocks for the killed program to exit. SIGKILL takes
-/// effect in microseconds unless the process is stuck in the kernel, which must not hang the node.
+/// Maximum time that dropping a [`ProcessGroup`] blocks for the killed program to exit. SIGKILL
+/// takes effect in microseconds unless the process is stuck in the kernel, which must not hang the
+/// node.
 const DROP_WAIT: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,
@@ -32,7 +33,7 @@ const DROP_WAIT: Timespec = Timespec {
 ///   which is also the group ID, therefore cannot be reused, and a kill always reaches the right
 ///   group.
 /// - The group is always killed and the program reaped, at the latest on drop.
-struct Group {
+struct ProcessGroup {
     /// The PID of the program, which is also its group ID.
     id: Pid,
     /// Becomes readable when the program exits, even if other processes hold its output open.
@@ -44,7 +45,7 @@ struct Group {
 
 /// A newly spawned program that is not yet registered with the runtime.
 pub(super) struct SpawnedProcess {
-    group: Group,
+    group: ProcessGroup,
     /// Standard output and standard error in one stream.
     output: OwnedFd,
 }
@@ -77,7 +78,7 @@ impl SpawnedProcess {
             .map_err(LocalProgramError::ExitStatusLost)
     }
 
-    fn spawn(config: &LocalProgramConfig) -> io::Result<(Group, OwnedFd)> {
+    fn spawn(config: &LocalProgramConfig) -> io::Result<(ProcessGroup, OwnedFd)> {
         let (output, writer) = io::pipe()?;
         let mut command = Command::new(&config.program);
         command
@@ -93,7 +94,7 @@ impl SpawnedProcess {
         let child = command.spawn()?;
         // Dropping the command closes this process's copies of the write end.
         Ok((
-            Group {
+            ProcessGroup {
                 id: Pid::from_child(&child),
                 exit_fd: None,
                 reaped: false,
@@ -130,11 +131,11 @@ impl SpawnedProcess {
     }
 }
 
-/// A running program. See [`Group`] for the invariants.
+/// A running program. See [`ProcessGroup`] for the invariants.
 pub(super) struct Process {
     /// Readable when the program has exited.
     exited: AsyncFd<Arc<OwnedFd>>,
-    group: Group,
+    group: ProcessGroup,
 }
 
 impl Process {
@@ -163,7 +164,7 @@ impl Process {
     }
 }
 
-impl Group {
+impl ProcessGroup {
     fn kill(&self) {
         assert!(!self.reaped, "the PID may have been reused");
         // This can only fail if the group is already empty.
@@ -233,7 +234,7 @@ fn limits(config: &LocalProgramConfig) -> [(Resource, u64); 4] {
     ]
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     /// The program is still running here only if it could not be registered, the runtime is
     /// shutting down, or the runtime's driver has failed.
     fn drop(&mut self) {

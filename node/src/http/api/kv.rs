@@ -22,7 +22,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{ReceivedBody, receive};
 use crate::http::request::caller::Caller;
 use crate::http::request::consistency::{
-    Consistency, ReadQuery, RevisionQuery, past_read_view, read_view,
+    Consistency, ReadQuery, RevisionQuery, historical_read_view, read_view,
 };
 use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
 use crate::http::request::preconditions::{
@@ -203,7 +203,7 @@ async fn past_record(
 ) -> Result<(Option<PinnedRecord>, HeaderMap), Problem> {
     let store = caller.store().await?;
     let _permit = store.admit_scan(caller.principal_name()).await?;
-    let (view, headers) = past_read_view(caller, consistency, revision).await?;
+    let (view, headers) = historical_read_view(caller, consistency, revision).await?;
     let request = RangeRequest {
         revision: Some(revision),
         ..RangeRequest::new(KeyRange::single(key))

@@ -20,7 +20,7 @@ use crate::http::openapi::errors;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::caller::Caller;
 use crate::http::request::consistency::{
-    Consistency, ReadQuery, RevisionQuery, past_read_view, read_view,
+    Consistency, ReadQuery, RevisionQuery, historical_read_view, read_view,
 };
 use crate::http::request::parameters::{Parameters, invalid_parameter};
 use crate::http::request::range::{RangeQuery, Selection};
@@ -122,7 +122,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         false => None,
     };
     let (mut view, mut headers) = match request.revision {
-        Some(revision) => past_read_view(&caller, consistency, revision).await?,
+        Some(revision) => historical_read_view(&caller, consistency, revision).await?,
         None => read_view(&caller, consistency).await?,
     };
     if view.revision() < min_revision {

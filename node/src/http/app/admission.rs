@@ -33,8 +33,8 @@ const BACKUPS_MAX: usize = 2;
 /// Maximum number of batch operations in flight. They are proposed together, so each costs less
 /// than a single write.
 const BATCH_OPERATIONS_MAX: usize = 4096;
-/// Maximum number of counts and past reads in flight. Each holds a view while it waits for one of
-/// the store's scan threads.
+/// Maximum number of counts and historical reads in flight. Each holds a view while it waits for
+/// one of the store's scan threads.
 const SCANS_MAX: usize = 64;
 
 /// The store, wrapped with admission limits. All other store methods are reachable through `Deref`,
@@ -114,7 +114,7 @@ impl AdmissionGate {
         })
     }
 
-    /// Admits a count or a past read. Call it before taking the view.
+    /// Admits a count or a historical read. Call it before taking the view.
     pub(crate) async fn admit_scan(&self, principal: Option<&str>) -> Result<Permit, Problem> {
         let timeout = self.limits.queue_timeout;
         let acquire = self.scans.acquire(principal, 1);

@@ -116,7 +116,7 @@ pub(crate) async fn read_view(
 /// Returns a view from which to read at `revision`, and the headers of that read. The view lacks
 /// the revision only if it does not exist yet: a stale local view is replaced by a linearizable
 /// one.
-pub(crate) async fn past_read_view(
+pub(crate) async fn historical_read_view(
     caller: &Caller,
     consistency: Consistency,
     revision: u64,

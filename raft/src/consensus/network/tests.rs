@@ -55,7 +55,7 @@ impl MockFollower {
         let registry = PeerRegistry::new(NodeAddresses::default(), None);
         let accepted = accept_handshake(stream, &local, &registry).await;
         let mut caller = accepted.unwrap().unwrap();
-        caller.read_introduction().await.unwrap();
+        caller.read_node_info().await.unwrap();
         caller.send_admission(&AdmissionV1::Admitted).await.unwrap();
         let InboundConnection {
             handshake,

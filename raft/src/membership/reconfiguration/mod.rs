@@ -589,7 +589,7 @@ impl MembershipManager {
     /// may have moved since it last advertised.
     fn advertised_addresses(&self, reachable_ids: &BTreeSet<u64>) -> BTreeMap<u64, NodeAddresses> {
         let (own_id, registry) = (*self.raft.node_id(), &self.peers.registry);
-        let own = registry.introduction();
+        let own = registry.node_info();
         let own = NodeAddresses {
             peer: own.peer,
             http: own.http,

@@ -1,5 +1,6 @@
 //! Checkpoints, the on-disk state: write-once bases, journals of incremental changes, and the files
-//! of the [value log](crate::value_log).
+//! of the [value log](crate::value_log). Bases and journals store the *key index*: the current
+//! record of each key.
 //!
 //! | Entry in `state/` | Contents |
 //! |---|---|
@@ -11,19 +12,19 @@
 //!
 //! **A checkpoint** syncs the new value files, writes one journal with the changes that the state
 //! has recorded since the previous checkpoint (see [`FrozenState`]), and replaces the manifest.
-//! Only then is openraft notified and the log purged (invariant 4).
+//! Only then is openraft notified and the log purged (invariant 4 in `architecture.md`).
 //!
 //! **Startup** reads every base, replays the journals in order, and then replays the log. Each base
 //! records which journals it includes, so every change is applied exactly once.
 //!
-//! **Compaction.** Journals may grow to half the size of the index; see [`compaction`]. In the
+//! **Compaction.** Journals may grow to half the size of the key index; see [`compaction`]. In the
 //! background, one key range at a time gets a new base from a checkpoint's view, and a journal is
 //! deleted once every base includes it. Checkpoints never wait for compaction. A range is at most
-//! an eighth of the index, so compaction needs little extra space.
+//! an eighth of the key index, so compaction needs little extra space.
 //!
 //! **A snapshot** consists of the files of the last durable checkpoint; see [`outgoing`].
 //!
-//! **Write-once sled.** sled treats `sync_file_range` as durable and never syncs its side files, so
+//! **Write-once sled.** sled treats `sync_file_range` as durable and never syncs its blob files, so
 //! a power loss between two writes can tear previously intact data. It also writes to a directory
 //! whenever it opens it. Data that never changes after being synced cannot be torn.
 //!

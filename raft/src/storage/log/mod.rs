@@ -19,26 +19,28 @@
 //!
 //! **Invariants.**
 //! - A record is reported durable only after the fdatasync that covers it has returned (design
-//!   invariant 1). Entries are readable earlier, so replication does not wait for the local disk.
+//!   invariant 1 in `architecture.md`). Entries are readable earlier, so replication does not wait
+//!   for the local disk.
 //! - Votes and log records pass through a single queue in the order openraft submitted them, so
 //!   they are never reordered. See openraft's `docs::protocol::io_ordering`.
 //! - A failed or short write, or a failed fsync, of records is never retried. The failure is
 //!   permanent: every waiter and every later call receives it, openraft stops, and the node shuts
-//!   down (invariant 6). Startup rewrites the last frame, because the previous process may have
-//!   exited after such a failure. Pages that it failed to sync remain readable and are marked
-//!   clean.
+//!   down (invariant 6 in `architecture.md`). Startup rewrites the last frame, because the previous
+//!   process may have exited after such a failure. Pages that it failed to sync remain readable and
+//!   are marked clean.
 //! - A full disk is not a failure. Segments are preallocated with zeros. If the disk is full,
 //!   appends block until space is available.
 //! - Startup discards only a last frame that was torn by a crash. Any other corruption is an error
-//!   that reports the file and offset (invariant 7). Unless the marker covers the last frame, a
-//!   disk that loses that entire frame is indistinguishable from one that never received it.
+//!   that reports the file and offset (invariant 7 in `architecture.md`). Unless the marker covers
+//!   the last frame, a disk that loses that entire frame is indistinguishable from one that never
+//!   received it.
 //! - A missing segment is detected. Frames are numbered consecutively across segments. A log
 //!   without its newest segment would merely look shorter, so the `log-newest` marker next to the
 //!   directory records a segment and its durable length. The marker is written before anything in
 //!   the next segment is reported durable.
 //! - The log is purged only as far as openraft requests, and openraft only purges entries covered
-//!   by a durable checkpoint (invariant 4, see [`crate::storage::measure_checkpoint`]). A segment
-//!   is deleted only after the purge record is durable.
+//!   by a durable checkpoint (invariant 4 in `architecture.md`, see
+//!   [`crate::storage::checkpoint`]). A segment is deleted only after the purge record is durable.
 //!
 //! **Deliberate omissions.** `save_committed` does not trigger a write. Its record is included in
 //! the next group, and losing it only delays applying entries after a restart. Segments are not

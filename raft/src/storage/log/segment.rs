@@ -169,8 +169,8 @@ pub(super) fn sync_all(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Writes `bytes` at `offset`, treating a short write as a failure (invariant 6). The remainder is
-/// attempted only to obtain the underlying error.
+/// Writes `bytes` at `offset`, treating a short write as a failure (invariant 6 in
+/// `architecture.md`). The remainder is attempted only to obtain the underlying error.
 pub(crate) fn write_exact(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
     let written = file.write_at(bytes, offset)?;
     if written == bytes.len() {

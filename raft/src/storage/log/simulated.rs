@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::storage::log::LogStore;
 use crate::storage::log::frame::SECTOR_LEN;
 use crate::storage::log::shared::SharedLog;
-use crate::storage::log::state::Group;
+use crate::storage::log::state::WriteGroup;
 use crate::storage::log::writer::{Writer, WriterExitGuard};
 use crate::testing::simulation::rng;
 
@@ -70,7 +70,7 @@ struct UnsyncedFrame {
 impl UnsyncedFrame {
     /// Returns `None` if no part of the frame can be on disk yet, because its segment must first be
     /// created or extended.
-    fn new(writer: &Writer, group: &Group) -> Option<Self> {
+    fn new(writer: &Writer, group: &WriteGroup) -> Option<Self> {
         let segment = &writer.segment;
         let fits = group.segment == segment.number && group.frame.end() <= segment.file_len;
         fits.then(|| Self {

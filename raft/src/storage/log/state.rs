@@ -42,7 +42,7 @@ impl Waiter {
 }
 
 /// The unit of group commit: one frame, plus the actions to take once it is durable.
-pub(super) struct Group {
+pub(super) struct WriteGroup {
     pub(super) segment: u32,
     salt: u32,
     pub(super) frame: Frame,
@@ -53,7 +53,7 @@ pub(super) struct Group {
     pub(super) purge_index: Option<u64>,
 }
 
-impl Group {
+impl WriteGroup {
     fn new(segment: u32, salt: u32, frame: Frame) -> Self {
         Self {
             segment,
@@ -85,9 +85,9 @@ pub(super) struct Wal {
     /// The group that accepts new records. The backlog is bounded by the proposals that a node
     /// admits and by the unacknowledged entries that a leader sends. A leader with a stalled disk
     /// rejects new proposals (`store::background::disk_stall`).
-    open_group: Group,
+    open_group: WriteGroup,
     /// Closed groups, which are written before `open_group`.
-    closed_groups: VecDeque<Group>,
+    closed_groups: VecDeque<WriteGroup>,
     /// Sequence number of the last frame handed to the writer.
     last_frame_number: u64,
     segment_bytes: u64,
@@ -197,7 +197,7 @@ impl Wal {
     }
 
     /// Removes and returns the next group to write, if any.
-    pub(super) fn take_group(&mut self) -> io::Result<Option<Group>> {
+    pub(super) fn take_group(&mut self) -> io::Result<Option<WriteGroup>> {
         if self.closed_groups.is_empty() {
             let is_flush_requested =
                 !self.open_group.waiters.is_empty() || self.open_group.purge_index.is_some();
@@ -281,12 +281,12 @@ fn next_group(
     segment_bytes: u64,
     prior: &PriorStateV1,
     buffer: Vec<u8>,
-) -> io::Result<Group> {
+) -> io::Result<WriteGroup> {
     let offset = frame::align_up(end.offset);
     if offset >= segment_bytes {
         return first_group(end.segment + 1, prior, buffer);
     }
-    Ok(Group::new(
+    Ok(WriteGroup::new(
         end.segment,
         salt,
         Frame::new(offset, &[], buffer),
@@ -294,14 +294,14 @@ fn next_group(
 }
 
 /// Creates the first group of a segment.
-fn first_group(segment: u32, prior: &PriorStateV1, buffer: Vec<u8>) -> io::Result<Group> {
+fn first_group(segment: u32, prior: &PriorStateV1, buffer: Vec<u8>) -> io::Result<WriteGroup> {
     let preamble = Preamble {
         number: segment,
         salt: rand::random(),
     };
     let mut frame = Frame::new(0, &preamble.encode(), buffer);
     records::put_prior_state(&mut frame, prior)?;
-    Ok(Group::new(segment, preamble.salt, frame))
+    Ok(WriteGroup::new(segment, preamble.salt, frame))
 }
 
 /// Returns the first frame of a new, empty log.

@@ -12,7 +12,7 @@ use crate::storage::disk::space::{Ballast, is_disk_full_error};
 use crate::storage::log::segment::{Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
 use crate::storage::log::shared::SharedLog;
-use crate::storage::log::state::Group;
+use crate::storage::log::state::WriteGroup;
 use crate::threads::yielding::yield_to_others;
 
 /// Retry interval while the disk is full.
@@ -84,7 +84,7 @@ impl Writer {
 
     /// Makes `group` durable, notifies its waiters, and deletes the segments that it purges.
     /// Returns false on failure, after which no more groups may be written.
-    pub(super) fn commit_group(&mut self, group: Group, shared: &SharedLog) -> bool {
+    pub(super) fn commit_group(&mut self, group: WriteGroup, shared: &SharedLog) -> bool {
         let sync_guard = shared.in_flight_sync.begin();
         let result = self.write(&group, shared);
         let duration = sync_guard.elapsed();
@@ -147,7 +147,7 @@ impl Writer {
         true
     }
 
-    fn write(&mut self, group: &Group, shared: &SharedLog) -> io::Result<()> {
+    fn write(&mut self, group: &WriteGroup, shared: &SharedLog) -> io::Result<()> {
         let is_new_segment = group.segment != self.segment.number;
         if is_new_segment {
             // Creating a segment truncates the file, and recovery requires consecutive numbers.
@@ -182,7 +182,7 @@ impl Writer {
         result.map_err(|error| self.segment.annotate_error(group.frame.offset, &error))
     }
 
-    fn append(&mut self, group: &Group, shared: &SharedLog) -> io::Result<()> {
+    fn append(&mut self, group: &WriteGroup, shared: &SharedLog) -> io::Result<()> {
         assert!(
             group.frame.offset >= self.segment.end,
             "a frame must not overwrite a durable one"

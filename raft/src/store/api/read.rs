@@ -13,7 +13,7 @@ use crate::store::errors::ReadError;
 
 /// Maximum number of concurrent reads from value files.
 pub(in crate::store) const VALUE_READS_MAX: usize = 16;
-/// Maximum number of concurrent counts and reads of the past. They have their own limit, so that
+/// Maximum number of concurrent counts and historical reads. They have their own limit, so that
 /// long scans do not delay reads of values.
 pub(in crate::store) const SCANS_MAX: usize = 4;
 

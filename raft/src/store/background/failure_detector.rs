@@ -357,7 +357,7 @@ impl FailureDetector {
 }
 
 fn process_of(connection: &Connection) -> Option<ProcessV1> {
-    connection.introduction.as_ref().map(|peer| peer.process)
+    connection.node_info.as_ref().map(|peer| peer.process)
 }
 
 /// Returns whether a different process is responding than before.

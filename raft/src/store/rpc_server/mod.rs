@@ -214,10 +214,9 @@ impl RpcServer {
         &self,
         caller: &mut InboundConnection,
     ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
-        let introduction = caller.read_introduction().await?;
+        let node_info = caller.read_node_info().await?;
         let (id, local) = (caller.handshake.from, &self.identity);
-        let newer =
-            Some(&introduction).filter(|caller| caller.membership > self.membership_index());
+        let newer = Some(&node_info).filter(|caller| caller.membership > self.membership_index());
         let newcomer = || {
             newer.map(|newer| Member::new(caller.handshake.from_name.clone(), newer.peer.clone()))
         };
@@ -238,9 +237,7 @@ impl RpcServer {
             }));
         }
         let probe = registry::probe_handshake(local.cluster_id, local.node_id, &local.name, id);
-        self.registry
-            .admit(id, &member, &introduction, &probe)
-            .await
+        self.registry.admit(id, &member, &node_info, &probe).await
     }
 
     /// Returns whether `id` is a member. Called for every message from a leader.

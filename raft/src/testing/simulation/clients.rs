@@ -229,7 +229,7 @@ async fn read_past(store: &Store) -> Option<ClientOp> {
         }
         None => None,
     };
-    Some(ClientOp::PastRead {
+    Some(ClientOp::HistoricalRead {
         key,
         revision,
         found,

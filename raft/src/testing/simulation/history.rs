@@ -60,7 +60,7 @@ pub(super) enum ClientOp {
         found: Option<(u64, String)>,
     },
     /// Like `Read`, but at a revision in the history.
-    PastRead {
+    HistoricalRead {
         key: String,
         revision: u64,
         found: Option<(u64, String)>,
@@ -109,7 +109,7 @@ impl ClientOp {
         match self {
             Self::Put { result, .. } | Self::PutWithTtl { result, .. } => result.unwrap_or(0),
             Self::Read { revision, .. }
-            | Self::PastRead { revision, .. }
+            | Self::HistoricalRead { revision, .. }
             | Self::Incremented { revision, .. }
             | Self::Revoked { revision, .. }
             | Self::UsedToken { revision, .. } => *revision,

@@ -11,7 +11,7 @@ use crate::transport::frame;
 use crate::transport::frame::{FRAME_BYTES_MAX, FrameReader};
 use crate::transport::handshake::message::{
     AdmissionV1, Channel, HANDSHAKE_TIMEOUT, HandshakeRejection, HandshakeResponseV1, HandshakeV1,
-    IntroductionV1,
+    NodeInfoV1,
 };
 use crate::transport::socket::stream::{PeerReader, PeerWriter};
 use crate::transport::socket::tls::{PeerIdentity, PeerSecurity, PeerStream};
@@ -27,7 +27,7 @@ pub(crate) struct Connection {
     pub(crate) version: u16,
     /// The information that the remote process sent about itself. That process expects keepalives.
     /// `None` on the bootstrap channel.
-    pub(crate) introduction: Option<IntroductionV1>,
+    pub(crate) node_info: Option<NodeInfoV1>,
 }
 
 /// An error connecting to a peer.
@@ -116,7 +116,7 @@ pub(crate) async fn connect(
             .await?;
         let mut reader = FrameReader::new(input);
         let response: HandshakeResponseV1 = read_record(&mut reader, "handshake response").await?;
-        let (version, process) = match response {
+        let (version, node_info) = match response {
             HandshakeResponseV1::Accepted { version }
                 if handshake.channel == Channel::Bootstrap =>
             {
@@ -134,7 +134,7 @@ pub(crate) async fn connect(
                 writer,
                 peer_identity: proof,
                 version,
-                introduction: process,
+                node_info,
             },
             response,
         ))
@@ -156,19 +156,19 @@ pub(crate) async fn connect(
     }
 }
 
-/// Sends this process's introduction and waits to be admitted.
+/// Sends this process's node info and waits to be admitted.
 pub(crate) async fn request_admission(
     address: &str,
     connection: &mut Connection,
-    introduction: &IntroductionV1,
+    node_info: &NodeInfoV1,
 ) -> Result<(), ConnectError> {
-    if connection.introduction.is_none() {
+    if connection.node_info.is_none() {
         return Ok(());
     }
     let attempt = async {
         connection
             .writer
-            .write_all(&frame::encode("introduction", 0, introduction)?)
+            .write_all(&frame::encode("introduction", 0, node_info)?)
             .await?;
         read_record(&mut connection.reader, "admission").await
     };

@@ -5,10 +5,10 @@
 //! or rejects with an actionable reason. The layout of these two records is frozen across all
 //! versions, so that mismatched versions always produce a clear error.
 //!
-//! On every channel except the bootstrap channel, both sides then send an introduction that
+//! On every channel except the bootstrap channel, both sides then send node info that
 //! identifies their process: the callee directly after its response, and the caller after reading
 //! that. The callee then sends an admission decision, because it may know of another process that
-//! claims to be the same member; see [`crate::transport::handshake::registry`]. An introduction
+//! claims to be the same member; see [`crate::transport::handshake::registry`]. Node info
 //! also carries the sender's addresses and the log index of its membership.
 
 use std::fmt;
@@ -307,7 +307,7 @@ impl ProcessV1 {
 
 /// The information that a process sends about itself after the handshake.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct IntroductionV1 {
+pub(crate) struct NodeInfoV1 {
     pub(crate) process: ProcessV1,
     /// Log index of the latest membership entry in the sender's log, or 0 if there is none.
     pub(crate) membership: u64,
@@ -317,7 +317,7 @@ pub(crate) struct IntroductionV1 {
     pub(crate) http: String,
 }
 
-/// The callee's response to the caller's introduction.
+/// The callee's response to the caller's node info.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdmissionV1 {
     Admitted,

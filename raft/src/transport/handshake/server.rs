@@ -15,8 +15,8 @@ use crate::transport::frame;
 use crate::transport::frame::{ForeignProtocol, FrameReader, READ_TIMEOUT};
 use crate::transport::handshake::client::{read_record, with_handshake_timeout};
 use crate::transport::handshake::message::{
-    AdmissionV1, Channel, HandshakeRejection, HandshakeResponseV1, HandshakeV1, IntroductionV1,
-    LocalIdentity,
+    AdmissionV1, Channel, HandshakeRejection, HandshakeResponseV1, HandshakeV1, LocalIdentity,
+    NodeInfoV1,
 };
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::log_throttle::LogThrottle;
@@ -144,7 +144,7 @@ pub(crate) async fn accept_handshake(
             response_bytes.extend_from_slice(&frame::encode(
                 "introduction",
                 0,
-                &registry.introduction(),
+                &registry.node_info(),
             )?);
         }
         writer.write_all(&response_bytes).await?;
@@ -224,16 +224,16 @@ impl<F: Future> BoundedConnections<F> {
 }
 
 impl InboundConnection {
-    /// Reads the caller's introduction, which is sent on every channel except the bootstrap
+    /// Reads the caller's node info, which is sent on every channel except the bootstrap
     /// channel.
     ///
     /// # Errors
     /// Same as [`accept_handshake`].
-    pub(crate) async fn read_introduction(&mut self) -> io::Result<IntroductionV1> {
-        let introduction =
+    pub(crate) async fn read_node_info(&mut self) -> io::Result<NodeInfoV1> {
+        let node_info =
             with_handshake_timeout(read_record(&mut self.reader, "introduction")).await?;
         self.reader.set_read_timeout(READ_TIMEOUT);
-        Ok(introduction)
+        Ok(node_info)
     }
 
     /// Sends the admission decision. Frames above the handshake limit are accepted only from an

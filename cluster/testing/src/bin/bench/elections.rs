@@ -168,14 +168,14 @@ async fn run_with_fault(
         inject_fault(&cluster, fault, leader, duration).await?;
         faults += 1;
     }
-    let ledger = writes.stop().await?;
+    let write_history = writes.stop().await?;
     cluster.wait_converged().await?;
     for client in &clients {
-        ledger.verify(client).await?;
+        write_history.verify(client).await?;
     }
     let elections = term().await? - initial_term;
     let [acknowledged, unknown] =
-        [Outcome::Acknowledged, Outcome::Unknown].map(|outcome| ledger.count(outcome));
+        [Outcome::Acknowledged, Outcome::Unknown].map(|outcome| write_history.count(outcome));
     Ok(RunStats {
         faults,
         elections,

@@ -4,14 +4,14 @@
 //! Writers on every node record the outcome of each write. Each round kills the leader with SIGKILL
 //! at a random time and immediately sends a probe write to both survivors. It reports the time
 //! until the first and until both acknowledge. The killed node is then restarted. At the end, every
-//! node is checked against all ledgers: each acknowledged write must be present exactly once, and
-//! no rejected write may be present.
+//! node is checked against all write histories: each acknowledged write must be present exactly
+//! once, and no rejected write may be present.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_testing::http::{Client, Outcome};
-use hearth_testing::workload::{Ledger, Workload};
+use hearth_testing::workload::{Workload, WriteHistory};
 use hearth_testing::{seed, wait};
 use rand::RngExt;
 
@@ -50,7 +50,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
     let mut table = output::table(0, ["round", "first write, ms", "at both nodes, ms", "term"]);
     let mut recovery_times = Vec::new();
-    let mut ledgers: Vec<Ledger> = Vec::new();
+    let mut write_histories: Vec<WriteHistory> = Vec::new();
     for round in 1..=arguments.rounds {
         let writes = Workload::start(&clients, arguments.writers, &format!("failover-{round}"));
         writes
@@ -82,7 +82,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             .wait_acknowledged(&survivors, WRITES_BETWEEN_KILLS, WRITES_TIMEOUT)
             .await?;
         cluster.restart(leader).await?;
-        ledgers.push(writes.stop().await?);
+        write_histories.push(writes.stop().await?);
         let term = clients[leader].metric("hearth_raft_term").await?;
         let [first_ms, both_ms] = [first, both].map(|time| format!("{:.0}", ms(time)));
         table.add_row([round.to_string(), first_ms, both_ms, term.to_string()]);
@@ -102,15 +102,15 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
     cluster.wait_converged().await?;
     for client in &clients {
-        for ledger in &ledgers {
-            ledger.verify(client).await?;
+        for write_history in &write_histories {
+            write_history.verify(client).await?;
         }
     }
     let [acknowledged, not_applied, unknown] =
         [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown].map(|outcome| {
-            ledgers
+            write_histories
                 .iter()
-                .map(|ledger| ledger.count(outcome))
+                .map(|write_history| write_history.count(outcome))
                 .sum::<usize>()
         });
     println!(

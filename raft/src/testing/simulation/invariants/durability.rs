@@ -77,7 +77,7 @@ impl Invariant for Durability {
                 revision,
                 found,
             }
-            | ClientOp::PastRead {
+            | ClientOp::HistoricalRead {
                 key,
                 revision,
                 found,

@@ -55,7 +55,7 @@ use crate::command::level::LEVEL_OLDEST;
 use crate::transport::frame::{READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::client::{ConnectError, Connection, connect, request_admission};
 use crate::transport::handshake::message::{
-    Channel, HandshakeRejection, HandshakeV1, IntroductionV1, ProcessV1,
+    Channel, HandshakeRejection, HandshakeV1, NodeInfoV1, ProcessV1,
 };
 use crate::transport::log_throttle::LogThrottle;
 use crate::transport::socket::tls::PeerSecurity;
@@ -160,14 +160,14 @@ impl PeerRegistry {
         self.security.as_deref()
     }
 
-    /// Returns the introduction that this process sends to peers.
-    pub(crate) fn introduction(&self) -> IntroductionV1 {
+    /// Returns the node info that this process sends to peers.
+    pub(crate) fn node_info(&self) -> NodeInfoV1 {
         let NodeAddresses { peer, http } = self.local_addresses.clone();
         let membership = self
             .membership_index_plus_one
             .load(Ordering::Relaxed)
             .saturating_sub(1);
-        IntroductionV1 {
+        NodeInfoV1 {
             process: self.local_process,
             membership,
             peer,
@@ -193,12 +193,12 @@ impl PeerRegistry {
                 name,
             });
         }
-        let admission = request_admission(address, &mut connection, &self.introduction()).await;
+        let admission = request_admission(address, &mut connection, &self.node_info()).await;
         if handshake.channel != Channel::Bootstrap {
             self.record_admission_result(handshake.to, admission.as_ref().err());
         }
         admission?;
-        if let Some(remote) = &connection.introduction {
+        if let Some(remote) = &connection.node_info {
             self.set_process(handshake.to, remote.process);
             self.record_advertised_addresses(handshake.to, remote);
         }
@@ -261,11 +261,11 @@ impl PeerRegistry {
     }
 
     /// Records the addresses that member `id` advertises.
-    pub(crate) fn record_advertised_addresses(&self, id: u64, introduction: &IntroductionV1) {
-        if !introduction.peer.is_empty() {
+    pub(crate) fn record_advertised_addresses(&self, id: u64, node_info: &NodeInfoV1) {
+        if !node_info.peer.is_empty() {
             let addresses = NodeAddresses {
-                peer: introduction.peer.clone(),
-                http: introduction.http.clone(),
+                peer: node_info.peer.clone(),
+                http: node_info.http.clone(),
             };
             lock(&self.advertised_addresses).insert(id, addresses);
         }
@@ -355,7 +355,7 @@ impl PeerRegistry {
         }
     }
 
-    /// Returns the current process of member `id`, or `None` if it has not introduced itself.
+    /// Returns the current process of member `id`, or `None` if it has not sent its node info.
     pub(crate) fn process(&self, id: u64) -> Option<ProcessV1> {
         lock(&self.processes)
             .get(&id)
@@ -371,7 +371,7 @@ impl PeerRegistry {
     }
 
     /// Returns the highest feature level that member `id` supports, or `None` if it has not
-    /// introduced itself.
+    /// sent its node info.
     pub(crate) fn level_max(&self, id: u64) -> Option<u16> {
         self.process(id).map(|process| process.level_max)
     }
@@ -414,7 +414,7 @@ impl PeerRegistry {
         });
     }
 
-    /// Decides whether the process in `introduction` may act as `member`.
+    /// Decides whether the process in `node_info` may act as `member`.
     ///
     /// # Errors
     /// Fails if that cannot be determined yet, in which case the caller retries.
@@ -422,10 +422,10 @@ impl PeerRegistry {
         &self,
         id: u64,
         member: &Member,
-        introduction: &IntroductionV1,
+        node_info: &NodeInfoV1,
         probe: &HandshakeV1,
     ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
-        let process = introduction.process;
+        let process = node_info.process;
         if lock(&self.regressed_processes).get(&id) == Some(&process) {
             return Ok(Err(HandshakeRejection::EmptyNode {
                 name: member.name.clone(),
@@ -443,7 +443,7 @@ impl PeerRegistry {
             match probed {
                 Ok(Ok(remote))
                     if remote
-                        .introduction
+                        .node_info
                         .as_ref()
                         .is_some_and(|remote| remote.process == process) => {}
                 Ok(Ok(_)) => {
@@ -465,10 +465,10 @@ impl PeerRegistry {
                         "another process of this member may only be paused",
                     ));
                 }
-                Ok(Err(_)) | Err(_) if has_moved(introduction, member) => {
+                Ok(Err(_)) | Err(_) if has_moved(node_info, member) => {
                     tracing::info!(
                         %member,
-                        to = introduction.peer,
+                        to = node_info.peer,
                         "a member has changed its address"
                     );
                 }
@@ -487,7 +487,7 @@ impl PeerRegistry {
             }
             self.set_process(id, process);
         }
-        self.record_advertised_addresses(id, introduction);
+        self.record_advertised_addresses(id, node_info);
         let permit = self.with_process_watch(id, |known| {
             (known.receiver_count() < CONNECTIONS_PER_MEMBER_MAX).then(|| ConnectionPermit {
                 current_process: known.subscribe(),
@@ -503,7 +503,7 @@ impl PeerRegistry {
 }
 
 /// Returns whether the caller advertises a peer address other than the one in the membership.
-fn has_moved(caller: &IntroductionV1, member: &Member) -> bool {
+fn has_moved(caller: &NodeInfoV1, member: &Member) -> bool {
     !caller.peer.is_empty() && caller.peer != member.peer
 }
 

@@ -38,14 +38,14 @@ async fn admit(
     member: &Member,
     incarnation: u64,
 ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
-    let introduction = IntroductionV1 {
+    let node_info = NodeInfoV1 {
         process: process(incarnation),
         membership: 0,
         peer: String::new(),
         http: String::new(),
     };
     registry
-        .admit(2, member, &introduction, &probe_handshake(7, 1, "n1", 2))
+        .admit(2, member, &node_info, &probe_handshake(7, 1, "n1", 2))
         .await
 }
 

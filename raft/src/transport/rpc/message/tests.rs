@@ -16,7 +16,7 @@ use crate::command::reply::{Reply, SessionError, TxnError, TxnReply, TxnResult, 
 use crate::testing::golden;
 use crate::testing::seed::seed;
 use crate::transport::handshake::message::{
-    AdmissionV1, Channel, HandshakeRejection, HandshakeResponseV1, HandshakeV1, IntroductionV1,
+    AdmissionV1, Channel, HandshakeRejection, HandshakeResponseV1, HandshakeV1, NodeInfoV1,
     ProcessV1,
 };
 use crate::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
@@ -442,8 +442,8 @@ const PROCESS: ProcessV1 = ProcessV1 {
     level_max: 5,
 };
 
-fn introduction() -> IntroductionV1 {
-    IntroductionV1 {
+fn node_info() -> NodeInfoV1 {
+    NodeInfoV1 {
         process: PROCESS,
         membership: 258,
         peer: "h:1".into(),
@@ -673,7 +673,7 @@ fn encoded_messages() -> Vec<(String, Vec<u8>)> {
             message,
         )
     }));
-    messages.push(golden_entry("introduction", "of a member", &introduction()));
+    messages.push(golden_entry("node-info", "of a member", &node_info()));
     messages.extend(
         admissions()
             .iter()
@@ -696,7 +696,7 @@ fn reencode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
         Some("handshake") => codec::decode::<HandshakeV1>("handshake", bytes)
             .ok()
             .map(|message| encode(&message)),
-        Some("introduction") => codec::decode::<IntroductionV1>("process", bytes)
+        Some("node-info") => codec::decode::<NodeInfoV1>("process", bytes)
             .ok()
             .map(|message| encode(&message)),
         Some("admission") => codec::decode::<AdmissionV1>("admission", bytes)
@@ -812,7 +812,7 @@ fn decoders_never_panic_or_overallocate() {
             "handshake response",
             &bytes,
         ));
-        drop(codec::decode::<IntroductionV1>("process", &bytes));
+        drop(codec::decode::<NodeInfoV1>("process", &bytes));
         drop(codec::decode::<AdmissionV1>("admission", &bytes));
         drop(codec::decode::<ResponseV1>("response", &bytes));
         match codec::decode("request", &bytes) {

@@ -12,7 +12,7 @@ const SAMPLES_MAX: usize = 50;
 
 /// The result of reading a key at a past revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PastRead {
+pub struct HistoricalRead {
     /// The key.
     pub key: Key,
     /// The requested revision.
@@ -27,7 +27,7 @@ pub(super) async fn sample(
     clients: &[Client],
     changes: &[Change],
     prefix: &str,
-) -> Result<Vec<PastRead>, Error> {
+) -> Result<Vec<HistoricalRead>, Error> {
     let step = changes.len().div_ceil(SAMPLES_MAX).max(1);
     let mut reads = Vec::new();
     for (change, client) in changes.iter().step_by(step).zip(clients.iter().cycle()) {
@@ -43,7 +43,7 @@ pub(super) async fn sample(
                     )
                 }),
             };
-            reads.push(PastRead {
+            reads.push(HistoricalRead {
                 key,
                 revision,
                 value,
@@ -55,12 +55,12 @@ pub(super) async fn sample(
 
 /// Checks that each read returned the last change to its key at or before its revision. `changes`
 /// must be complete and in revision order.
-pub fn check(reads: &[PastRead], changes: &[Change]) -> Vec<Violation> {
-    let violation = |&PastRead {
+pub fn check(reads: &[HistoricalRead], changes: &[Change]) -> Vec<Violation> {
+    let violation = |&HistoricalRead {
                          key,
                          revision,
                          value,
-                     }: &PastRead| {
+                     }: &HistoricalRead| {
         let earlier = &changes[..changes.partition_point(|change| change.revision <= revision)];
         let last = earlier.iter().rfind(|change| change.key == key);
         let stored = last.and_then(|change| Some((change.revision, change.value?)));
