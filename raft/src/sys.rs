@@ -76,3 +76,16 @@ pub(crate) fn set_unacknowledged_timeout(socket: &Socket, timeout: Duration) -> 
         Err(io::Error::last_os_error())
     }
 }
+
+/// Returns whether an error indicates that the disk or quota is full.
+pub(crate) fn is_disk_full_error(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
+}
+
+/// Returns whether an error indicates that the device failed to return the data.
+pub(crate) fn is_media_error(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+}

@@ -75,8 +75,8 @@ struct Cli {
 enum Command {
     /// Run a multi-node development cluster on this machine
     Dev(DevOptions),
-    /// Allow a node with an empty data directory to bootstrap a new cluster, once that has
-    /// bootstrap = "manual"
+    /// Allow a node with an empty data directory to bootstrap a new cluster. Required if the node
+    /// is configured with bootstrap = "manual"
     Bootstrap(BootstrapOptions),
     /// Restore a backup into an empty data directory as a node of a new cluster
     Restore(RestoreOptions),

@@ -95,7 +95,7 @@ async fn responses_match_http_1() {
         "{missing:?}"
     );
     let large = client
-        .request("PUT", "/v1/kv/a", &"v".repeat(1_048_577))
+        .request("PUT", "/v1/kv/a", &"v".repeat(1_572_865))
         .await;
     assert!(
         large.status() == 413 && large.body().contains("\"code\":\"body_too_large\""),

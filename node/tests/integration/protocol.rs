@@ -63,7 +63,7 @@ fn early_rejection_is_readable_and_announces_close() {
     let node = TestNode::start_ready(&[]);
     for (path, bytes) in [
         ("/v1/kv/k?ttl=30", 1_000_000),
-        ("/v1/kv/k", 1_048_577),
+        ("/v1/kv/k", 1_572_865),
         ("/nowhere", 1_000_000),
     ] {
         for _ in 0..5 {

@@ -92,6 +92,13 @@ fn slow_reader_receives_overflow_event() {
     for number in 0..400 {
         put(&node, &format!("k{number}"), VALUE_BYTES);
     }
+    // Displace those events from memory, where compaction does not affect them.
+    let puts = (0..128).map(|n| json!({"op": "put", "key": format!("z{n}"), "value": ""}));
+    let txn = json!({"then": puts.collect::<Vec<_>>()}).to_string();
+    for _ in 0..65 {
+        let response = node.request("POST /v1/txn", &[], &txn);
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    }
     let page: Value = raw::parse_json_body(&node.get("/v1/kv?limit=1")).unwrap();
     let body = json!({"revision": page["revision"]}).to_string();
     let response = node.request("POST /v1/compact", &[], &body);

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use crate::clock::cluster_clock::Clock;
 use crate::command::check::InvalidCommand;
 use crate::command::level::LEVEL_OLDEST;
+use crate::command::op::Op;
 use crate::command::{Command, DecodedCommand};
 use crate::consensus::batcher::ProposalBatcher;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
@@ -22,6 +23,9 @@ use crate::storage::log::in_flight_sync::StallDetector;
 use crate::telemetry::stages::{StageTracker, TracedWrite};
 use crate::types::member_change::cluster_feature_level;
 use crate::types::write_outcome::{ProposeError, ProposeResult};
+
+/// A prefix delete with at most this much history is allowed even on a full disk.
+const SMALL_HISTORY_BYTES: u64 = 1 << 20;
 
 /// Limits on the writes that a leader accepts.
 #[derive(Debug, Clone)]
@@ -175,8 +179,10 @@ impl Proposer {
     /// - any command while the disk is stalled or the state is quarantined;
     /// - a command whose response must be cached while the idempotency table is full;
     /// - a command that would exceed the quota, or that increases the data size while disk space is
-    ///   low. Deletes are always allowed. So are overwrites that do not grow the data, until half
-    ///   of the disk reserve is used.
+    ///   low. Deletes are allowed, and so are overwrites that do not grow the data, until half of
+    ///   the disk reserve is used;
+    /// - a prefix delete whose history would take more than half of the remaining disk space. No
+    ///   space is freed until a checkpoint has written that history.
     ///
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
     fn check_capacity(&self, command: &Command) -> Result<(), ProposeError> {
@@ -193,6 +199,7 @@ impl Proposer {
             return Ok(());
         }
         let view = self.state.view();
+        let mut history_bytes = 0;
         let (growth, writes_value) = match command.decode() {
             // A retry of a write that was already applied only returns the cached response.
             Ok(DecodedCommand {
@@ -204,11 +211,20 @@ impl Proposer {
             {
                 (0, false)
             }
-            Ok(DecodedCommand { op, .. }) => (view.growth_bytes(&op), view.writes_value(&op)),
+            Ok(DecodedCommand { op, .. }) => {
+                if disk_low && let Op::DeletePrefix { prefix } = &op {
+                    history_bytes = view.prefix_history_bytes(prefix);
+                }
+                (view.growth_bytes(&op), view.writes_value(&op))
+            }
             // Validation has just decoded the command successfully.
             Err(_) => (0, false),
         };
-        if disk_low && (growth > 0 || writes_value && self.disk.is_critical()) {
+        let is_history_too_large =
+            history_bytes > SMALL_HISTORY_BYTES.max(self.disk.free_bytes() / 2);
+        if disk_low
+            && (growth > 0 || is_history_too_large || writes_value && self.disk.is_critical())
+        {
             let (free_bytes, free_min) = (self.disk.free_bytes(), self.disk.free_min());
             return Err(ProposeError::LowDiskSpace {
                 free_bytes,

@@ -100,7 +100,8 @@ pub enum WriteError {
     /// The leader's disk is nearly full. The write was not applied.
     #[error(
         "the leader's disk has {free_bytes} bytes free, below storage.disk_free_min \
-         ({disk_free_min} bytes). Free up disk space on the leader"
+         ({disk_free_min} bytes). Free up disk space on the leader, or delete keys in smaller \
+         groups"
     )]
     LowDiskSpace {
         /// Free space in bytes.

@@ -39,11 +39,12 @@ pub(crate) struct Rewrite {
 
 impl ValueLog {
     /// Plans the next rewrites. `compacted_revision` must be that of a durable checkpoint, and
-    /// `current_values` must return the stored values of all keys as of this log.
+    /// `current_values` must return the stored values of all keys as of this log. `low_free_bytes`
+    /// is the free disk space if it is low. Segments are then merged only up to half of it.
     pub(crate) fn plan_collection<I: Iterator<Item = ValueRef>>(
         &self,
         compacted_revision: u64,
-        is_disk_low: bool,
+        low_free_bytes: Option<u64>,
         current_values: impl Fn() -> I,
     ) -> Vec<Rewrite> {
         let is_cold = |segment: &&Arc<Segment>| {
@@ -68,11 +69,15 @@ impl ValueLog {
         };
         let mut live_bytes = vec![0; cold.len()];
         live_values().for_each(|value| live_bytes[segment_of(value)] += u64::from(value.bytes));
-        let garbage_divisor = match is_disk_low {
-            true => LOW_DISK_GARBAGE_DIVISOR,
-            false => GARBAGE_DIVISOR,
+        let mut rewrites = match low_free_bytes {
+            Some(free) => select(
+                cold,
+                &live_bytes,
+                LOW_DISK_GARBAGE_DIVISOR,
+                SEGMENT_BYTES.min(free / 2),
+            ),
+            None => select(cold, &live_bytes, GARBAGE_DIVISOR, SEGMENT_BYTES),
         };
-        let mut rewrites = select(cold, &live_bytes, garbage_divisor);
         if rewrites.iter().any(|rewrite| rewrite.live_bytes > 0) {
             for value in live_values() {
                 let segment = &cold[segment_of(value)];
@@ -95,7 +100,12 @@ impl ValueLog {
 }
 
 /// Groups the segments that are worth rewriting. The group without live values comes first.
-fn select(cold: &[Arc<Segment>], live_bytes: &[u64], garbage_divisor: u64) -> Vec<Rewrite> {
+fn select(
+    cold: &[Arc<Segment>],
+    live_bytes: &[u64],
+    garbage_divisor: u64,
+    group_bytes_max: u64,
+) -> Vec<Rewrite> {
     let is_wasteful = |file_bytes: u64, live_bytes: u64| {
         file_bytes.saturating_sub(live_bytes) >= file_bytes / garbage_divisor
     };
@@ -114,7 +124,7 @@ fn select(cold: &[Arc<Segment>], live_bytes: &[u64], garbage_divisor: u64) -> Ve
         }
         let is_candidate = file_bytes < SMALL_SEGMENT_BYTES || is_wasteful(file_bytes, live_bytes);
         // A group must be contiguous, because its output covers one range of addresses.
-        let is_full = |group: &Rewrite| group.live_bytes + live_bytes > SEGMENT_BYTES;
+        let is_full = |group: &Rewrite| group.live_bytes + live_bytes > group_bytes_max;
         if !is_candidate || groups.last().is_some_and(is_full) {
             groups.push(Rewrite::default());
         }
@@ -125,6 +135,9 @@ fn select(cold: &[Arc<Segment>], live_bytes: &[u64], garbage_divisor: u64) -> Ve
     let worthwhile = groups.into_iter().filter(|group| {
         group.inputs.len() >= MERGED_SEGMENTS_MIN || is_wasteful(group.file_bytes, group.live_bytes)
     });
+    // Copy the least first: on a nearly full disk, that frees the space for the others.
+    let mut worthwhile: Vec<Rewrite> = worthwhile.collect();
+    worthwhile.sort_by_key(Rewrite::live_bytes);
     std::iter::once(dead)
         .chain(worthwhile)
         .filter(|rewrite| !rewrite.inputs.is_empty())
@@ -184,7 +197,8 @@ impl Rewrite {
         assert!(values.peek().is_none(), "a live value is in no segment");
         let output = output.map(SegmentBuilder::finish).transpose()?;
         if output.is_some() {
-            directory.sync()?;
+            let discard = |_: &io::Error| output.iter().for_each(|segment| segment.mark_obsolete());
+            directory.sync().inspect_err(discard)?;
         }
         let freed_bytes = self.file_bytes.saturating_sub(self.live_bytes);
         let collected_bytes = &directory.counters.collected_bytes;

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec;
+use crate::sys::{is_disk_full_error, is_media_error};
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::index::SegmentIndex;
 
@@ -168,11 +169,10 @@ impl ValueFile {
 
     /// Separates lost data from transient failures, such as a lack of file descriptors.
     fn classify_read_error(&self, error: &io::Error) -> io::Error {
-        let is_media_error = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
         match error.kind() {
             io::ErrorKind::NotFound => self.report_corruption("the file is missing"),
             io::ErrorKind::UnexpectedEof => self.report_corruption("the file is truncated"),
-            _ if is_media_error => self.report_corruption(error),
+            _ if is_media_error(error) => self.report_corruption(error),
             _ => self.with_path(error),
         }
     }
@@ -194,14 +194,6 @@ impl Drop for ValueFile {
             tracing::warn!(%error, "failed to remove an obsolete value file");
         }
     }
-}
-
-/// Returns whether `error` means that the disk or the user's quota is full.
-pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-    )
 }
 
 /// Writes a new value file.
@@ -272,7 +264,7 @@ impl FileWriter {
         });
         match written {
             Ok(()) => {}
-            Err(error) if is_out_of_space(&error) => return Err(self.handle.with_path(&error)),
+            Err(error) if is_disk_full_error(&error) => return Err(self.handle.with_path(&error)),
             Err(error) => return Err(self.fail(&error)),
         }
         self.hasher.update(bytes);

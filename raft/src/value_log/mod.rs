@@ -168,6 +168,26 @@ impl ValueLog {
         Ok(files)
     }
 
+    /// Returns the log without the segments that start before `address`, and so without a hold on
+    /// their files. A writer that waits for disk space must not delay their deletion.
+    #[must_use]
+    pub(crate) fn tail(&self, address: u64) -> Self {
+        let first = self
+            .segments
+            .partition_point(|segment| segment.start() < address);
+        Self {
+            segments: Arc::new(self.segments[first..].to_vec()),
+            ..*self
+        }
+    }
+
+    /// Returns the [`ValueLog::tail`] that begins after the last finished file.
+    #[must_use]
+    pub(crate) fn unfinished_tail(&self) -> Self {
+        let finished = self.segments.iter().rfind(|segment| segment.is_finished());
+        self.tail(finished.map_or(0, |segment| segment.start() + 1))
+    }
+
     /// Returns the finished files.
     pub(crate) fn files(&self) -> Vec<Arc<ValueFile>> {
         let files = self.segments.iter().filter_map(|segment| segment.file());

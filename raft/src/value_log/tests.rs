@@ -164,7 +164,7 @@ fn collection_bounds_the_garbage_in_cold_files() {
         disk.collect(&mut state, revision, is_disk_low);
         let files = descriptors(&state.history.log);
         assert_eq!(disk.file_count(), files.len());
-        let cold_bytes: u64 = files.iter().rev().skip(1).map(|f| f.index_offset).sum();
+        let cold_bytes: u64 = files.iter().map(|f| f.index_offset).sum();
         let (live_bytes, divisor) = (state.stored_bytes, if is_disk_low { 31 } else { 2 });
         assert!(
             cold_bytes <= live_bytes + live_bytes / divisor,
@@ -179,7 +179,7 @@ fn collection_bounds_the_garbage_in_cold_files() {
 #[test]
 fn merges_small_files_once_there_are_many() {
     let (mut state, disk) = (State::default(), Disk::new());
-    for (keys, file_count) in [(0..15, 16), (15..16, 2)] {
+    for (keys, file_count) in [(0..15, 15), (15..16, 1)] {
         for key in keys {
             apply_next(&mut state, put(&key.to_string(), &[key; 600]));
             disk.persist(&mut state);
@@ -191,6 +191,39 @@ fn merges_small_files_once_there_are_many() {
     for key in 0..16 {
         assert_eq!(value_of(&state, key.to_string()), vec![key; 600]);
     }
+}
+
+#[test]
+fn rewrites_fit_in_the_space_of_a_low_disk() {
+    let (mut state, disk) = (State::default(), Disk::new());
+    for key in 0..10 {
+        apply_next(&mut state, put(&key.to_string(), &[key; 5000]));
+        apply_next(&mut state, put("garbage", &[key; 50_000]));
+        disk.persist(&mut state);
+    }
+    let revision = compact_all(&disk, &mut state);
+    let values = || {
+        state
+            .keys
+            .values()
+            .filter_map(|record| record.stored_value())
+    };
+    let plan = state
+        .history
+        .log
+        .plan_collection(revision, Some(20_000), values);
+    assert_eq!(plan[0].live_bytes(), 5000);
+}
+
+#[test]
+fn tail_does_not_hold_earlier_files() {
+    let (mut state, disk) = (state_after([put("k", &[1; 600])]), Disk::new());
+    disk.persist(&mut state);
+    apply_next(&mut state, put("k", b"small"));
+    let tail = state.history.log.unfinished_tail();
+    state.history.log.files()[0].mark_obsolete();
+    drop(state);
+    assert_eq!((disk.file_count(), tail.segments().len()), (0, 1));
 }
 
 #[test]

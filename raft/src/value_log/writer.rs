@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
+use crate::sys::is_disk_full_error;
 use crate::threads::blocking::blocking;
-use crate::value_log::file::is_out_of_space;
 use crate::value_log::{Segment, ValueDirectory, ValueLog};
 
 /// Maximum number of bytes that are only in memory before applying waits for the disk.
@@ -47,8 +47,8 @@ impl BackgroundWriter {
                 match task.await.map_err(io::Error::other)? {
                     Ok(()) => {}
                     // The next checkpoint reports the full disk.
-                    Err(error) if is_out_of_space(&error) && !must_wait => {}
-                    Err(error) if is_out_of_space(&error) => {
+                    Err(error) if is_disk_full_error(&error) && !must_wait => {}
+                    Err(error) if is_disk_full_error(&error) => {
                         tokio::time::sleep(FULL_DISK_RETRY_INTERVAL).await;
                     }
                     Err(error) => return Err(error),

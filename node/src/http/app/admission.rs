@@ -121,7 +121,7 @@ impl AdmissionGate {
         tokio::time::timeout(timeout, acquire).await.map_err(|_| {
             let limit = self.scans.limit(principal);
             let detail = format!(
-                "{limit} counts and past reads are in flight and none finished within {timeout:?} \
+                "{limit} counts and historical reads are in flight and none finished within {timeout:?} \
                  (http.queue_timeout). Retry later"
             );
             Problem::new(Code::Overloaded, detail).with_limit(Limit::Reads)

@@ -367,7 +367,8 @@ impl StateMachine {
         self.value_writer.write(&log).await
     }
 
-    /// Applies and drains `batch`, sends its replies, and returns the resulting value log.
+    /// Applies and drains `batch`, sends its replies, and returns the unwritten part of the value
+    /// log.
     fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<ValueLog> {
         let mut replies = Vec::with_capacity(batch.len());
         self.metrics.apply_batch_entries.observe(batch.len() as f64);
@@ -412,7 +413,7 @@ impl StateMachine {
             // Record events after publishing, so that a watcher that receives an event finds the
             // change in every view.
             let wakeups = self.watches.record(&state, &mut self.changes.events);
-            (state.history.log.clone(), wakeups)
+            (state.history.log.unfinished_tail(), wakeups)
         };
         for (responder, outcomes) in replies {
             responder.send(outcomes);

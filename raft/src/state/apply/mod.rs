@@ -586,6 +586,20 @@ impl State {
         }
     }
 
+    /// Estimates the number of bytes that deleting `prefix` appends to the value log.
+    pub(crate) fn prefix_history_bytes(&self, prefix: &[u8]) -> u64 {
+        /// Typical size of a change without its key and previous value.
+        const CHANGE_OVERHEAD_BYTES: usize = 64;
+        let change_bytes = |(key, record): (&Key, &Record)| {
+            let value_bytes = record.inline_value().map_or(0, <[u8]>::len);
+            (CHANGE_OVERHEAD_BYTES + key.len() + record.content_type.len() + value_bytes) as u64
+        };
+        self.scan_prefix(prefix)
+            .take(PREFIX_KEYS_MAX)
+            .map(change_bytes)
+            .sum()
+    }
+
     /// Returns whether `op` writes a value of any size.
     pub(crate) fn writes_value(&self, op: &Op) -> bool {
         match op {

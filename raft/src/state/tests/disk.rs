@@ -70,7 +70,7 @@ impl Disk {
 pub(crate) fn plan(state: &State, revision: u64, is_disk_low: bool) -> Vec<Rewrite> {
     let values = || state.keys.values().filter_map(Record::stored_value);
     let log = &state.history.log;
-    log.plan_collection(revision, is_disk_low, values)
+    log.plan_collection(revision, is_disk_low.then_some(u64::MAX), values)
 }
 
 /// Returns the manifest entries for `log`.

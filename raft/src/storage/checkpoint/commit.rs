@@ -11,7 +11,7 @@ use crate::storage::checkpoint::files::sync_directory;
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::{CheckpointPosition, Checkpoints, lock};
-use crate::storage::disk::space::is_disk_full_error;
+use crate::sys::is_disk_full_error;
 use crate::value_log::ValueFile;
 
 /// The exclusive right to replace the manifest.

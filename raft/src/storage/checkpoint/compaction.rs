@@ -26,9 +26,9 @@ use crate::state::contents::{State, View};
 use crate::storage::checkpoint::base_builder::{BaseBuilder, target_base_bytes};
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::{Checkpoints, lock};
-use crate::storage::disk::space::is_disk_full_error;
 use crate::storage::snapshot::items;
 use crate::storage::snapshot::items::ItemKindV1;
+use crate::sys::is_disk_full_error;
 
 /// Lower bound on the assumed index size, because a sled directory takes at least half a megabyte.
 const INDEX_BYTES_MIN: u64 = if cfg!(test) { 32 << 10 } else { 4 << 20 };

@@ -30,7 +30,8 @@ use crate::storage::checkpoint::outgoing::{ContentId, ManifestEntry, all_files, 
 use crate::storage::checkpoint::{
     CheckpointPosition, Checkpoints, SPACE_RESERVE_BYTES, base, journal, load, lock,
 };
-use crate::storage::disk::space::is_disk_full_error;
+use crate::sys::is_disk_full_error;
+use crate::value_log::ValueFileV1;
 
 const DIRECTORY: &str = "incoming";
 const INDEX_FILE: &str = "index";
@@ -244,6 +245,17 @@ impl Checkpoints {
         let reservation = Arc::new(Reservation(Arc::clone(&self.is_receiving)));
         let dir = self.dir.join(DIRECTORY);
         fs::create_dir_all(&dir)?;
+        // A follower that fell behind again during a transfer already has most files.
+        if self.value_directory.corrupt_file().is_none() {
+            for file in &self.live().value_files {
+                let ValueFileV1 { hash, bytes, .. } = file.descriptor();
+                // Without the link, the file is transferred. Unneeded links are removed below.
+                drop(fs::hard_link(
+                    file.path(),
+                    ContentId { hash, bytes }.complete_path(&dir),
+                ));
+            }
+        }
         let (offsets, missing) = keep_reusable_files(&dir, &manifest)?;
         let index = manifest.meta.last_applied.map_or(0, |id| id.index);
         fs::write(dir.join(INDEX_FILE), index.to_le_bytes())?;

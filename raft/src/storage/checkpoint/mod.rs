@@ -70,7 +70,7 @@ use crate::storage::checkpoint::files::{RemoveOnDrop, sync_directory};
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::{JournalV1, ManifestV3};
-use crate::storage::disk::space::is_disk_full_error;
+use crate::sys::is_disk_full_error;
 use crate::threads::background;
 use crate::threads::throttle::ThrottleControl;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
@@ -292,7 +292,8 @@ impl Checkpoints {
                 self.remove_stale_incoming(last.index());
                 return Ok(last);
             }
-            let log = &frozen.view.history.log;
+            let log = &mut Arc::make_mut(&mut frozen.view).history.log;
+            *log = log.tail(last.value_log_end);
             let (written, bytes) = match log.persist(&self.value_directory, last.value_log_end) {
                 Ok(new_files) => self.write_index(&mut frozen, &last, new_files),
                 // The new values are partially written, and it is unknown how much is missing.

@@ -16,6 +16,7 @@ use crate::storage::checkpoint::files::{hash_file, with_path};
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::{Checkpoints, base, journal};
+use crate::sys::is_media_error;
 use crate::threads::background;
 use crate::types::raft::SnapshotMeta;
 use crate::value_log::ValueFile;
@@ -167,7 +168,8 @@ impl OutgoingFiles {
     /// Fills `buffer` from file `index`, starting at `offset`. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns any file system error. A missing or truncated file is also reported as corrupt.
+    /// Returns any file system error. A missing, truncated or unreadable file is also reported as
+    /// corrupt.
     pub(crate) fn read(&self, index: usize, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let file = self.file(index)?;
         let read = File::open(&file.path).and_then(|input| input.read_exact_at(buffer, offset));
@@ -201,7 +203,8 @@ impl OutgoingFiles {
 
     fn handle_read_error(&self, file: &OutgoingFile, error: io::Error) -> io::Error {
         use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
-        if matches!(error.kind(), InvalidData | NotFound | UnexpectedEof) {
+        if matches!(error.kind(), InvalidData | NotFound | UnexpectedEof) || is_media_error(&error)
+        {
             if let Some(value_file) = &file.value_file {
                 drop(value_file.report_corruption(&error));
             } else if !self.is_index_corrupt.swap(true, Ordering::Relaxed) {

@@ -17,19 +17,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::sys::is_disk_full_error;
 use crate::threads::blocking::blocking;
 
 /// Size of the ballast, which covers the most that a startup writes: the log marker, the first
 /// votes and two sled segments.
 const BALLAST_BYTES: u64 = 16 << 20;
-
-/// Returns whether an error indicates that the disk or quota is full.
-pub(crate) fn is_disk_full_error(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-    )
-}
 
 /// A file that reserves space for essential writes on a full disk.
 #[derive(Debug, Clone)]

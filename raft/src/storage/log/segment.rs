@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::storage::disk::space::is_disk_full_error;
+use crate::sys::is_disk_full_error;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 const MAGIC: &[u8; 8] = b"HEARTHW\x01";

@@ -8,11 +8,12 @@ use std::sync::{Arc, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::storage::disk::space::{Ballast, is_disk_full_error};
+use crate::storage::disk::space::Ballast;
 use crate::storage::log::segment::{Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
 use crate::storage::log::shared::SharedLog;
 use crate::storage::log::state::WriteGroup;
+use crate::sys::is_disk_full_error;
 use crate::threads::yielding::yield_to_others;
 
 /// Retry interval while the disk is full.

@@ -18,10 +18,10 @@ use crate::state::history::History;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::disk::space::DiskMonitor;
 use crate::store::leader_router::Leadership;
+use crate::sys::is_disk_full_error;
 use crate::threads::background::{Priority, run_with_priority};
 use crate::threads::blocking::blocking;
 use crate::value_log::collection::Rewrite;
-use crate::value_log::file::is_out_of_space;
 use crate::watch::Watches;
 
 /// Interval between checks for work.
@@ -30,6 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const COMPACTIONS_PER_RETENTION: u32 = 10;
 /// Retention while the leader's disk is low, so that deleting data frees space.
 const LOW_DISK_RETENTION: Duration = Duration::from_secs(2);
+/// Pause before a collection that could not finish is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of retained deletions. Each takes about 100 bytes of memory, plus a long key.
 const DELETIONS_MAX: usize = 1_000_000;
 /// Number of tombstones removed per acquisition of the state lock, which takes about 1 ms.
@@ -122,13 +124,15 @@ pub(crate) struct GarbageCollector {
 }
 
 impl GarbageCollector {
-    /// Runs until a write to the disk fails, and then sends the reason, which stops the node.
+    /// Runs until the manifest cannot be written, and then sends the reason, which stops the node.
     ///
-    /// The work runs at normal priority. If writes could starve it, they would fill the disk.
+    /// The work runs at normal priority. If writes could starve it, they would fill the disk. For
+    /// the same reason it continues on a quarantined node, which still applies writes.
     pub(crate) async fn run(self: Arc<Self>, failure: watch::Sender<Option<String>>) {
         let mut tick = tokio::time::interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut pruned_revision, mut collected) = (0, (0, false));
+        let mut retry_at = None;
         loop {
             tick.tick().await;
             let compacted_revision = self.state.compacted_revision();
@@ -138,17 +142,12 @@ impl GarbageCollector {
             // After a crash, the node returns to the last checkpoint and needs all of its history.
             let durable_revision = self.checkpoints.last_position().compacted_revision;
             let conditions = (durable_revision, self.disk.is_low());
-            if conditions == collected || self.state.quarantine().cause().is_some() {
+            if conditions == collected && retry_at.is_none_or(|at| Instant::now() < at) {
                 continue;
             }
+            collected = conditions;
             match self.collect().await {
-                Ok(()) => collected = conditions,
-                Err(error) if is_out_of_space(&error) => {
-                    tracing::warn!(%error, "not enough disk space to collect value files");
-                    collected = conditions;
-                }
-                // The node is being quarantined.
-                Err(_) if self.checkpoints.value_directory().corrupt_file().is_some() => return,
+                Ok(is_done) => retry_at = (!is_done).then(|| Instant::now() + RETRY_INTERVAL),
                 Err(error) => {
                     failure.send_replace(Some(format!("failed to collect value files: {error}")));
                     return;
@@ -182,10 +181,11 @@ impl GarbageCollector {
         }
     }
 
-    /// Rewrites value files until no more are worth it.
-    async fn collect(self: &Arc<Self>) -> io::Result<()> {
+    /// Rewrites value files until no more are worth it. Returns `false` if some had to be skipped.
+    async fn collect(self: &Arc<Self>) -> io::Result<bool> {
         loop {
-            let (view, is_disk_low) = (self.state.with_state(State::clone), self.disk.is_low());
+            let view = self.state.with_state(State::clone);
+            let low_free_bytes = self.disk.is_low().then(|| self.disk.free_bytes());
             // Read this after the view. A snapshot may lack values that an older revision needs.
             let durable_revision = self.checkpoints.last_position().compacted_revision;
             let plan = blocking(move || {
@@ -198,30 +198,40 @@ impl GarbageCollector {
                 let revision = durable_revision.min(view.compacted_revision());
                 view.history
                     .log
-                    .plan_collection(revision, is_disk_low, values)
+                    .plan_collection(revision, low_free_bytes, values)
             });
             let plan = plan.await.map_err(io::Error::other)?;
             if plan.is_empty() {
-                return Ok(());
+                return Ok(true);
             }
+            let mut has_progressed = false;
             for rewrite in plan {
                 let collector = Arc::clone(self);
                 let work = move || collector.rewrite(rewrite);
-                if !run_with_priority("collection", Priority::Normal, work).await? {
-                    return Ok(());
-                }
+                has_progressed |= run_with_priority("collection", Priority::Normal, work).await?;
+            }
+            if !has_progressed {
+                return Ok(false);
             }
         }
     }
 
-    /// Performs one rewrite. Returns `false` if a snapshot has replaced its files. Blocks on disk
-    /// I/O.
+    /// Performs one rewrite. Returns `false` if it was skipped, for example because the disk is
+    /// full or a snapshot has replaced its files. Blocks on disk I/O.
     fn rewrite(&self, mut rewrite: Rewrite) -> io::Result<bool> {
-        // Fail early rather than take the remaining space from the Raft log only to give up.
-        if 2 * rewrite.live_bytes() > self.disk.free_bytes() {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        let output = rewrite.copy_live_values(self.checkpoints.value_directory())?;
+        // Do not take the remaining space from the Raft log only to give up.
+        let copied = match 2 * rewrite.live_bytes() > self.disk.free_bytes() {
+            true => Err(io::ErrorKind::StorageFull.into()),
+            false => rewrite.copy_live_values(self.checkpoints.value_directory()),
+        };
+        let output = match copied {
+            Ok(output) => output,
+            // The partial output is gone, so another attempt starts with a new file.
+            Err(error) => {
+                tracing::warn!(%error, "failed to collect value files; will retry");
+                return Ok(false);
+            }
+        };
         let file = output.as_ref().and_then(|segment| segment.file());
         let replaced = self
             .checkpoints
@@ -229,10 +239,10 @@ impl GarbageCollector {
         match replaced {
             Ok(true) => {}
             // After any other error, the manifest on disk may list the new file.
-            Err(error) if !is_out_of_space(&error) => return Err(error),
+            Err(error) if !is_disk_full_error(&error) => return Err(error),
             Ok(false) | Err(_) => {
                 file.inspect(|file| file.mark_obsolete());
-                return replaced;
+                return Ok(false);
             }
         }
         let wakeups = self.state.update_local_state(|state| {

@@ -122,10 +122,9 @@ pub(crate) async fn connect(
             {
                 (version, None)
             }
-            HandshakeResponseV1::Accepted { version } => (
-                version,
-                Some(read_record(&mut reader, "introduction").await?),
-            ),
+            HandshakeResponseV1::Accepted { version } => {
+                (version, Some(read_record(&mut reader, "node info").await?))
+            }
             HandshakeResponseV1::Rejected(_) => (0, None),
         };
         Ok((
@@ -168,7 +167,7 @@ pub(crate) async fn request_admission(
     let attempt = async {
         connection
             .writer
-            .write_all(&frame::encode("introduction", 0, node_info)?)
+            .write_all(&frame::encode("node info", 0, node_info)?)
             .await?;
         read_record(&mut connection.reader, "admission").await
     };

@@ -142,7 +142,7 @@ pub(crate) async fn accept_handshake(
         }
         if handshake.channel != Channel::Bootstrap {
             response_bytes.extend_from_slice(&frame::encode(
-                "introduction",
+                "node info",
                 0,
                 &registry.node_info(),
             )?);
@@ -230,8 +230,7 @@ impl InboundConnection {
     /// # Errors
     /// Same as [`accept_handshake`].
     pub(crate) async fn read_node_info(&mut self) -> io::Result<NodeInfoV1> {
-        let node_info =
-            with_handshake_timeout(read_record(&mut self.reader, "introduction")).await?;
+        let node_info = with_handshake_timeout(read_record(&mut self.reader, "node info")).await?;
         self.reader.set_read_timeout(READ_TIMEOUT);
         Ok(node_info)
     }

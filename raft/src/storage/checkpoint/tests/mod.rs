@@ -74,7 +74,7 @@ fn assert_only_live_files(checkpoints: &Checkpoints) {
 fn plan_collection(state: &State) -> Vec<Rewrite> {
     let values = || state.keys.values().filter_map(Record::stored_value);
     let log = &state.history.log;
-    log.plan_collection(state.compacted_revision(), false, values)
+    log.plan_collection(state.compacted_revision(), None, values)
 }
 
 /// Performs `rewrite` as the collector does.

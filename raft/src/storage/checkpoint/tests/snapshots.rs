@@ -187,6 +187,24 @@ fn newer_checkpoint_reuses_received_files() {
 }
 
 #[test]
+fn second_snapshot_reuses_installed_value_files() {
+    let (mut leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
+    leader.checkpoint(put("large", &[3; 200_000]));
+    let (checkpoints, _) = open(dir.path()).unwrap();
+    checkpoints.install(leader.transfer(&checkpoints)).unwrap();
+
+    leader.checkpoint(put("a", b"3"));
+    let (files, incoming) = leader.begin(&checkpoints);
+    let missing = missing_bytes(&files, &incoming).len() as u64;
+    assert!(missing + 200_000 < files.sizes().sum(), "{missing} bytes");
+    drop(incoming);
+    checkpoints.install(leader.transfer(&checkpoints)).unwrap();
+    drop(checkpoints);
+    let (_, view) = open(dir.path()).unwrap();
+    assert_eq!(dump_state(&view), dump_state(&leader.state));
+}
+
+#[test]
 fn corrupt_file_is_rejected_and_received_again() {
     let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
     let (checkpoints, _) = open(dir.path()).unwrap();
