@@ -699,6 +699,7 @@ fn printed_config_round_trips() {
             .trim_start_matches("cluster_")
             .trim_start_matches("storage_")
             .trim_start_matches("idempotency_")
+            .trim_start_matches("history_")
             .trim_start_matches("watch_")
             .trim_start_matches("backup_")
             .trim_start_matches("compute_")

@@ -9,8 +9,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::command::op::INTERNAL_KEY_PREFIX;
-
+/// Prefix of internal keys, such as those that store tokens. They are written and stored like any
+/// other key, but are hidden from watchers. Any API that accepts keys from clients must reject
+/// them.
+pub const INTERNAL_KEY_PREFIX: &str = "\u{0}hearth/";
 /// Maximum length of a key that needs no allocation.
 const INLINE_BYTES_MAX: usize = 22;
 

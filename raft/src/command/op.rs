@@ -12,10 +12,6 @@ use crate::command::key::Key;
 
 /// Maximum length of a key or key prefix.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// Prefix of internal keys, such as those that store tokens. They are written and stored like any
-/// other key, but are hidden from watchers. Any API that accepts keys from clients must reject
-/// them.
-pub const INTERNAL_KEY_PREFIX: &str = "\u{0}hearth/";
 /// Maximum size of a value: 1.5 MiB, which is etcd's default limit for a request.
 pub const VALUE_BYTES_MAX: usize = 1536 * 1024;
 /// Maximum length of a media type.

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::command::key::{Key, KeyRange};
+use crate::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 use crate::state::event::{Change, Event, EventId};
 use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1};
 use crate::state::record::{PinnedRecord, Record, ValueV1};
@@ -37,7 +37,7 @@ pub(crate) struct EventBatch {
 /// Returns whether a watch on `range` receives the changes of `key`. Only a range that starts at an
 /// internal key receives internal keys.
 pub(crate) fn is_watched(range: &KeyRange, key: &[u8]) -> bool {
-    let is_internal = || key.starts_with(crate::command::op::INTERNAL_KEY_PREFIX.as_bytes());
+    let is_internal = || key.starts_with(INTERNAL_KEY_PREFIX.as_bytes());
     range.contains(key) && (!is_internal() || range.start.is_internal())
 }
 

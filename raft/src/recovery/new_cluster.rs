@@ -28,7 +28,8 @@ use crate::store::startup::storage::INSPECTION_CACHE_BYTES;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::member::Member;
 use crate::types::raft::{Membership, StoredMembership};
-use crate::value_log::{ValueDirectory, ValueImporter};
+use crate::value_log::ValueDirectory;
+use crate::value_log::builder::ValueImporter;
 
 /// 2020-01-01T00:00:00Z. Microseconds since then stay exact in JSON (below 2^53) until the year
 /// 2305.

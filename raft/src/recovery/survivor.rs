@@ -12,7 +12,7 @@ use std::sync::Arc;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use prometheus::Registry;
 
-use crate::command::op::INTERNAL_KEY_PREFIX;
+use crate::command::key::INTERNAL_KEY_PREFIX;
 use crate::consensus::state_machine::apply_entry;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::recovery::error::RecoveryError;
@@ -29,7 +29,7 @@ use crate::store::startup::storage::{INSPECTION_CACHE_BYTES, OpenedStorage};
 use crate::types::id_codec::LogIdV1;
 use crate::types::member::Member;
 use crate::types::raft::LogId;
-use crate::value_log::ValueImporter;
+use crate::value_log::builder::ValueImporter;
 
 /// A summary of a stopped node's data.
 #[derive(Debug, Clone, PartialEq, Eq)]

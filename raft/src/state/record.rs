@@ -10,10 +10,11 @@ use serde::{Deserialize, Serialize};
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::command::op::INTERNAL_KEY_PREFIX;
+use crate::command::key::INTERNAL_KEY_PREFIX;
 use crate::state::hash::splitmix64;
+use crate::value_log::builder::ValueImporter;
 use crate::value_log::segment::OpenFile;
-use crate::value_log::{Segment, ValueImporter, ValueLog, ValueRef};
+use crate::value_log::{Segment, ValueLog, ValueRef};
 
 /// Maximum size of a value that is kept in memory. Larger values are only in the value log.
 ///

@@ -34,7 +34,6 @@ pub(crate) mod writer;
 use std::io;
 use std::sync::Arc;
 
-pub(crate) use crate::value_log::builder::ValueImporter;
 pub(crate) use crate::value_log::directory::{ValueDirectory, parse_file_number};
 pub(crate) use crate::value_log::file::{ValueFile, ValueFileV1};
 use crate::value_log::index::{ChangeSummary, Mark};

@@ -17,6 +17,7 @@ use crate::state::tests::disk::{CACHE_BYTES, Disk, descriptors, overwrite, plan}
 use crate::state::tests::{apply_next, dump_state, put, state_after, value_of};
 use crate::testing::golden;
 use crate::testing::seed::seed;
+use crate::value_log::builder::ValueImporter;
 use crate::value_log::file::DATA_OFFSET;
 use crate::value_log::segment::{BLOCK_BYTES, OpenFile};
 use crate::value_log::writer::BackgroundWriter;
@@ -49,8 +50,8 @@ fn read_small_file(log: &ValueLog) -> io::Result<(Vec<Event>, Vec<Bytes>)> {
 /// Makes all existing segments cold, and returns the compacted revision. Adds one file.
 fn compact_all(disk: &Disk, state: &mut State) -> u64 {
     disk.persist(state);
-    apply_next(state, put("newest", b""));
     let revision = state.revision();
+    apply_next(state, put("newest", b""));
     apply_next(state, Op::Compact { revision });
     disk.persist(state);
     revision
@@ -164,7 +165,7 @@ fn collection_bounds_the_garbage_in_cold_files() {
         disk.collect(&mut state, revision, is_disk_low);
         let files = descriptors(&state.history.log);
         assert_eq!(disk.file_count(), files.len());
-        let cold_bytes: u64 = files.iter().map(|f| f.index_offset).sum();
+        let cold_bytes: u64 = files.iter().rev().skip(1).map(|f| f.index_offset).sum();
         let (live_bytes, divisor) = (state.stored_bytes, if is_disk_low { 31 } else { 2 });
         assert!(
             cold_bytes <= live_bytes + live_bytes / divisor,
@@ -179,7 +180,7 @@ fn collection_bounds_the_garbage_in_cold_files() {
 #[test]
 fn merges_small_files_once_there_are_many() {
     let (mut state, disk) = (State::default(), Disk::new());
-    for (keys, file_count) in [(0..15, 15), (15..16, 1)] {
+    for (keys, file_count) in [(0..15, 16), (15..16, 2)] {
         for key in keys {
             apply_next(&mut state, put(&key.to_string(), &[key; 600]));
             disk.persist(&mut state);
@@ -213,6 +214,15 @@ fn rewrites_fit_in_the_space_of_a_low_disk() {
         .log
         .plan_collection(revision, Some(20_000), values);
     assert_eq!(plan[0].live_bytes(), 5000);
+}
+
+#[test]
+fn compacting_the_last_revision_frees_the_last_file() {
+    let ops = [put("k", &STORED_VALUE), Op::Delete { key: "k".into() }];
+    let (mut state, disk) = (state_after(ops), Disk::new());
+    disk.persist(&mut state);
+    disk.collect(&mut state, 2, false);
+    assert_eq!(disk.file_count(), 0);
 }
 
 #[test]

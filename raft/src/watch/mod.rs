@@ -32,7 +32,6 @@ use crate::state::event::{Event, EventId};
 use crate::threads::blocking::BlockingPool;
 use crate::value_log::ValueLog;
 use crate::watch::waiters::WaiterIndex;
-use crate::watch::watcher::Watcher;
 
 /// Maximum number of watchers woken before yielding.
 const WAKE_BATCH_SIZE: usize = 64;
@@ -245,26 +244,6 @@ impl Watches {
     pub(crate) fn has_watchers(&self) -> bool {
         let registry = self.lock();
         !registry.watchers.is_empty() && registry.first_active_watcher_id < registry.next_watcher_id
-    }
-
-    /// Watches the keys in `range`, after the event `after` or from now on.
-    ///
-    /// # Errors
-    /// If `after` was compacted, returns the oldest revision that a watch can resume after.
-    pub(crate) fn watch(
-        self: &Arc<Self>,
-        range: KeyRange,
-        after: Option<EventId>,
-    ) -> Result<Watcher, u64> {
-        let mut registry = self.lock();
-        let after = after.unwrap_or(EventId::end_of(registry.revision));
-        if after.last_complete_revision() < registry.compacted_revision {
-            return Err(registry.compacted_revision);
-        }
-        let id = registry.next_watcher_id;
-        registry.next_watcher_id += 1;
-        registry.watchers.insert(id, WatcherState::Reading);
-        Ok(Watcher::new(Arc::clone(self), id, range, after))
     }
 }
 

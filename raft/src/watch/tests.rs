@@ -14,7 +14,7 @@ use crate::state::locks::lock_prefix;
 use crate::state::tests::disk::{Disk, overwrite};
 use crate::state::tests::{events_of, txn_of, txn_put};
 use crate::testing::seed::seed;
-use crate::watch::watcher::WatchOutcome;
+use crate::watch::watcher::{WatchOutcome, Watcher};
 
 /// A state and its watchers.
 struct Node {

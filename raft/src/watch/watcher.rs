@@ -46,10 +46,26 @@ pub struct Watcher {
     disk_read: Option<JoinHandle<io::Result<EventBatch>>>,
 }
 
-impl Watcher {
-    pub(super) fn new(watches: Arc<Watches>, id: u64, range: KeyRange, after: EventId) -> Self {
-        Self {
-            watches,
+impl Watches {
+    /// Watches the keys in `range`, after the event `after` or from now on.
+    ///
+    /// # Errors
+    /// If `after` was compacted, returns the oldest revision that a watch can resume after.
+    pub(crate) fn watch(
+        self: &Arc<Self>,
+        range: KeyRange,
+        after: Option<EventId>,
+    ) -> Result<Watcher, u64> {
+        let mut registry = self.lock();
+        let after = after.unwrap_or(EventId::end_of(registry.revision));
+        if after.last_complete_revision() < registry.compacted_revision {
+            return Err(registry.compacted_revision);
+        }
+        let id = registry.next_watcher_id;
+        registry.next_watcher_id += 1;
+        registry.watchers.insert(id, WatcherState::Reading);
+        Ok(Watcher {
+            watches: Arc::clone(self),
             id,
             prefix: range.common_prefix(),
             range,
@@ -57,9 +73,11 @@ impl Watcher {
             queue: VecDeque::new(),
             delivered: after,
             disk_read: None,
-        }
+        })
     }
+}
 
+impl Watcher {
     /// Polls for the next events and appends at most `events_max` of them to `events`, which must
     /// be empty. Stays pending until there is at least one.
     ///

@@ -236,6 +236,7 @@ async fn watch_waits_for_future_revision_and_rejects_compacted_one() {
         .await
         .unwrap();
     store.stop_watchers();
+    events.clear();
     let outcome = poll_fn(|cx| watcher.poll_events(cx, 10, &mut events)).await;
     assert_eq!(outcome, WatchOutcome::Stopped);
     drop(watcher);

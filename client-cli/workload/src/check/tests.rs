@@ -301,7 +301,7 @@ fn unapplied_write_is_checked_like_a_read() {
             if_absent,
             failed(10, Some(10)),
             Some(change(11, K, Some(2))),
-            "a rejected write was",
+            "applied at revision 11 although its condition did not hold",
         ),
         (
             Request::Delete(K),

@@ -11,8 +11,8 @@
 //! is applied. Periodic tasks, such as the TTL timer, must not take views, because each view forces
 //! the following updates to copy again.
 
+mod adapter;
 pub(crate) mod metrics;
-mod snapshot;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,15 +20,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
-use futures_util::{Stream, TryStreamExt};
-use openraft::storage::{EntryResponder, RaftStateMachine};
-use openraft::{EntryPayload, OptionalSend};
+use openraft::EntryPayload;
+use openraft::storage::EntryResponder;
 use tokio::sync::watch;
 
 use crate::command::reply::Reply;
-use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::consensus::state_machine::snapshot::{CheckpointBuilder, Snapshot};
 use crate::state::contents::{State, View};
 use crate::state::history::Changes;
 use crate::state::record::PinnedRecord;
@@ -38,18 +35,12 @@ use crate::storage::hash_check::HashChecks;
 use crate::storage::quarantine::{Quarantine, QuarantineCause};
 use crate::telemetry::stages::StageTracker;
 use crate::threads::blocking::blocking;
-use crate::types::raft::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::raft::{Entry, TypeConfig};
 use crate::types::write_outcome::CommittedWrite;
 use crate::value_log::ValueLog;
 use crate::value_log::writer::BackgroundWriter;
 use crate::watch::Watches;
 
-/// Number of commands after which a batch is applied and its replies are sent. This limits how long
-/// a read can be blocked.
-const BATCH_COMMANDS_MAX: usize = 4096;
-/// Size of the commands after which a batch is applied. This limits how far the value log's buffer
-/// can exceed its bound.
-const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of the values that are prefetched for one batch. Others are read while it is
 /// applied.
 const PREFETCH_BYTES_MAX: usize = 16 << 20;
@@ -494,52 +485,6 @@ pub(crate) fn apply_entry(
         EntryPayload::Blank => state.apply_empty(log_id),
     }
     Ok(outcomes)
-}
-
-impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotData = SnapshotData;
-    type SnapshotBuilder = CheckpointBuilder;
-
-    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let state = self.handle.lock()?;
-        Ok((state.last_applied, (*state.membership).clone()))
-    }
-
-    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
-    where
-        S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
-    {
-        let (mut batch, mut commands, mut bytes) = (Vec::new(), 0, 0);
-        while let Some(entry) = entries.try_next().await? {
-            let size = entry_size(&entry.0);
-            (commands, bytes) = (commands + size.0, bytes + size.1);
-            batch.push(entry);
-            if commands >= BATCH_COMMANDS_MAX || bytes >= BATCH_BYTES_MAX {
-                self.apply_with_io(&mut batch).await?;
-                (commands, bytes) = (0, 0);
-            }
-        }
-        if !batch.is_empty() {
-            self.apply_with_io(&mut batch).await?;
-        }
-        Ok(())
-    }
-
-    async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
-        self.checkpoint_builder()
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        data: SnapshotData,
-    ) -> io::Result<()> {
-        self.install(meta, data).await
-    }
-
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        Ok(self.last_checkpoint())
-    }
 }
 
 /// The openraft instance type for this crate's state machine.

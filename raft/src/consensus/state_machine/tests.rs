@@ -1,6 +1,7 @@
 use std::path::Path;
 
 use openraft::RaftSnapshotBuilder;
+use openraft::storage::RaftStateMachine;
 
 use super::*;
 use crate::command::Command;

@@ -1,7 +1,7 @@
 //! Sessions and the keys attached to them.
 //!
 //! **Design.** Sessions are stored as internal keys
-//! ([`INTERNAL_KEY_PREFIX`](crate::command::op::INTERNAL_KEY_PREFIX)), so snapshots, checkpoints,
+//! ([`INTERNAL_KEY_PREFIX`](crate::command::key::INTERNAL_KEY_PREFIX)), so snapshots, checkpoints,
 //! backups and the state hash need no special handling for them. Each session is a key under
 //! [`SESSION_PREFIX`]. An attached key stores its session ID in the expiry field, encoded as a time
 //! that no clock can reach ([`session_expiry`]). The expiry index therefore also lists the keys of

@@ -37,7 +37,7 @@ use crate::state::contents::{State, View};
 use crate::state::record::Record;
 use crate::threads::background;
 use crate::types::id_codec::LogIdV1;
-use crate::value_log::ValueImporter;
+use crate::value_log::builder::ValueImporter;
 
 /// Prefix of the first line, which is followed by the format version.
 const MAGIC: &str = "hearth-backup ";

@@ -27,9 +27,8 @@ use crate::state::contents::View;
 use crate::storage::checkpoint::files::{RemoveOnDrop, hash_rest, sync_directory};
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::outgoing::{ContentId, ManifestEntry, all_files, distinct_files};
-use crate::storage::checkpoint::{
-    CheckpointPosition, Checkpoints, SPACE_RESERVE_BYTES, base, journal, load, lock,
-};
+use crate::storage::checkpoint::position::CheckpointPosition;
+use crate::storage::checkpoint::{Checkpoints, SPACE_RESERVE_BYTES, base, journal, load, lock};
 use crate::sys::is_disk_full_error;
 use crate::value_log::ValueFileV1;
 

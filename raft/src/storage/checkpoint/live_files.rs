@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::storage::checkpoint::files::RemoveOnDrop;
 use crate::storage::checkpoint::manifest::ManifestV3;
-use crate::storage::checkpoint::{CheckpointPosition, base, journal};
+use crate::storage::checkpoint::position::CheckpointPosition;
+use crate::storage::checkpoint::{base, journal};
 use crate::value_log::ValueFile;
 
 /// One version of the manifest, with a reference to each file that it lists.

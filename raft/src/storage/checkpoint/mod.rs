@@ -52,6 +52,7 @@ mod live_files;
 mod load;
 mod manifest;
 pub(crate) mod outgoing;
+mod position;
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -70,10 +71,10 @@ use crate::storage::checkpoint::files::{RemoveOnDrop, sync_directory};
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::{JournalV1, ManifestV3};
+use crate::storage::checkpoint::position::CheckpointPosition;
 use crate::sys::is_disk_full_error;
 use crate::threads::background;
 use crate::threads::throttle::ThrottleControl;
-use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
 use crate::value_log::{self, ValueDirectory, ValueFile};
 
 /// Interval at which a full disk is polled for free space.
@@ -83,49 +84,6 @@ const SPACE_RESERVE_BYTES: u64 = 4 << 20;
 /// Maximum wait before retrying regardless of the reported free space, which does not reflect
 /// quotas.
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(30);
-/// On-disk size of a cached response, which [`State::index_bytes`] does not include.
-const CACHED_RESPONSE_BYTES: u64 = 80;
-
-/// Log position and membership of a durable checkpoint.
-#[derive(Debug)]
-pub(crate) struct CheckpointPosition {
-    pub(crate) last_applied: Option<LogId>,
-    /// The oldest revision that the checkpoint keeps readable.
-    pub(crate) compacted_revision: u64,
-    /// The address after the last durable byte of the value log.
-    pub(crate) value_log_end: u64,
-    /// Approximate size of the contents of the bases.
-    index_bytes: u64,
-    membership: Arc<StoredMembership>,
-}
-
-impl From<&State> for CheckpointPosition {
-    fn from(state: &State) -> Self {
-        Self {
-            last_applied: state.last_applied,
-            compacted_revision: state.history.compacted_revision,
-            value_log_end: state.history.log.end(),
-            index_bytes: state.index_bytes()
-                + CACHED_RESPONSE_BYTES * state.cached_responses.len() as u64,
-            membership: Arc::clone(&state.membership),
-        }
-    }
-}
-
-impl CheckpointPosition {
-    /// Returns the log index of the last included entry, or 0 if there is none.
-    pub(crate) fn index(&self) -> u64 {
-        self.last_applied.map_or(0, |id| id.index)
-    }
-
-    /// Returns the metadata of a snapshot at this position.
-    pub(crate) fn meta(&self) -> SnapshotMeta {
-        SnapshotMeta {
-            last_log_id: self.last_applied,
-            last_membership: (*self.membership).clone(),
-        }
-    }
-}
 
 /// Writes checkpoints, one at a time.
 pub(crate) struct Checkpoints {

@@ -207,6 +207,9 @@ impl Runner for Script {
                     .next_pos()
                     .ok_or("missing count argument")?
                     .parse()?;
+                // A write is acknowledged without waiting for the slowest node's fsync.
+                let settle = |_| tokio::time::sleep(Duration::from_secs(1));
+                self.run_on_node(node, settle)?;
                 let before = self.inspect(node, Store::log_sync_count)?;
                 let written = self.run_on_node(node, move |store| async move {
                     let ops: Vec<Op> = (0..count)
@@ -218,6 +221,7 @@ impl Runner for Script {
                         .filter(Result::is_ok)
                         .count()
                 })?;
+                self.run_on_node(node, settle)?;
                 let groups = self.inspect(node, Store::log_sync_count)? - before;
                 output.push(format!("{written} written, log fsyncs: {groups}"));
             }

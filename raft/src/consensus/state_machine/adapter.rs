@@ -1,25 +1,62 @@
-//! The snapshot side of the state machine: writes checkpoints, offers them to followers, and
-//! installs the leader's.
+//! openraft's state machine interface: applies entries, writes checkpoints, offers them to
+//! followers, and installs the leader's.
 
 use std::io;
 use std::sync::Arc;
 
-use openraft::RaftSnapshotBuilder;
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use crate::consensus::snapshot_data::SnapshotData;
-use crate::consensus::state_machine::StateMachine;
+use crate::consensus::state_machine::{StateMachine, entry_size};
 use crate::state::contents::State;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::threads::background;
 use crate::threads::blocking::blocking;
-use crate::types::raft::{SnapshotMeta, TypeConfig};
+use crate::types::raft::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
-pub(super) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
+/// Number of commands after which a batch is applied and its replies are sent. This limits how long
+/// a read can be blocked.
+const BATCH_COMMANDS_MAX: usize = 4096;
+/// Size of the commands after which a batch is applied. This limits how far the value log's buffer
+/// can exceed its bound.
+const BATCH_BYTES_MAX: usize = 4 << 20;
 
-impl StateMachine {
+type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = CheckpointBuilder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        let state = self.handle.lock()?;
+        Ok((state.last_applied, (*state.membership).clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        let (mut batch, mut commands, mut bytes) = (Vec::new(), 0, 0);
+        while let Some(entry) = entries.try_next().await? {
+            let size = entry_size(&entry.0);
+            (commands, bytes) = (commands + size.0, bytes + size.1);
+            batch.push(entry);
+            if commands >= BATCH_COMMANDS_MAX || bytes >= BATCH_BYTES_MAX {
+                self.apply_with_io(&mut batch).await?;
+                (commands, bytes) = (0, 0);
+            }
+        }
+        if !batch.is_empty() {
+            self.apply_with_io(&mut batch).await?;
+        }
+        Ok(())
+    }
+
     /// Freezes the state for the next checkpoint.
-    pub(super) fn checkpoint_builder(&self) -> CheckpointBuilder {
+    async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
         CheckpointBuilder {
             checkpoints: Arc::clone(&self.checkpoints),
             frozen: Some(self.handle.freeze()),
@@ -28,7 +65,7 @@ impl StateMachine {
 
     /// Returns the last durable checkpoint, or `None` if it is empty. A quarantined node's
     /// checkpoint cannot be sent.
-    pub(super) fn last_checkpoint(&self) -> Option<Snapshot> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let checkpoint = self.checkpoints.pin();
         let meta = checkpoint.meta();
         // Only a leader is asked for a snapshot, and a quarantined leader transfers leadership.
@@ -38,12 +75,12 @@ impl StateMachine {
             true => SnapshotData::OnDisk,
             false => SnapshotData::Outgoing(checkpoint),
         };
-        meta.last_log_id.map(|_| Snapshot { meta, snapshot })
+        Ok(meta.last_log_id.map(|_| Snapshot { meta, snapshot }))
     }
 
     /// Replaces the state, on disk and then in memory, with a received snapshot. Raft handles no
     /// requests meanwhile, so the snapshot is already stored and loaded.
-    pub(super) async fn install(
+    async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
         data: SnapshotData,
