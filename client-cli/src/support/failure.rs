@@ -133,7 +133,8 @@ impl Failure {
 
 const UNKNOWN_OUTCOME_HINT: &str = "the write may have been applied: check before retrying";
 
-const COMPACTED_HINT: &str = "list the keys, then watch without --after";
+const COMPACTED_HINT: &str =
+    "list the keys with --revision N, a revision from `hearth status`, then watch with --after N";
 
 fn problem_hint(problem: &Problem) -> Option<String> {
     if let Some(risk) = &problem.risk {
@@ -154,6 +155,8 @@ fn problem_hint(problem: &Problem) -> Option<String> {
         }
         412 => Some("the key has changed: read it again before writing"),
         _ if problem.outcome == Outcome::Unknown => Some(UNKNOWN_OUTCOME_HINT),
+        // Waiting does not help, and the message names the remedy.
+        _ if problem.has_code(Code::StateDamaged) => None,
         _ if problem.retryable => Some("try again in a moment"),
         _ => None,
     };

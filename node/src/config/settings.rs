@@ -603,7 +603,8 @@ keys! {
             value_name = "N"
         )]
         pub storage_checkpoint_commands: u64,
-        /// Write a checkpoint, which allows log truncation, after this many bytes of log
+        /// Write a checkpoint, which allows log truncation, after this many bytes of log, or after
+        /// a quarter of history.bytes_max (at least 16 MiB) if that is less
         #[arg(
             long,
             env = "HEARTH_STORAGE_CHECKPOINT_BYTES",

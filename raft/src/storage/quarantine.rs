@@ -66,7 +66,7 @@ impl fmt::Display for QuarantineCause {
             Self::CorruptFile { number } => write!(
                 f,
                 "the value file {STATE_DIR}/{} in data_dir is corrupt; check the disk, then \
-                 replace this node",
+                 replace this node, or restore a backup if it is the only one",
                 file_name(*number)
             ),
         }

@@ -64,7 +64,7 @@ pub enum OpenError {
     #[error(
         "{0}. The data on disk failed verification, so the node does not start. To recover, start \
          it once with --rejoin, which moves its data aside and fetches a new copy from the other \
-         nodes"
+         nodes. If there are none, restore a backup"
     )]
     Corrupt(std::io::Error),
     /// Raft rejected the configured timeouts.
@@ -156,8 +156,8 @@ pub enum ReadError {
     },
     /// The requested revision is no longer retained.
     #[error(
-        "revision {requested} has been compacted. Read a revision from {oldest} to {newest}, or \
-         raise history.retention and history.bytes_max"
+        "revision {requested} has been compacted. Use a revision from {oldest} to {newest}. To \
+         retain more in future, raise history.retention and history.bytes_max"
     )]
     Compacted {
         /// The requested revision.
@@ -168,7 +168,7 @@ pub enum ReadError {
         newest: u64,
     },
     /// The requested revision does not exist yet.
-    #[error("revision {requested} is in the future. Read a revision from {oldest} to {newest}")]
+    #[error("revision {requested} is in the future. Use a revision from {oldest} to {newest}")]
     FutureRevision {
         /// The requested revision.
         requested: u64,

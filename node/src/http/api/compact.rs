@@ -47,7 +47,7 @@ pub(crate) async fn compact(
     }
     // The state machine also rejects a future revision, but does not report the oldest one.
     let view = caller.linearizable_view().await?;
-    let (oldest, newest) = (view.compacted_revision(), view.revision());
+    let (oldest, newest) = (view.compacted_revision().max(1), view.revision());
     drop(view);
     if revision > newest {
         return Err(Problem::from(ReadError::FutureRevision {

@@ -6,9 +6,10 @@ use openraft::storage::RaftStateMachine;
 use super::*;
 use crate::command::Command;
 use crate::command::op::Op;
+use crate::consensus::snapshot_data::SnapshotData;
 use crate::state::tests::{apply, put};
 use crate::storage::quarantine::QuarantineCause;
-use crate::types::raft::Entry;
+use crate::types::raft::{Entry, LogId};
 
 /// Updates the state the same way as an applied batch.
 fn apply_put(handle: &StateHandle, index: u64) {

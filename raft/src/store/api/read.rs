@@ -56,9 +56,9 @@ impl Store {
     /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if `view` does not cover the
     /// requested revision, and the errors of [`Store::read_value`].
     pub async fn range(&self, view: View, request: RangeRequest) -> Result<RangePage, ReadError> {
-        let (oldest, newest) = (view.compacted_revision(), view.revision());
+        let (oldest, newest) = (view.compacted_revision().max(1), view.revision());
         let requested = request.revision.unwrap_or(newest);
-        if requested < oldest {
+        if requested < view.compacted_revision() {
             return Err(ReadError::Compacted {
                 requested,
                 oldest,

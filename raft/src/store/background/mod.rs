@@ -41,6 +41,9 @@ const CHECKPOINT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// cover, fit in `storage.disk_free_min`.
 const CHECKPOINTS_PER_RESERVE: u64 = 8;
 
+/// Lower bound on the log size between checkpoints that a small history limit can cause.
+const HISTORY_CHECKPOINT_BYTES_MIN: u64 = 16 << 20;
+
 /// Interval between checks for whether the log can be purged.
 const PURGE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -250,7 +253,10 @@ pub(super) async fn trigger_checkpoints(
         let durable = checkpoints.last_position();
         let mut limits = CheckpointLimits {
             commands: options.checkpoint_commands,
-            bytes: options.checkpoint_bytes,
+            // Compacted history stays on disk until a checkpoint, so scale them with its limit.
+            bytes: options
+                .checkpoint_bytes
+                .min(HISTORY_CHECKPOINT_BYTES_MIN.max(options.history_bytes_max / 4)),
             interval: options.checkpoint_interval,
         };
         if is_disk_low {

@@ -242,7 +242,17 @@ impl Store {
             machine,
         )
         .await
-        .map_err(|error| OpenError::Raft(error.to_string()))?;
+        .map_err(|error| match checkpoints.value_directory().corrupt_file() {
+            // Replaying the log needed a value from this file.
+            Some(number) => {
+                let path = checkpoints.value_directory().path(number);
+                OpenError::Corrupt(std::io::Error::other(format!(
+                    "{} is corrupt",
+                    path.display()
+                )))
+            }
+            None => OpenError::Raft(error.to_string()),
+        })?;
         let elections = Arc::new(ElectionGate::for_raft(raft.clone()));
         let quarantine_marker = data_dir.path().join(QUARANTINE_FILE);
         if let Some(cause) =

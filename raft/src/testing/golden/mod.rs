@@ -10,16 +10,6 @@ pub(crate) const CHECKPOINT: &str = include_str!("checkpoint.txt");
 pub(crate) const LOG: &str = include_str!("log.txt");
 pub(crate) const VALUES: &str = include_str!("values.txt");
 
-/// Returns the golden bytes for `name` in `list`.
-pub(crate) fn expected_bytes(list: &str, name: &str) -> Option<Vec<u8>> {
-    let line = list
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))?;
-    let digits: Vec<u8> = line.bytes().filter(u8::is_ascii_hexdigit).collect();
-    let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    digits.chunks(2).map(byte).collect()
-}
-
 /// Compares every entry of `list` whose name starts with `prefix` with the bytes that this build
 /// writes.
 pub(crate) fn check(list: &str, prefix: &str, written: &[(String, Vec<u8>)]) {
