@@ -212,7 +212,8 @@ async fn deletes_succeed_when_another_process_fills_disk() {
 async fn deleting_large_values_frees_full_disk() {
     const KEYS: usize = 40;
     let flags = [
-        "--storage-disk-free-min=8MiB",
+        // Like the default, this exceeds the ballast, so the disk stays low once that is released.
+        "--storage-disk-free-min=24MiB",
         "--storage-checkpoint-interval=1s",
         "--storage-checkpoint-bytes=4MiB",
         "--raft-log-keep-bytes=0",

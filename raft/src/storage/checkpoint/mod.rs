@@ -72,6 +72,7 @@ use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::{JournalV1, ManifestV3};
 use crate::storage::checkpoint::position::CheckpointPosition;
+use crate::storage::disk::space::Ballast;
 use crate::sys::is_disk_full_error;
 use crate::threads::background;
 use crate::threads::throttle::ThrottleControl;
@@ -81,6 +82,8 @@ use crate::value_log::{self, ValueDirectory, ValueFile};
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Free space left for other writers, mainly the log, when a checkpoint retries on a full disk.
 const SPACE_RESERVE_BYTES: u64 = 4 << 20;
+/// Maximum size of the changes in a checkpoint that may release the ballast.
+const BALLAST_CHECKPOINT_BYTES_MAX: u64 = 4 << 20;
 /// Maximum wait before retrying regardless of the reported free space, which does not reflect
 /// quotas.
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -262,6 +265,14 @@ impl Checkpoints {
                     .duration_seconds
                     .observe(started.elapsed().as_secs_f64()),
                 Err(error) if is_disk_full_error(&error) => {
+                    // Deletes free no space until a checkpoint includes them. A large checkpoint
+                    // would take the ballast from the log, which needs it more.
+                    let new_bytes = frozen.view.history.log.end() - last.value_log_end;
+                    if new_bytes <= BALLAST_CHECKPOINT_BYTES_MAX
+                        && let Some(data_dir) = self.dir.parent()
+                    {
+                        Ballast::new(data_dir).release()?;
+                    }
                     if !self.wait_for_space(&error, bytes) {
                         return Ok(last);
                     }
