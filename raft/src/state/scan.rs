@@ -3,6 +3,7 @@
 use crate::command::key::{Key, KeyRange};
 use crate::state::contents::State;
 use crate::state::record::{PinnedRecord, Record};
+use crate::value_log::ValueRef;
 
 impl State {
     /// Returns the record of `key`.
@@ -14,6 +15,11 @@ impl State {
     /// The record must come from this view.
     pub fn pin(&self, record: &Record) -> PinnedRecord {
         PinnedRecord::new(record.clone(), &self.history.log)
+    }
+
+    /// Returns the current values that are in the value log.
+    pub(crate) fn stored_values(&self) -> impl Iterator<Item = ValueRef> {
+        self.keys.values().filter_map(Record::stored_value)
     }
 
     /// Returns the keys in `range`, including internal ones, in byte order.

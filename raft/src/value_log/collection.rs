@@ -8,6 +8,8 @@
 //! rewritten if at least a third of them is garbage, so cold files are at most 1.5 times the size
 //! of their live values, and at most two bytes are copied for each byte freed. Adjacent small
 //! segments are merged, because every checkpoint ends a segment.
+//!
+//! Any rewrite of a plan may fail, so none depends on another.
 
 use std::io;
 use std::sync::Arc;
@@ -51,24 +53,24 @@ impl ValueLog {
             segment.is_finished() && segment.last_revision() <= compacted_revision
         };
         let cold = &self.segments[..self.segments.iter().take_while(is_cold).count()];
-        let Some(cold_end) = cold.last().map(|segment| segment.end()) else {
+        if cold.is_empty() {
             return Vec::new();
-        };
+        }
         for segment in cold {
             segment.forget_replaced_values(compacted_revision);
         }
+        let ranges: Vec<_> = cold.iter().map(|s| s.start()..s.end()).collect();
+        // A value that release 0.2.0 deleted by mistake may be in no segment.
         let live_values = || {
-            let retained = self.segments[cold.len()..].iter();
-            let replaced = retained.flat_map(|s| s.values_replaced_after(compacted_revision));
-            let live = current_values().chain(replaced);
-            live.filter(|value| value.address < cold_end)
-        };
-        let segment_of = |value: ValueRef| {
-            let next = cold.partition_point(|segment| segment.start() <= value.address);
-            next.saturating_sub(1)
+            let live = current_values().chain(self.values_replaced_after(compacted_revision));
+            live.filter_map(|value| {
+                let index = ranges.partition_point(|range| range.end <= value.address);
+                let is_inside = ranges.get(index)?.contains(&value.address);
+                is_inside.then_some((index, value))
+            })
         };
         let mut live_bytes = vec![0; cold.len()];
-        live_values().for_each(|value| live_bytes[segment_of(value)] += u64::from(value.bytes));
+        live_values().for_each(|(index, value)| live_bytes[index] += u64::from(value.bytes));
         let mut rewrites = match low_free_bytes {
             Some(free) => select(
                 cold,
@@ -79,8 +81,8 @@ impl ValueLog {
             None => select(cold, &live_bytes, GARBAGE_DIVISOR, SEGMENT_BYTES),
         };
         if rewrites.iter().any(|rewrite| rewrite.live_bytes > 0) {
-            for value in live_values() {
-                let segment = &cold[segment_of(value)];
+            for (index, value) in live_values() {
+                let segment = &cold[index];
                 if let Some(rewrite) = rewrites.iter_mut().find(|rewrite| rewrite.has(segment)) {
                     rewrite.values.push(value);
                 }
@@ -89,17 +91,62 @@ impl ValueLog {
         rewrites
     }
 
+    /// Returns the stored values that changes after `revision` replaced.
+    fn values_replaced_after(&self, revision: u64) -> impl Iterator<Item = ValueRef> {
+        let segments = self.segments.iter();
+        segments.flat_map(move |segment| segment.values_replaced_after(revision))
+    }
+
+    /// Confirms that the inputs of `rewrite` can be deleted: with its `output` in their place, the
+    /// log still holds everything that refers to them. This does not rely on the plan. The other
+    /// arguments are as for [`ValueLog::plan_collection`].
+    ///
+    /// # Errors
+    /// Describes the data that would be lost.
+    pub(crate) fn check_rewrite(
+        &self,
+        rewrite: &Rewrite,
+        output: Option<&Arc<Segment>>,
+        compacted_revision: u64,
+        current_values: impl Iterator<Item = ValueRef>,
+    ) -> io::Result<()> {
+        let refuse = |reason| Err(io::Error::other(format!("{:?}: {reason}", rewrite.inputs)));
+        let after = self.rewritten(rewrite, output.cloned());
+        if !after.is_disjoint() {
+            return refuse("the output would overlap another segment".to_owned());
+        }
+        let kept_revision = output.map_or(0, |output| output.last_revision());
+        let mut revisions = rewrite.inputs.iter().map(|input| input.last_revision());
+        if let Some(revision) = revisions.find(|last| *last > compacted_revision.max(kept_revision))
+        {
+            return refuse(format!("revision {revision} is still retained"));
+        }
+        let mut live = current_values.chain(self.values_replaced_after(compacted_revision));
+        match live.find(|value| !after.holds(*value) && self.holds(*value)) {
+            Some(lost) => refuse(format!("the value at address {} is live", lost.address)),
+            None => Ok(()),
+        }
+    }
+
     /// Replaces the inputs of `rewrite` with its `output`, unless this log has different segments.
     pub(crate) fn apply_rewrite(&mut self, rewrite: &Rewrite, output: Option<Arc<Segment>>) {
+        *self = self.rewritten(rewrite, output);
+        assert!(self.is_disjoint(), "segments overlap: {:?}", self.segments);
+    }
+
+    fn rewritten(&self, rewrite: &Rewrite, output: Option<Arc<Segment>>) -> Self {
+        let mut log = self.clone();
         if let Some(first) = self.segments.iter().position(|old| rewrite.has(old)) {
-            let segments = Arc::make_mut(&mut self.segments);
+            let segments = Arc::make_mut(&mut log.segments);
             segments.retain(|old| !rewrite.has(old));
             segments.splice(first..first, output);
         }
+        log
     }
 }
 
-/// Groups the segments that are worth rewriting. The group without live values comes first.
+/// Groups the segments that are worth rewriting. Those without live values are a plan of their own,
+/// because the others are not adjacent until they are gone.
 fn select(
     cold: &[Arc<Segment>],
     live_bytes: &[u64],
@@ -132,17 +179,18 @@ fn select(
             group.add(segment, file_bytes, live_bytes);
         }
     }
+    if !dead.inputs.is_empty() {
+        return vec![dead];
+    }
     let worthwhile = groups.into_iter().filter(|group| {
         group.inputs.len() >= MERGED_SEGMENTS_MIN || is_wasteful(group.file_bytes, group.live_bytes)
     });
     // Copy the least first: on a nearly full disk, that frees the space for the others.
     let mut worthwhile: Vec<Rewrite> = worthwhile.collect();
     worthwhile.sort_by_key(Rewrite::live_bytes);
-    std::iter::once(dead)
-        .chain(worthwhile)
-        .filter(|rewrite| !rewrite.inputs.is_empty())
-        .take(REWRITES_MAX)
-        .collect()
+    worthwhile.retain(|rewrite| !rewrite.inputs.is_empty());
+    worthwhile.truncate(REWRITES_MAX);
+    worthwhile
 }
 
 impl Rewrite {

@@ -2,6 +2,8 @@
 //!
 //! These layouts are frozen. Changing them requires a new magic in [`super::file`].
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -134,12 +136,23 @@ impl SegmentIndex {
         self.deletions.extend(change.deletion());
     }
 
-    /// Returns the file offset of `address`.
-    pub(super) fn offset_of(&self, address: u64) -> Option<u64> {
+    /// Returns the last run of consecutive addresses that starts at or before `address`, and its
+    /// file offset.
+    pub(super) fn run_at(&self, address: u64) -> Option<(Range<u64>, u64)> {
         let next = self
             .extents
             .partition_point(|extent| extent.address <= address);
         let extent = self.extents.get(next.checked_sub(1)?)?;
-        Some(extent.offset + (address - extent.address))
+        let end = self.extents.get(next).map_or(self.end, |next| {
+            extent.address + (next.offset - extent.offset)
+        });
+        Some((extent.address..end, extent.offset))
+    }
+
+    /// Returns the file offset of `address`, or `None` if the file does not have it.
+    pub(super) fn offset_of(&self, address: u64) -> Option<u64> {
+        let (run, offset) = self.run_at(address)?;
+        run.contains(&address)
+            .then(|| offset + (address - run.start))
     }
 }

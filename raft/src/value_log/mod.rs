@@ -15,6 +15,7 @@
 //! therefore never touches the index, and does not race with writes.
 //!
 //! **Invariants.**
+//! - Segments are ordered by address and disjoint.
 //! - A file never changes once it is finished, and is finished before a manifest lists it.
 //! - A segment holds whole revisions. It is replaced only when none of them exceeds the compacted
 //!   revision of a durable checkpoint.
@@ -70,7 +71,17 @@ impl ValueLog {
         let (mut segments, mut deletions) = (Vec::<Arc<Segment>>::new(), Vec::new());
         for descriptor in files {
             let (file, mut index) = ValueFile::open(directory, descriptor)?;
-            if index.end > end || segments.last().is_some_and(|last| last.end() > index.start) {
+            let previous = segments.last().filter(|last| last.end() > index.start);
+            // Release 0.2.0 could merge the neighbours of a dead file, and then fail to delete it.
+            let last_revision = index.last_change.map_or(0, |mark| mark.revision);
+            if last_revision <= compacted_revision
+                && previous.is_some_and(|merged| merged.skips(index.start..index.end))
+            {
+                let path = file.path().display();
+                tracing::warn!(%path, "ignoring a value file that garbage collection left behind");
+                continue;
+            }
+            if index.end > end || previous.is_some() {
                 return Err(file.corruption_error("its addresses do not match the manifest"));
             }
             let retained = std::mem::take(&mut index.deletions).into_iter();
@@ -84,7 +95,19 @@ impl ValueLog {
             end,
             is_open: false,
         };
+        assert!(log.is_disjoint(), "segments overlap: {:?}", log.segments);
         Ok((log, deletions))
+    }
+
+    /// Returns whether the segments are ordered and disjoint.
+    fn is_disjoint(&self) -> bool {
+        self.segments.is_sorted_by(|a, b| a.end() <= b.start())
+    }
+
+    /// Returns whether a segment has all addresses of `value`.
+    pub(crate) fn holds(&self, value: ValueRef) -> bool {
+        let segment = self.segment_at(value.address);
+        segment.is_some_and(|segment| segment.holds(value))
     }
 
     /// Returns the address at which the next byte is appended.
@@ -122,6 +145,8 @@ impl ValueLog {
         // Clones share their segments, so only the first that appends may extend the last one.
         let last = self.segments.last();
         if !self.is_open || last.is_none_or(|last| !last.accepts_append_at(self.end)) {
+            // The last segment may extend further in another clone, but never starts later.
+            assert!(last.is_none_or(|last| last.start() <= self.end));
             Arc::make_mut(&mut self.segments).push(Arc::new(Segment::new(self.end)));
             self.is_open = true;
         }

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::{fmt, io};
@@ -125,6 +126,21 @@ impl Segment {
 
     pub(super) fn end(&self) -> u64 {
         self.contents().index.end
+    }
+
+    /// Returns whether the segment has all addresses of `value`.
+    pub(super) fn holds(&self, value: ValueRef) -> bool {
+        let run = self.contents().index.run_at(value.address);
+        run.is_some_and(|(run, _)| value.address + u64::from(value.bytes) <= run.end)
+    }
+
+    /// Returns whether `addresses` lie in a gap between two of the segment's values.
+    pub(super) fn skips(&self, addresses: Range<u64>) -> bool {
+        let run = self
+            .contents()
+            .index
+            .run_at(addresses.end.saturating_sub(1));
+        addresses.end < self.end() && run.is_some_and(|(run, _)| run.end <= addresses.start)
     }
 
     pub(crate) fn file(&self) -> Option<&Arc<ValueFile>> {

@@ -244,11 +244,70 @@ fn dead_files_are_collected_first_and_without_writing() {
     }
     apply_next(&mut state, Op::Delete { key: "k".into() });
     let revision = compact_all(&disk, &mut state);
-    let [mut dead, mut mixed] = <[_; 2]>::try_from(plan(&state, revision, false)).unwrap();
+    let [mut dead] = <[_; 1]>::try_from(plan(&state, revision, false)).unwrap();
     assert_eq!((dead.live_bytes(), dead.input_files().len()), (0, 3));
     disk.directory.close();
     assert!(dead.copy_live_values(&disk.directory).unwrap().is_none());
-    mixed.copy_live_values(&disk.directory).unwrap_err();
+}
+
+/// Returns a state with three cold files, of which the second is dead and the others are mostly
+/// garbage, and its compacted revision.
+fn dead_file_between_live_ones(disk: &Disk) -> (State, u64) {
+    let mut state = State::default();
+    for key in ["first", "garbage", "last"] {
+        apply_next(&mut state, put(key, &STORED_VALUE));
+        apply_next(&mut state, put("garbage", &[0; 9000]));
+        apply_next(&mut state, put("garbage", b""));
+        disk.persist(&mut state);
+    }
+    let revision = compact_all(disk, &mut state);
+    (state, revision)
+}
+
+#[test]
+fn failed_rewrite_loses_no_value() {
+    for failing in 0..3 {
+        let disk = Disk::new();
+        let (mut state, revision) = dead_file_between_live_ones(&disk);
+        let (expected, mut attempts) = (dump_state(&state), 0..);
+        for _ in 0..4 {
+            for mut rewrite in plan(&state, revision, false) {
+                if attempts.next() != Some(failing) {
+                    let output = rewrite.copy_live_values(&disk.directory).unwrap();
+                    state.history.log.apply_rewrite(&rewrite, output);
+                }
+            }
+        }
+        state.history = disk.reopen(&state.history.log, state.history.log.end(), revision);
+        assert_eq!(dump_state(&state), expected);
+    }
+}
+
+#[test]
+fn check_refuses_a_plan_that_misses_live_data() {
+    let disk = Disk::new();
+    let (state, revision) = dead_file_between_live_ones(&disk);
+    let log = &state.history.log;
+    for (planned_revision, reason) in [(revision, "is live"), (revision + 1, "still retained")] {
+        let plan = log.plan_collection(planned_revision, None, std::iter::empty);
+        let checked = log.check_rewrite(&plan[0], None, revision, state.stored_values());
+        assert!(checked.unwrap_err().to_string().contains(reason));
+    }
+}
+
+#[test]
+fn opens_a_dead_file_inside_a_merged_one() {
+    let disk = Disk::new();
+    let (mut state, revision) = dead_file_between_live_ones(&disk);
+    let (expected, dead) = (dump_state(&state), descriptors(&state.history.log)[1]);
+    let dead_bytes = fs::read(disk.directory.path(dead.number)).unwrap();
+    disk.collect(&mut state, revision, false);
+    fs::write(disk.directory.path(dead.number), dead_bytes).unwrap();
+    let [merged, newest] = descriptors(&state.history.log).try_into().unwrap();
+    let (files, end) = ([merged, dead, newest], state.history.log.end());
+    (state.history.log, _) = ValueLog::open(&disk.directory, &files, end, revision).unwrap();
+    assert_eq!(descriptors(&state.history.log), [merged, newest]);
+    assert_eq!(dump_state(&state), expected);
 }
 
 #[test]

@@ -8,7 +8,6 @@ use tempfile::TempDir;
 
 use crate::state::contents::State;
 use crate::state::history::History;
-use crate::state::record::Record;
 use crate::value_log::collection::Rewrite;
 use crate::value_log::{ValueDirectory, ValueFileV1, ValueLog};
 
@@ -51,6 +50,9 @@ impl Disk {
             }
             for mut rewrite in rewrites {
                 let output = rewrite.copy_live_values(&self.directory).unwrap();
+                let (log, values) = (&state.history.log, state.stored_values());
+                log.check_rewrite(&rewrite, output.as_ref(), revision, values)
+                    .unwrap();
                 for file in rewrite.input_files() {
                     file.mark_obsolete();
                 }
@@ -68,7 +70,7 @@ impl Disk {
 
 /// Plans the collection of the garbage up to the compacted `revision`.
 pub(crate) fn plan(state: &State, revision: u64, is_disk_low: bool) -> Vec<Rewrite> {
-    let values = || state.keys.values().filter_map(Record::stored_value);
+    let values = || state.stored_values();
     let log = &state.history.log;
     log.plan_collection(revision, is_disk_low.then_some(u64::MAX), values)
 }

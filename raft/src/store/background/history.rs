@@ -194,24 +194,24 @@ impl GarbageCollector {
         Ok(())
     }
 
+    /// Returns the current state, and the revision up to which its history is garbage.
+    fn view(&self) -> (State, u64) {
+        let view = self.state.with_state(State::clone);
+        // Read this after the view. A snapshot may lack values that an older revision needs.
+        let durable_revision = self.checkpoints.last_position().compacted_revision;
+        // A snapshot may be durable but not yet installed.
+        let revision = durable_revision.min(view.compacted_revision());
+        (view, revision)
+    }
+
     /// Rewrites value files until no more are worth it. Returns `false` if some had to be skipped.
     async fn collect(self: &Arc<Self>) -> io::Result<bool> {
         loop {
-            let view = self.state.with_state(State::clone);
+            let (view, revision) = self.view();
             let low_free_bytes = self.disk.is_low().then(|| self.disk.free_bytes());
-            // Read this after the view. A snapshot may lack values that an older revision needs.
-            let durable_revision = self.checkpoints.last_position().compacted_revision;
             let plan = blocking(move || {
-                let values = || {
-                    view.keys
-                        .values()
-                        .filter_map(|record| record.stored_value())
-                };
-                // A snapshot may be durable but not yet installed.
-                let revision = durable_revision.min(view.compacted_revision());
-                view.history
-                    .log
-                    .plan_collection(revision, low_free_bytes, values)
+                let log = &view.history.log;
+                log.plan_collection(revision, low_free_bytes, || view.stored_values())
             });
             let plan = plan.await.map_err(io::Error::other)?;
             if plan.is_empty() {
@@ -246,6 +246,16 @@ impl GarbageCollector {
             }
         };
         let file = output.as_ref().and_then(|segment| segment.file());
+        let checked = {
+            let (view, revision) = self.view();
+            let log = &view.history.log;
+            log.check_rewrite(&rewrite, output.as_ref(), revision, view.stored_values())
+        };
+        if let Err(error) = checked {
+            tracing::error!(%error, "refusing to delete value files that are in use; report this bug");
+            file.inspect(|file| file.mark_obsolete());
+            return Ok(false);
+        }
         let replaced = self
             .checkpoints
             .replace_value_files(&rewrite.input_files(), file.cloned());

@@ -175,9 +175,9 @@ fn collection_preserves_state_at_every_step() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     let mut state = checkpoint_garbage(&checkpoints);
-    let rewrites = plan_collection(&state);
-    assert_eq!(rewrites.len(), 2, "one deletes a file, the other copies");
-    for rewrite in rewrites {
+    // The first rewrite deletes a file, and the second copies.
+    for _ in 0..2 {
+        let rewrite = plan_collection(&state).pop().unwrap();
         let change = record_change(dir.path(), dump_state(&state), || {
             rewrite_files(&checkpoints, &mut state, rewrite);
             dump_state(&state)

@@ -91,10 +91,10 @@ fn rewrite_files(checkpoints: &Checkpoints, state: &mut State, mut rewrite: Rewr
 
 /// Collects the value files of `state`, and returns the number of rewrites.
 fn collect(checkpoints: &Checkpoints, state: &mut State) -> usize {
-    let rewrites = plan_collection(state);
-    let count = rewrites.len();
-    for rewrite in rewrites {
+    let mut count = 0;
+    while let Some(rewrite) = plan_collection(state).pop() {
         rewrite_files(checkpoints, state, rewrite);
+        count += 1;
     }
     count
 }
