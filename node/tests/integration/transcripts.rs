@@ -413,7 +413,7 @@ impl Transcript {
         }
         for prefix in [
             "\"expires_in_ms\":",
-            "the leader's disk has ",
+            "a node that the quorum needs has ",
             "no leader within ",
             "is at revision ",
             "Retry in ",

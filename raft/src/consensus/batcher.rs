@@ -33,6 +33,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::clock::cluster_clock::Clock;
 use crate::command::batch::CommandBatch;
+use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, node_stopped};
 use crate::consensus::state_machine::Raft;
@@ -145,13 +146,13 @@ impl Queue {
 
 impl ProposalBatcher {
     /// Starts the batching task, which stops when this handle is dropped. Every command is stamped
-    /// with the quota `data_bytes_max`. At most `proposals_max` are queued or in flight.
+    /// with the quota of `capacity`. At most `proposals_max` are queued or in flight.
     /// `request_timeout` appears only in error messages, because each command has its own deadline.
     pub(crate) fn new(
         raft: Raft,
         clock: Arc<Clock>,
         metrics: Arc<ConsensusMetrics>,
-        data_bytes_max: u64,
+        capacity: Arc<ClusterCapacity>,
         proposals_max: usize,
         request_timeout: Duration,
     ) -> Self {
@@ -165,7 +166,7 @@ impl ProposalBatcher {
             shared: Arc::clone(&shared),
             raft,
             clock,
-            data_bytes_max,
+            capacity,
             request_timeout,
             in_flight: Vec::new(),
             durations,
@@ -215,7 +216,7 @@ struct BatchTask {
     shared: Arc<Shared>,
     raft: Raft,
     clock: Arc<Clock>,
-    data_bytes_max: u64,
+    capacity: Arc<ClusterCapacity>,
     request_timeout: Duration,
     in_flight: Vec<InFlightBatch>,
     /// Collects the latencies of a batch, so that the shared histogram is updated once.
@@ -267,7 +268,7 @@ impl BatchTask {
         let Some(clock_ms) = clock_ms.filter(|_| !commands.is_empty()) else {
             return self.shared.queue().finish_batch(count);
         };
-        let batch = CommandBatch::stamped(&commands, clock_ms, self.data_bytes_max);
+        let batch = CommandBatch::stamped(&commands, clock_ms, self.capacity.data_bytes_max());
         drop(commands);
         let (sender, result) = oneshot::channel();
         self.in_flight.push(InFlightBatch {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `proposer` | validates and proposes commands on the leader |
 //! | `proposal`, `batcher` | batches proposals and delivers their results |
+//! | `capacity` | the disk space and the quota that a quorum has |
 //! | `idempotency_quota` | enforces the capacity of the idempotency table |
 //! | `read_index` | determines the log index that a linearizable read must wait for |
 //! | `election_gate` | controls whether this node may campaign |
@@ -12,6 +13,7 @@
 //! | `snapshot_data`, `snapshot_sender` | snapshots as openraft sees them, and their transfer |
 
 mod batcher;
+pub(crate) mod capacity;
 pub(crate) mod election_gate;
 pub(crate) mod idempotency_quota;
 pub(crate) mod metrics;

@@ -11,26 +11,22 @@ use tokio::time::Instant;
 use crate::clock::cluster_clock::Clock;
 use crate::command::check::InvalidCommand;
 use crate::command::level::LEVEL_OLDEST;
+use crate::command::op::Op;
 use crate::command::{Command, DecodedCommand};
 use crate::consensus::batcher::ProposalBatcher;
+use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::storage::disk::space::DiskMonitor;
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::telemetry::stages::{StageTracker, TracedWrite};
 use crate::types::member_change::cluster_feature_level;
 use crate::types::write_outcome::{ProposeError, ProposeResult};
 
-/// A prefix delete with at most this much history is allowed even on a full disk.
-const SMALL_HISTORY_BYTES: u64 = 1 << 20;
-
 /// Limits on the writes that a leader accepts.
 #[derive(Debug, Clone)]
 pub(crate) struct ProposalLimits {
-    /// Maximum total size of keys, values and age lists.
-    pub(crate) data_bytes_max: u64,
     /// Maximum number of commands that are proposed but not yet applied.
     pub(crate) proposals_max: usize,
     /// Time after which the outcome of a proposal is reported as unknown.
@@ -48,7 +44,7 @@ pub(crate) struct Proposer {
     batcher: ProposalBatcher,
     clock: Arc<Clock>,
     metrics: Arc<ConsensusMetrics>,
-    disk: Arc<DiskMonitor>,
+    capacity: Arc<ClusterCapacity>,
     stall_detector: StallDetector,
     /// Tracing of write stages, if enabled.
     stages: Option<Arc<StageTracker>>,
@@ -64,7 +60,7 @@ impl Proposer {
         state: StateHandle,
         limits: ProposalLimits,
         metrics: Arc<ConsensusMetrics>,
-        disk: Arc<DiskMonitor>,
+        capacity: Arc<ClusterCapacity>,
         stall: StallDetector,
         clock: Arc<Clock>,
         stages: Option<Arc<StageTracker>>,
@@ -73,7 +69,7 @@ impl Proposer {
             raft.clone(),
             Arc::clone(&clock),
             Arc::clone(&metrics),
-            limits.data_bytes_max,
+            Arc::clone(&capacity),
             limits.proposals_max,
             limits.request_timeout,
         );
@@ -85,7 +81,7 @@ impl Proposer {
             batcher,
             clock,
             metrics,
-            disk,
+            capacity,
             stall_detector: stall,
             stages,
         })
@@ -175,30 +171,28 @@ impl Proposer {
 
     /// Rejects a command for which there is no capacity:
     ///
-    /// - any command while the disk is stalled or the state is quarantined;
+    /// - any command while the log or the apply loop is stalled, or the state is quarantined;
     /// - a command whose response must be cached while the idempotency table is full;
-    /// - a command that would exceed the quota, or that increases the data size while disk space is
-    ///   low. Deletes are allowed, and so are overwrites that do not grow the data, until half of
-    ///   the disk reserve is used;
-    /// - a prefix or range delete whose history would take more than half of the remaining disk
-    ///   space. No space is freed until a checkpoint has written that history.
+    /// - a command that would exceed the quota, or that increases the data size while no quorum has
+    ///   enough disk space. Deletes are allowed, and so are overwrites that do not grow the data,
+    ///   until half of the disk reserve is used.
     ///
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
     fn check_capacity(&self, command: &Command) -> Result<(), ProposeError> {
         // This node is transferring leadership. The caller retries with the next leader.
-        if self.stall_detector.stalled_for().is_some() || self.state.quarantine().cause().is_some()
-        {
+        if self.stall_detector.is_stalled() || self.state.quarantine().cause().is_some() {
             return Err(ProposeError::NotLeader(None));
         }
         self.idempotency_quota
             .check(&self.state, &self.clock, command)?;
-        let data_bytes_max = self.limits.data_bytes_max;
-        let disk_low = self.disk.is_low();
-        if !disk_low && self.state.data_bytes() + command.bytes().len() as u64 <= data_bytes_max {
+        let data_bytes_max = self.capacity.data_bytes_max();
+        let shortage = self.capacity.quorum_shortage();
+        if shortage.is_none()
+            && self.state.data_bytes() + command.bytes().len() as u64 <= data_bytes_max
+        {
             return Ok(());
         }
         let view = self.state.view();
-        let mut history_bytes = 0;
         let (growth, writes_value) = match command.decode() {
             // A retry of a write that was already applied only returns the cached response.
             Ok(DecodedCommand {
@@ -210,28 +204,32 @@ impl Proposer {
             {
                 (0, false)
             }
-            Ok(DecodedCommand { op, .. }) => {
-                if disk_low {
-                    history_bytes = view.range_history_bytes(&op);
-                }
-                (view.growth_bytes(&op), view.writes_value(&op))
-            }
+            Ok(DecodedCommand {
+                op: Op::Compact { .. },
+                ..
+            }) => return Ok(()),
+            Ok(DecodedCommand { op, .. }) => (view.growth_bytes(&op), view.writes_value(&op)),
             // Validation has just decoded the command successfully.
             Err(_) => (0, false),
         };
-        let is_history_too_large =
-            history_bytes > SMALL_HISTORY_BYTES.max(self.disk.free_bytes() / 2);
-        if disk_low
-            && (growth > 0 || is_history_too_large || writes_value && self.disk.is_critical())
+        if let Some(disk) = shortage
+            && (growth > 0 || writes_value && disk.is_critical())
         {
-            let (free_bytes, free_min) = (self.disk.free_bytes(), self.disk.free_min());
             return Err(ProposeError::LowDiskSpace {
-                free_bytes,
-                free_min,
+                free_bytes: disk.free_bytes,
+                free_min: disk.free_min,
             });
         }
         if growth > 0 && view.data_bytes.saturating_add_signed(growth) > data_bytes_max {
             return Err(ProposeError::StorageFull { data_bytes_max });
+        }
+        // Deletes add to the history, and must not fill the disk faster than it is compacted. The
+        // caller retries, and the next compaction is at most half a second away.
+        if shortage.is_some()
+            && let Some(bytes_max) = self.capacity.low_disk_history_bytes_max()
+            && view.history.bytes() > 2 * bytes_max
+        {
+            return Err(ProposeError::NotLeader(None));
         }
         Ok(())
     }

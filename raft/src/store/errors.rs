@@ -97,11 +97,10 @@ pub enum WriteError {
     /// The replicated state does not permit the write. The write was not applied.
     #[error(transparent)]
     Rejected(Rejection),
-    /// The leader's disk is nearly full. The write was not applied.
+    /// No quorum has enough disk space. The write was not applied.
     #[error(
-        "the leader's disk has {free_bytes} bytes free, below storage.disk_free_min \
-         ({disk_free_min} bytes). Free up disk space on the leader, or delete keys in smaller \
-         groups"
+        "a node that the quorum needs has {free_bytes} bytes free, below storage.disk_free_min \
+         ({disk_free_min} bytes). Free up disk space or delete keys"
     )]
     LowDiskSpace {
         /// Free space in bytes.

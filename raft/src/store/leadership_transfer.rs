@@ -1,4 +1,4 @@
-//! Leadership transfer, used at shutdown and when the leader's disk stalls.
+//! Leadership transfer, used at shutdown and when the leader's storage is impaired.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -63,7 +63,8 @@ impl RaftGauges {
             stall_transfers: counter(
                 registry,
                 "hearth_raft_stall_leadership_transfers_total",
-                "Number of leadership transfers that this node started because its disk stalled.",
+                "Number of leadership transfers that this node started because its disk was \
+                 stalled or nearly full, or its apply loop was blocked.",
             )?,
             term: gauge(registry, "hearth_raft_term", "Current term.")?,
             is_leader: gauge(

@@ -431,6 +431,7 @@ impl Store {
             apply_lag: committed.saturating_sub(self.state.applied_index()),
             is_disk_low: self.disk.is_low(),
             fsync_stall: self.stall_detector.stalled_for(),
+            apply_stall: self.stall_detector.apply_stalled_for(),
             is_learner: metrics.state == ServerState::Learner && removed.is_none(),
             removal_reason: removed,
             quarantine: self.state.quarantine().cause(),

@@ -6,9 +6,11 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::storage::disk::space::DiskMonitor;
+use crate::storage::disk::space::{BALLAST_BYTES, DiskMonitor};
+use crate::storage::log::LogStore;
+use crate::storage::log::in_flight_sync::StallDetector;
 use crate::storage::quarantine::QuarantineCause;
-use crate::transport::rpc::message::StatusV1;
+use crate::transport::rpc::message::{CapacityV1, StatusV1};
 use crate::types::member::Member;
 
 /// The cluster status as seen by one node.
@@ -108,6 +110,9 @@ pub struct NodeStatus {
     pub is_disk_low: bool,
     /// Duration of the pending fsync of the log, if it has exceeded the stall timeout.
     pub fsync_stall: Option<Duration>,
+    /// Time for which committed entries have waited without any being applied, if it has exceeded
+    /// the stall timeout.
+    pub apply_stall: Option<Duration>,
     /// Whether this node is a learner.
     pub is_learner: bool,
     /// The reason that this node was removed from the cluster, or `None` while it is a member.
@@ -121,10 +126,33 @@ pub(super) struct StatusReporter {
     pub(super) raft: Raft,
     pub(super) state: StateHandle,
     pub(super) disk: Arc<DiskMonitor>,
+    pub(super) log: LogStore,
+    pub(super) stall: StallDetector,
+    pub(super) data_bytes_max: u64,
     pub(super) http_advertise: String,
 }
 
 impl StatusReporter {
+    /// Returns this node's capacity. Waits for neither the disk nor the apply loop.
+    pub(super) fn capacity(&self) -> CapacityV1 {
+        let disk = self.disk.space();
+        let last_log_index = || self.log.last_log_id().map_or(0, |id| id.index);
+        CapacityV1 {
+            disk_free_bytes: disk.free_bytes,
+            disk_free_min: disk.free_min,
+            data_bytes_max: self.data_bytes_max,
+            applied_index: self.state.applied_index(),
+            can_lead: !self.stall.is_stalled() && self.state.quarantine().cause().is_none(),
+            needs_snapshot_after: self.needs_snapshot().then(last_log_index),
+        }
+    }
+
+    /// Returns whether the log cannot bring this node up to date. On a full disk, it would never
+    /// reach the deletes that free space.
+    pub(super) fn needs_snapshot(&self) -> bool {
+        self.stall.stalled_for().is_some() && self.disk.free_bytes() < BALLAST_BYTES
+    }
+
     /// Returns this node's status.
     pub(super) fn report(&self) -> StatusV1 {
         let metrics = self.raft.metrics().borrow_watched().clone();

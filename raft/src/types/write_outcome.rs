@@ -30,7 +30,7 @@ pub(crate) enum ProposeError {
     Overloaded,
     /// Proposed, but it is unknown whether the command was or will be applied.
     OutcomeUnknown(String),
-    /// Not proposed: the leader's disk is nearly full.
+    /// Not proposed: no quorum has enough disk space.
     LowDiskSpace {
         /// Free space, in bytes.
         free_bytes: u64,

@@ -89,7 +89,7 @@ async fn rejects_outdated_peer_with_migration_advice() {
         assert!(
             rejection
                 .as_bytes()
-                .ends_with(&[1, 0, 0, 0, VERSION, 0, VERSION, 0]),
+                .ends_with(&[1, 0, 0, 0, 10, 0, VERSION, 0]),
             "{channel:?}: {rejection:?}"
         );
     }

@@ -252,6 +252,12 @@ fn local_checks(app: &App) -> Vec<Check> {
         }
         (true, _) => Ok(()),
     };
+    let caught_up = status.apply_stall.map_or(caught_up, |duration| {
+        let seconds = duration.as_secs_f64();
+        Err(format!(
+            "the apply loop has been blocked for {seconds:.1} s"
+        ))
+    });
     checks.push(("caught_up", caught_up));
     let stall = status.fsync_stall.map_or(Ok(()), |duration| {
         Err(format!(

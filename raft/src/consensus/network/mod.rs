@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -538,6 +539,13 @@ where
             Ok(None) => None,
             Ok(Some(response)) => {
                 peer.reachability.record_success(Channel::Append);
+                if let Ok(Some(matched)) = &response
+                    && matched.index < peer.peers.purge_index.load(Ordering::Relaxed)
+                {
+                    let reason = "the peer lags by more than the retained log and needs a snapshot";
+                    tracing::warn!(peer = %peer.reachability.member, "{reason}");
+                    return Some((Err(network_error(reason)), None));
+                }
                 Some((Ok(response), Some(Self::Connected(session))))
             }
             Err(error) => {

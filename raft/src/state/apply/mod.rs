@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use crate::command::context::WriteContext;
-use crate::command::key::{Key, KeyRange};
+use crate::command::key::Key;
 use crate::command::op::{
     CACHED_READ_BYTES_MAX, EXPIRY_TIME_MS_MAX, Op, PREFIX_KEYS_MAX, Precondition, TxnOp,
 };
@@ -654,36 +654,6 @@ impl State {
             | Op::Compact { .. }
             | Op::Expire { .. } => 0,
         }
-    }
-
-    /// Estimates the number of bytes that the prefix or range deletes of `op` append to the value
-    /// log.
-    pub(crate) fn range_history_bytes(&self, op: &Op) -> u64 {
-        /// Typical size of a change without its key and previous value.
-        const CHANGE_OVERHEAD_BYTES: usize = 64;
-        let change_bytes = |(key, record): (&Key, &Record)| {
-            let value_bytes = record.inline_value().map_or(0, <[u8]>::len);
-            (CHANGE_OVERHEAD_BYTES + key.len() + record.content_type.len() + value_bytes) as u64
-        };
-        let deleted_range = |op: &TxnOp| match op {
-            TxnOp::DeleteRange { range, .. } => Some(range.clone()),
-            _ => None,
-        };
-        let ranges = match op {
-            Op::DeletePrefix { prefix } => vec![KeyRange::prefix(prefix)],
-            Op::Txn(txn) => self
-                .expected_ops(txn)
-                .into_iter()
-                .filter_map(deleted_range)
-                .collect(),
-            _ => Vec::new(),
-        };
-        ranges
-            .iter()
-            .flat_map(|range| self.client_keys(range))
-            .take(PREFIX_KEYS_MAX)
-            .map(change_bytes)
-            .sum()
     }
 
     /// Returns whether `op` writes a value of any size.

@@ -1,9 +1,9 @@
 //! Free space on the disk that holds the data directory.
 //!
-//! Below `storage.disk_free_min`, the leader rejects writes that would grow the data set. Reads and
-//! deletes continue, and writes resume automatically once space is available. Meanwhile, deletes,
-//! votes and checkpoints use the remaining space. An overwrite also consumes log and checkpoint
-//! space before it frees any, so below half of the limit every put is rejected.
+//! If no quorum has `storage.disk_free_min`, the leader rejects writes that would grow the data
+//! set. Reads and deletes continue, and writes resume automatically once space is available.
+//! Meanwhile, deletes, votes and checkpoints use the remaining space. An overwrite also consumes
+//! log and checkpoint space before it frees any, so below half of the limit every put is rejected.
 //!
 //! Another process may fill the disk completely. A *ballast* file is kept while space is available
 //! and deleted when there is none. That frees space for pending writes and for startup, because
@@ -22,7 +22,7 @@ use crate::threads::blocking::blocking;
 
 /// Size of the ballast, which covers the most that a startup writes: the log marker, the first
 /// votes and two sled segments.
-const BALLAST_BYTES: u64 = 16 << 20;
+pub(crate) const BALLAST_BYTES: u64 = 16 << 20;
 
 /// A file that reserves space for essential writes on a full disk.
 #[derive(Debug, Clone)]
@@ -79,6 +79,41 @@ impl Ballast {
         Ok(())
     }
 }
+
+/// The free space of a disk. A disk that allows more kinds of writes is greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DiskSpace {
+    pub(crate) free_bytes: u64,
+    /// The node's `storage.disk_free_min`.
+    pub(crate) free_min: u64,
+}
+
+impl DiskSpace {
+    /// Returns whether free space is so low that the data set must not grow.
+    pub(crate) fn is_low(self) -> bool {
+        self.free_bytes < self.free_min
+    }
+
+    /// Returns whether free space is so low that all puts must be rejected, even those that shrink
+    /// a value.
+    pub(crate) fn is_critical(self) -> bool {
+        self.free_bytes < self.free_min / 2
+    }
+}
+
+impl Ord for DiskSpace {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        let rank = |it: &Self| (!it.is_critical(), !it.is_low(), it.free_bytes, it.free_min);
+        rank(self).cmp(&rank(other))
+    }
+}
+
+impl PartialOrd for DiskSpace {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 /// Interval between checks of the free space.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -115,20 +150,17 @@ impl DiskMonitor {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the configured minimum free space, in bytes.
-    pub(crate) fn free_min(&self) -> u64 {
-        self.free_min
+    /// Returns the free space as of the last check, with the configured minimum.
+    pub(crate) fn space(&self) -> DiskSpace {
+        DiskSpace {
+            free_bytes: self.free_bytes(),
+            free_min: self.free_min,
+        }
     }
 
-    /// Returns whether free space is so low that the data set must not grow.
+    /// See [`DiskSpace::is_low`].
     pub(crate) fn is_low(&self) -> bool {
-        self.free_bytes() < self.free_min
-    }
-
-    /// Returns whether free space is so low that all puts must be rejected, even those that shrink
-    /// a value.
-    pub(crate) fn is_critical(&self) -> bool {
-        self.free_bytes() < self.free_min / 2
+        self.space().is_low()
     }
 
     /// Checks the free space periodically until the future is dropped. A hung disk blocks only this
@@ -151,7 +183,8 @@ impl DiskMonitor {
                     tracing::error!(
                         free_bytes,
                         free_min,
-                        "the disk is nearly full; rejecting writes that grow the data set"
+                        "the disk is nearly full; writes that grow the data set need a quorum \
+                         of other nodes"
                     )
                 }
                 (true, false) => tracing::info!(
@@ -192,9 +225,9 @@ mod tests {
         assert!(!healthy.is_low() && healthy.free_bytes() > 0);
         assert_eq!(fs::metadata(&ballast).unwrap().len(), BALLAST_BYTES);
         let low = DiskMonitor::new(dir.path(), u64::MAX).unwrap();
-        assert!(low.is_low() && low.is_critical());
+        assert!(low.is_low() && low.space().is_critical());
         let half = DiskMonitor::new(dir.path(), low.free_bytes() / 2 * 3).unwrap();
-        assert!(half.is_low() && !half.is_critical());
+        assert!(half.is_low() && !half.space().is_critical());
         assert!(
             ballast.exists(),
             "the ballast is released only if startup would fail otherwise"

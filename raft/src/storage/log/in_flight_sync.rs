@@ -69,10 +69,11 @@ impl Drop for SyncGuard {
     }
 }
 
-/// Detects when the log has been blocked on the disk for longer than a timeout.
+/// Detects when the log or the apply loop has been blocked for longer than a timeout.
 #[derive(Clone)]
 pub(crate) struct StallDetector {
     in_flight_sync: Arc<InFlightSync>,
+    apply_blocked_ms: Arc<AtomicU64>,
     pub(crate) timeout: Duration,
 }
 
@@ -80,6 +81,7 @@ impl StallDetector {
     pub(crate) fn new(in_flight_sync: Arc<InFlightSync>, timeout: Duration) -> Self {
         Self {
             in_flight_sync,
+            apply_blocked_ms: Arc::default(),
             timeout,
         }
     }
@@ -89,6 +91,23 @@ impl StallDetector {
         self.in_flight_sync
             .elapsed()
             .filter(|elapsed| *elapsed > self.timeout)
+    }
+
+    /// Records for how long committed entries have been waiting without any being applied.
+    pub(crate) fn set_apply_blocked_for(&self, duration: Duration) {
+        let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        self.apply_blocked_ms.store(ms, Ordering::Relaxed);
+    }
+
+    /// Returns how long the apply loop has been blocked, if that exceeds the timeout.
+    pub(crate) fn apply_stalled_for(&self) -> Option<Duration> {
+        let blocked = Duration::from_millis(self.apply_blocked_ms.load(Ordering::Relaxed));
+        (blocked > self.timeout).then_some(blocked)
+    }
+
+    /// Returns whether the log or the apply loop is stalled.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled_for().is_some() || self.apply_stalled_for().is_some()
     }
 }
 

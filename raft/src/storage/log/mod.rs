@@ -262,6 +262,11 @@ impl LogStore {
         self.shared.lock().hard_state.purged.map(LogId::from)
     }
 
+    /// Returns the ID of the last entry, even if it is not durable yet or was purged.
+    pub(crate) fn last_log_id(&self) -> Option<LogIdV1> {
+        self.shared.lock().last_log_id()
+    }
+
     /// Returns the size of the log on disk, in bytes.
     pub fn disk_bytes(&self) -> u64 {
         self.shared

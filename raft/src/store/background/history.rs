@@ -12,6 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::clock::cluster_clock::Clock;
 use crate::command::Command;
 use crate::command::op::Op;
+use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::StateHandle;
 use crate::state::contents::State;
@@ -29,7 +30,7 @@ use crate::watch::Watches;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of compactions by age per retention period. History is kept up to this fraction longer.
 const COMPACTIONS_PER_RETENTION: u32 = 10;
-/// Retention while the leader's disk is low, so that deleting data frees space.
+/// Retention while a majority is short of disk space, so that deleting data frees space.
 const LOW_DISK_RETENTION: Duration = Duration::from_secs(2);
 /// Pause before a collection that could not finish is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,7 +52,7 @@ pub(crate) async fn compact(
     proposer: Arc<Proposer>,
     state: StateHandle,
     clock: Arc<Clock>,
-    disk: Arc<DiskMonitor>,
+    capacity: Arc<ClusterCapacity>,
     leadership: watch::Receiver<Leadership>,
     limits: HistoryLimits,
     failure: watch::Sender<Option<String>>,
@@ -65,20 +66,23 @@ pub(crate) async fn compact(
         let Some(now_ms) = clock.now_ms().filter(|_| is_leader) else {
             continue;
         };
-        let retention = match disk.is_low() {
+        let low_disk_bytes_max = capacity.low_disk_history_bytes_max();
+        let is_disk_low = low_disk_bytes_max.is_some();
+        let bytes_max = limits.bytes_max.min(low_disk_bytes_max.unwrap_or(u64::MAX));
+        let retention = match is_disk_low {
             true => limits.retention.min(LOW_DISK_RETENTION),
             false => limits.retention,
         };
         let (history, current) =
             state.with_state(|state| (state.history.clone(), state.revision()));
         let compacted_revision = history.compacted_revision;
-        let mut revision = revision_by_size(&history, limits.bytes_max);
+        let mut revision = revision_by_size(&history, bytes_max);
         if age_checked_at.elapsed() >= retention / COMPACTIONS_PER_RETENTION {
             age_checked_at = Instant::now();
             let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
             let cutoff_ms = now_ms.saturating_sub(retention_ms);
             // Keep the latest revision's changes, however old: a client may start a watch there.
-            let revision_max = current.saturating_sub(u64::from(!disk.is_low()));
+            let revision_max = current.saturating_sub(u64::from(!is_disk_low));
             revision = revision.max(history.log.revision_at_time(cutoff_ms).min(revision_max));
         }
         if history.deletions.len() > DELETIONS_MAX {

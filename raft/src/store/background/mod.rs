@@ -1,5 +1,6 @@
 //! Background tasks that run while a store is open.
 
+pub(crate) mod capacity;
 pub(crate) mod clock_sync;
 pub(crate) mod disk_stall;
 pub(crate) mod failure_detector;
@@ -11,6 +12,7 @@ pub(crate) mod staleness;
 pub(crate) mod superseded;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -22,12 +24,14 @@ use openraft::type_config::alias::WatchReceiverOf;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::disk::space::DiskMonitor;
 use crate::storage::log::LogStore;
 use crate::store::leader_router::READ_INDEX_TIMEOUT;
 use crate::store::options::StoreOptions;
+use crate::transport::peers::Peers;
 use crate::types::raft::TypeConfig;
 
 /// Interval between checks for a Raft failure. The check is not urgent, because a failed Raft
@@ -37,9 +41,13 @@ const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between checks for whether a checkpoint is due.
 const CHECKPOINT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// While disk space is low, checkpoints are sized so that this many, along with the log that they
-/// cover, fit in `storage.disk_free_min`.
-const CHECKPOINTS_PER_RESERVE: u64 = 8;
+/// The log between two checkpoints is limited to the free disk space, or `storage.disk_free_min` if
+/// that is more, divided by this. The history and the journal each hold its data once more.
+const CHECKPOINT_SPACE_DIVISOR: u64 = 8;
+
+/// Maximum delay of the checkpoint after a compaction while a member needs a snapshot. The member
+/// may have room only for the smaller one.
+const SNAPSHOT_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Lower bound on the log size between checkpoints that a small history limit can cause.
 const HISTORY_CHECKPOINT_BYTES_MIN: u64 = 16 << 20;
@@ -154,14 +162,17 @@ async fn wait_for_metrics(
 /// purge entries that no checkpoint covers.
 ///
 /// The newest `log_keep_bytes` of the log are retained for followers that were briefly unavailable,
-/// and up to `log_catch_up_bytes` for one that is catching up. Nothing is retained while disk space
-/// is low. A full disk would block the log, and also the checkpoint that allows purging it. The
-/// files are at most one segment larger than the retained and the uncheckpointed entries.
+/// and up to `log_catch_up_bytes` for one that is catching up. While disk space is low, only a
+/// little is retained, and only for the latter. A full disk would block the log, and also the
+/// checkpoint that allows purging it. A member that needs a snapshot gets one only if the entry
+/// after its last one is purged. The files are at most one segment larger than the retained and the uncheckpointed entries.
 pub(super) async fn purge_log(
     raft: Raft,
     log: LogStore,
     checkpoints: Arc<Checkpoints>,
     disk: Arc<DiskMonitor>,
+    capacity: Arc<ClusterCapacity>,
+    peers: Arc<Peers>,
     options: StoreOptions,
 ) {
     let mut tick = tokio::time::interval(PURGE_CHECK_INTERVAL);
@@ -175,11 +186,12 @@ pub(super) async fn purge_log(
         if checkpoint_index <= purged_index {
             continue;
         }
-        let bytes_max = if disk.is_low() {
-            0
-        } else {
-            options.log_catch_up_bytes
-        };
+        let (mut keep_bytes, mut bytes_max) = (options.log_keep_bytes, options.log_catch_up_bytes);
+        if disk.is_low() {
+            keep_bytes = 0;
+            bytes_max = bytes_max.min(disk.free_bytes() / CHECKPOINT_SPACE_DIVISOR);
+        }
+        let snapshot_index = (capacity.snapshot_needed_after()).map(|last| last.saturating_add(1));
         let metrics = raft.metrics().borrow_watched().clone();
         let is_reachable = |id: &u64| {
             let last_ack = metrics
@@ -194,17 +206,19 @@ pub(super) async fn purge_log(
             .flatten()
             .filter(|(id, _)| is_reachable(id));
         let retention = LogRetention {
-            unneeded_index: log.purge_index_for_size(options.log_keep_bytes),
+            unneeded_index: log.purge_index_for_size(keep_bytes),
             slowest_match_index: followers
                 .map(|(_, matched)| matched.map_or(0, |id| id.index))
                 .min(),
-            over_limit_index: log.purge_index_for_size(bytes_max),
+            over_limit_index: (log.purge_index_for_size(bytes_max))
+                .max(snapshot_index.unwrap_or(0)),
         };
         let purge_index = retention.purgeable_index(checkpoint_index);
         if purge_index > purged_index && raft.trigger().purge_log(purge_index).await.is_err() {
             // Raft has stopped.
             return;
         }
+        peers.purge_index.fetch_max(purge_index, Ordering::Relaxed);
     }
 }
 
@@ -236,6 +250,7 @@ pub(super) async fn trigger_checkpoints(
     state: StateHandle,
     checkpoints: Arc<Checkpoints>,
     disk: Arc<DiskMonitor>,
+    capacity: Arc<ClusterCapacity>,
     options: StoreOptions,
 ) {
     let mut tick = tokio::time::interval(CHECKPOINT_CHECK_INTERVAL);
@@ -259,14 +274,18 @@ pub(super) async fn trigger_checkpoints(
                 .min(HISTORY_CHECKPOINT_BYTES_MIN.max(options.history_bytes_max / 4)),
             interval: options.checkpoint_interval,
         };
-        if is_disk_low {
-            // A checkpoint needs disk space for its data while the log still holds the same data.
-            limits.bytes = limits
-                .bytes
-                .min(options.disk_free_min / CHECKPOINTS_PER_RESERVE);
-            if state.compacted_revision() > durable.compacted_revision {
+        let space_bytes = disk.free_bytes().max(options.disk_free_min);
+        limits.bytes = limits.bytes.min(space_bytes / CHECKPOINT_SPACE_DIVISOR);
+        let is_compacted = state.compacted_revision() > durable.compacted_revision;
+        match capacity.snapshot_needed_after() {
+            _ if is_disk_low && is_compacted => limits.interval = Duration::ZERO,
+            Some(last) if (durable.index()..state.applied_index()).contains(&last) => {
                 limits.interval = Duration::ZERO;
             }
+            Some(_) if is_compacted => {
+                limits.interval = limits.interval.min(SNAPSHOT_REFRESH_INTERVAL);
+            }
+            _ => {}
         }
         let applied = ApplyProgress {
             index: state.applied_index(),
@@ -274,7 +293,7 @@ pub(super) async fn trigger_checkpoints(
             bytes: state.applied_bytes(),
             at: Instant::now(),
         };
-        if schedule.is_next_due(applied, durable.index(), limits) {
+        if is_disk_low || schedule.is_next_due(applied, durable.index(), limits) {
             checkpoints.unthrottle();
         }
         if schedule.should_request(applied, durable.index(), limits)

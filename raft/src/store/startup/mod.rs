@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::Clock;
 use crate::command::level::LEVEL_LATEST;
+use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::idempotency_quota::IdempotencyLimits;
 use crate::consensus::metrics::ConsensusMetrics;
@@ -33,6 +34,7 @@ use crate::storage::disk::staging_dir;
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::storage::quarantine;
 use crate::store::api::read::{SCANS_MAX, VALUE_READS_MAX};
+use crate::store::background::capacity::CapacityMonitor;
 use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
 use crate::store::background::{
@@ -264,8 +266,12 @@ impl Store {
             state.quarantine().enter(cause);
         }
         state.mark_started();
+        let capacity = Arc::new(ClusterCapacity::new(
+            identity.node_id,
+            options.data_bytes_max,
+            Arc::clone(&disk),
+        ));
         let limits = ProposalLimits {
-            data_bytes_max: options.data_bytes_max,
             proposals_max: options.proposals_max,
             request_timeout: options.request_timeout,
             idempotency: IdempotencyLimits {
@@ -288,7 +294,7 @@ impl Store {
             state.clone(),
             limits,
             Arc::clone(&metrics),
-            Arc::clone(&disk),
+            Arc::clone(&capacity),
             stall.clone(),
             Arc::clone(&clock),
             stages,
@@ -305,6 +311,9 @@ impl Store {
             raft: raft.clone(),
             state: state.clone(),
             disk: Arc::clone(&disk),
+            log: log.clone(),
+            stall: stall.clone(),
+            data_bytes_max: options.data_bytes_max,
             http_advertise: options.http_advertise.clone(),
         });
 
@@ -321,6 +330,14 @@ impl Store {
             new_transfer(),
             gauges.clone(),
         )));
+        let capacity_monitor = CapacityMonitor {
+            reporter: Arc::clone(&reporter),
+            capacity: Arc::clone(&capacity),
+            peers: Arc::clone(&peers),
+            transfer: new_transfer(),
+            stall_transfers: gauges.stall_transfers.clone(),
+        };
+        tasks.push(tokio::spawn(capacity_monitor.run()));
         let verify_metrics = VerifyMetrics::register(registry)?;
         tasks.push(tokio::spawn(enforce_quarantine(QuarantineContext {
             state: state.clone(),
@@ -376,6 +393,7 @@ impl Store {
             state.clone(),
             Arc::clone(&checkpoints),
             Arc::clone(&disk),
+            Arc::clone(&capacity),
             options.clone(),
         )));
         tasks.push(tokio::spawn(background::purge_log(
@@ -383,6 +401,8 @@ impl Store {
             log.clone(),
             Arc::clone(&checkpoints),
             Arc::clone(&disk),
+            Arc::clone(&capacity),
+            Arc::clone(&peers),
             options.clone(),
         )));
 
@@ -427,7 +447,7 @@ impl Store {
             Arc::clone(&proposer),
             state.clone(),
             Arc::clone(&clock),
-            Arc::clone(&disk),
+            Arc::clone(&capacity),
             router.leadership.clone(),
             HistoryLimits {
                 retention: options.history_retention,

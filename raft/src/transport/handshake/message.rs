@@ -25,7 +25,7 @@ use crate::transport::frame::FRAME_BYTES_MAX;
 /// must not be reused.
 pub(crate) const PROTOCOL_VERSION_MIN: u16 = 10;
 /// Peer protocol versions that this build supports.
-pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=10;
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=11;
 
 /// Time after which a connection is closed if the handshake or its response has not arrived.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,6 +100,15 @@ impl HandshakeV1 {
             from,
             from_name: from_name.to_owned(),
             to,
+        }
+    }
+
+    /// Returns the handshake of a release that supports no version after `version_max`.
+    #[cfg(test)]
+    pub(crate) fn up_to_version(self, version_max: u16) -> Self {
+        Self {
+            version_max,
+            ..self
         }
     }
 
@@ -342,19 +351,25 @@ mod tests {
             name: "n2",
         };
         let good = HandshakeV1::new(Channel::Append, 7, 1, "n1", 2);
-        let accepted = HandshakeResponseV1::Accepted { version: 10 };
+        let accepted = HandshakeResponseV1::Accepted { version: 11 };
         let version = HandshakeRejection::Version {
             supported_min: 10,
-            supported_max: 10,
+            supported_max: 11,
         };
         let rejected = HandshakeResponseV1::Rejected;
         let name = || "n2".to_owned();
         let cases = [
             ("good", good.clone(), &local, accepted.clone()),
             (
-                "newer, still supports 10",
+                "previous release",
+                good.clone().up_to_version(10),
+                &local,
+                HandshakeResponseV1::Accepted { version: 10 },
+            ),
+            (
+                "newer, still supports 11",
                 HandshakeV1 {
-                    version_max: 11,
+                    version_max: 12,
                     ..good.clone()
                 },
                 &local,
@@ -372,8 +387,8 @@ mod tests {
             (
                 "too new",
                 HandshakeV1 {
-                    version_min: 11,
-                    version_max: 11,
+                    version_min: 12,
+                    version_max: 12,
                     ..good.clone()
                 },
                 &local,
@@ -473,7 +488,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let handshake = HandshakeV1::new(Channel::Forward, 1 << 8, 1, "a", 2);
-        let mut expected = b"\x01HEARTHPR\x0a\0\x0a\0\x02\0\0\0\0\x01".to_vec();
+        let mut expected = b"\x01HEARTHPR\x0a\0\x0b\0\x02\0\0\0\0\x01".to_vec();
         expected.extend([0; 14]);
         expected.extend(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\x02\0\0\0\0\0\0\0");
         assert_eq!(codec::encode("handshake", &handshake).unwrap(), expected);

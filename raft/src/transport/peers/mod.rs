@@ -5,6 +5,7 @@ pub(crate) mod match_index;
 pub(crate) mod reachability;
 
 use std::collections::HashMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -35,6 +36,9 @@ pub(crate) struct Peers {
     reachability: Mutex<HashMap<u64, Arc<Reachability>>>,
     pub(crate) match_positions: MatchPositions,
     pub(crate) advertised_commit: AdvertisedCommitIndex,
+    /// The index up to which the log is to be purged. openraft postpones that for as long as a
+    /// replication session needs the entries, so such a session must end.
+    pub(crate) purge_index: AtomicU64,
     pub(crate) metrics: PeerMetrics,
 }
 
@@ -55,6 +59,7 @@ impl Peers {
             reachability: Mutex::default(),
             match_positions: MatchPositions::default(),
             advertised_commit: AdvertisedCommitIndex::default(),
+            purge_index: AtomicU64::new(0),
             metrics,
         })
     }

@@ -102,6 +102,8 @@ pub(crate) enum RequestV1<'a> {
     SessionTimeLeft {
         id: u64,
     },
+    /// Requests the node's capacity report. Since protocol version 11.
+    Capacity,
 }
 
 /// A response from a peer.
@@ -142,6 +144,22 @@ pub(crate) enum ResponseV1 {
     },
     /// The remaining TTL in milliseconds, or `None` if the session does not exist.
     SessionTimeLeft(Option<u64>),
+    Capacity(CapacityV1),
+}
+
+/// What a member can store and do. See [`crate::consensus::capacity`].
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct CapacityV1 {
+    pub(crate) disk_free_bytes: u64,
+    /// The member's `storage.disk_free_min`.
+    pub(crate) disk_free_min: u64,
+    /// The member's `storage.data_bytes_max`, which reflects its memory.
+    pub(crate) data_bytes_max: u64,
+    pub(crate) applied_index: u64,
+    /// Whether the member would accept writes if it were the leader.
+    pub(crate) can_lead: bool,
+    /// The member's last log index, if only a later snapshot can bring it up to date.
+    pub(crate) needs_snapshot_after: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -222,7 +240,7 @@ pub(crate) enum WriteRejectionV1 {
     Overloaded,
     /// Proposed, but it is unknown whether the write was or will be applied.
     OutcomeUnknown(String),
-    /// Not proposed: the leader's disk is nearly full.
+    /// Not proposed: no quorum has enough disk space.
     DiskLow {
         /// Free space, in bytes.
         free_bytes: u64,
@@ -520,6 +538,7 @@ impl RequestV1<'_> {
             | Self::RenewSessions { .. }
             | Self::SessionTimeLeft { .. }
             | Self::WriteTraced { .. } => PROTOCOL_VERSION_MIN,
+            Self::Capacity => 11,
         }
     }
 

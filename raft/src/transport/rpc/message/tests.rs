@@ -177,6 +177,7 @@ fn requests() -> Vec<RequestV1<'static>> {
             ids: vec![258],
         },
         RequestV1::SessionTimeLeft { id: 258 },
+        RequestV1::Capacity,
         RequestV1::WriteTraced {
             command: b"c",
             trace_id: 258,
@@ -387,6 +388,14 @@ fn responses() -> Vec<ResponseV1> {
         ResponseV1::StateHash(StateHashV1::Failed("why".into())),
         ResponseV1::StateDiffers,
         ResponseV1::SessionTimeLeft(Some(258)),
+        ResponseV1::Capacity(CapacityV1 {
+            disk_free_bytes: 258,
+            disk_free_min: 1,
+            data_bytes_max: 2,
+            applied_index: 3,
+            can_lead: true,
+            needs_snapshot_after: Some(4),
+        }),
         ResponseV1::RenewSessions(None),
         ResponseV1::RenewSessions(Some(vec![258])),
         ResponseV1::Stopped,
@@ -478,9 +487,8 @@ fn handshakes() -> Vec<HandshakeV1> {
         Channel::Bootstrap,
         Channel::Admin,
     ];
-    channels
-        .map(|channel| HandshakeV1::new(channel, 258, 1, "a", 2))
-        .to_vec()
+    let of_first_release = |channel| HandshakeV1::new(channel, 258, 1, "a", 2).up_to_version(10);
+    channels.map(of_first_release).to_vec()
 }
 
 fn handshake_responses() -> Vec<HandshakeResponseV1> {
@@ -584,6 +592,7 @@ fn request_name(request: &RequestV1<'_>) -> &'static str {
         RequestV1::StateDiffers { .. } => "state differs",
         RequestV1::RenewSessions { .. } => "renew sessions",
         RequestV1::SessionTimeLeft { .. } => "session time left",
+        RequestV1::Capacity => "capacity",
         RequestV1::WriteTraced { .. } => "write, traced",
     }
 }
@@ -717,6 +726,7 @@ fn response_name(response: &ResponseV1) -> &'static str {
         ResponseV1::RenewSessions(None) => "sessions not renewed",
         ResponseV1::RenewSessions(Some(_)) => "sessions renewed",
         ResponseV1::SessionTimeLeft(_) => "session time left",
+        ResponseV1::Capacity(_) => "capacity",
         ResponseV1::Stopped => "stopped",
     }
 }

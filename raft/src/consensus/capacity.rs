@@ -1,0 +1,204 @@
+//! The capacity of the cluster, as the leader knows it from the members' reports.
+//!
+//! A write needs a quorum, so the leader admits it by the best quorum among the voters that
+//! respond. A minority that is short of disk space or memory therefore stops no writes. The history
+//! is the same on every node, so it is given up only if a majority of the voters is short of space.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use arc_swap::ArcSwap;
+
+use crate::storage::disk::space::{DiskMonitor, DiskSpace};
+use crate::transport::rpc::message::CapacityV1;
+
+/// While a majority is short of space, the history may take the free space divided by this.
+const HISTORY_FREE_SPACE_DIVISOR: u64 = 8;
+/// Lower bound of that limit. This much history fits in the space of the ballast.
+const HISTORY_BYTES_MIN: u64 = 1 << 20;
+
+/// The recent reports of the other members. Empty unless this node is the leader.
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    /// The sets of voters that must each form a majority: two during a membership change.
+    pub(crate) voter_sets: Vec<Vec<u64>>,
+    /// The reports by member ID. A member that does not respond has none.
+    pub(crate) members: BTreeMap<u64, CapacityV1>,
+}
+
+/// Combines this node's capacity with the reports of the other members.
+pub(crate) struct ClusterCapacity {
+    own_id: u64,
+    own_data_bytes_max: u64,
+    disk: Arc<DiskMonitor>,
+    reports: ArcSwap<Reports>,
+    /// These two are derived from `reports`, because every write reads them.
+    data_bytes_max: AtomicU64,
+    is_any_disk_low: AtomicBool,
+}
+
+impl CapacityV1 {
+    pub(crate) fn disk(&self) -> DiskSpace {
+        DiskSpace {
+            free_bytes: self.disk_free_bytes,
+            free_min: self.disk_free_min,
+        }
+    }
+}
+
+impl ClusterCapacity {
+    pub(crate) fn new(own_id: u64, own_data_bytes_max: u64, disk: Arc<DiskMonitor>) -> Self {
+        Self {
+            own_id,
+            own_data_bytes_max,
+            disk,
+            reports: ArcSwap::default(),
+            data_bytes_max: AtomicU64::new(own_data_bytes_max),
+            is_any_disk_low: AtomicBool::new(false),
+        }
+    }
+
+    /// Replaces the reports.
+    pub(crate) fn update(&self, reports: Reports) {
+        let quotas = self.ranked(&reports, self.own_data_bytes_max, |it| it.data_bytes_max);
+        let quota = quorum_value(quotas).unwrap_or(self.own_data_bytes_max);
+        let is_any_disk_low = reports.members.values().any(|it| it.disk().is_low());
+        self.reports.store(Arc::new(reports));
+        self.data_bytes_max.store(quota, Ordering::Relaxed);
+        self.is_any_disk_low
+            .store(is_any_disk_low, Ordering::Relaxed);
+    }
+
+    /// Returns the current reports.
+    pub(crate) fn reports(&self) -> Arc<Reports> {
+        self.reports.load_full()
+    }
+
+    /// Returns the largest quota that a quorum can hold, in bytes.
+    pub(crate) fn data_bytes_max(&self) -> u64 {
+        self.data_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Returns the fullest disk of the best quorum, if it is low.
+    pub(crate) fn quorum_shortage(&self) -> Option<DiskSpace> {
+        let own = self.disk.space();
+        if !own.is_low() && !self.is_any_disk_low.load(Ordering::Relaxed) {
+            return None;
+        }
+        let disks = self.ranked(&self.reports.load(), own, CapacityV1::disk);
+        Some(quorum_value(disks).unwrap_or(own)).filter(|disk| disk.is_low())
+    }
+
+    /// Returns the limit of the history in bytes, if a majority of the voters is known to be short
+    /// of disk space.
+    pub(crate) fn low_disk_history_bytes_max(&self) -> Option<u64> {
+        let disks = self.ranked(&self.reports.load(), self.disk.space(), CapacityV1::disk);
+        let of_majority = |(disks, majority): (Vec<_>, usize)| disks.get(majority - 1).copied();
+        let disk: DiskSpace = disks.into_iter().filter_map(of_majority).min()?;
+        let bytes_max = HISTORY_BYTES_MIN.max(disk.free_bytes / HISTORY_FREE_SPACE_DIVISOR);
+        disk.is_low().then_some(bytes_max)
+    }
+
+    /// Returns the highest last log index among the members that need a snapshot beyond it.
+    pub(crate) fn snapshot_needed_after(&self) -> Option<u64> {
+        let reports = self.reports.load();
+        let members = reports.members.values();
+        members.filter_map(|it| it.needs_snapshot_after).max()
+    }
+
+    /// Returns, for each set of voters, the known values in ascending order and the size of a
+    /// majority.
+    fn ranked<T: Ord + Copy>(
+        &self,
+        reports: &Reports,
+        own: T,
+        value: impl Fn(&CapacityV1) -> T,
+    ) -> Vec<(Vec<T>, usize)> {
+        let value_of = |id: &u64| match *id == self.own_id {
+            true => Some(own),
+            false => reports.members.get(id).map(&value),
+        };
+        let rank = |voters: &Vec<u64>| {
+            let mut values: Vec<T> = voters.iter().filter_map(value_of).collect();
+            values.sort_unstable();
+            (values, voters.len() / 2 + 1)
+        };
+        reports.voter_sets.iter().map(rank).collect()
+    }
+}
+
+/// Returns the highest value that a majority of each set reaches. In a set with fewer values than
+/// that, the lowest one counts.
+fn quorum_value<T: Ord + Copy>(sets: Vec<(Vec<T>, usize)>) -> Option<T> {
+    let of_set = |(values, majority): (Vec<T>, usize)| {
+        values.get(values.len().saturating_sub(majority)).copied()
+    };
+    sets.into_iter().filter_map(of_set).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// Returns the capacity as node 1 sees it, whose quota is 100. Each report has an ID, the free
+    /// bytes of a minimum of 100, and a quota.
+    fn capacity(is_low: bool, voters: &[&[u64]], reports: &[(u64, u64, u64)]) -> ClusterCapacity {
+        let dir = TempDir::new().unwrap();
+        let disk = DiskMonitor::new(dir.path(), if is_low { u64::MAX } else { 0 }).unwrap();
+        let report = |&(id, disk_free_bytes, data_bytes_max)| {
+            let report = CapacityV1 {
+                disk_free_bytes,
+                disk_free_min: 100,
+                data_bytes_max,
+                applied_index: 0,
+                can_lead: true,
+                needs_snapshot_after: None,
+            };
+            (id, report)
+        };
+        let capacity = ClusterCapacity::new(1, 100, disk);
+        capacity.update(Reports {
+            voter_sets: voters.iter().map(|set| set.to_vec()).collect(),
+            members: reports.iter().map(report).collect(),
+        });
+        capacity
+    }
+
+    #[test]
+    fn quorum_decides_on_writes_and_majority_on_history() {
+        let three: &[&[u64]] = &[&[1, 2, 3]];
+        let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 4, 5]];
+        let check = |is_low, voters, free: &[(u64, u64)]| {
+            let reports: Vec<_> = free.iter().map(|&(id, free)| (id, free, 100)).collect();
+            let capacity = capacity(is_low, voters, &reports);
+            let is_history_limited = capacity.low_disk_history_bytes_max().is_some();
+            (capacity.quorum_shortage().is_some(), is_history_limited)
+        };
+        assert_eq!(check(true, three, &[(2, 100), (3, 100)]), (false, false));
+        assert_eq!(check(false, three, &[(2, 0), (3, 100)]), (false, false));
+        assert_eq!(check(false, three, &[(2, 0), (3, 99)]), (true, true));
+        assert_eq!(check(true, three, &[(2, 99), (3, 100)]), (true, true));
+        // Node 3 is down, and node 4 is a learner.
+        assert_eq!(check(false, three, &[(2, 0), (4, 100)]), (true, false));
+        assert_eq!(check(false, three, &[(2, 100), (4, 0)]), (false, false));
+        assert_eq!(check(false, three, &[]), (false, false));
+        assert_eq!(check(true, three, &[]), (true, false));
+        assert_eq!(check(true, &[&[1]], &[]), (true, true));
+        assert_eq!(check(false, &[&[1, 2]], &[(2, 0)]), (true, false));
+        let incoming_are_low = [(2, 100), (3, 100), (4, 0), (5, 0)];
+        assert_eq!(check(false, joint, &incoming_are_low), (true, true));
+    }
+
+    #[test]
+    fn quota_is_what_a_quorum_can_hold() {
+        let quota = |reports| capacity(false, &[&[1, 2, 3]], reports).data_bytes_max();
+        assert_eq!(quota(&[(2, 100, 10), (3, 100, 500)]), 100);
+        assert_eq!(quota(&[(2, 100, 10), (3, 100, 20)]), 20);
+        assert_eq!(quota(&[(2, 100, 300), (3, 100, 500)]), 300);
+        assert_eq!(quota(&[(2, 100, 10)]), 10);
+        assert_eq!(quota(&[]), 100);
+    }
+}
