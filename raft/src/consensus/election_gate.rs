@@ -19,6 +19,8 @@ pub(crate) enum ElectionBlocker {
     Removal,
     /// The node's state is corrupt, and another node can lead.
     Quarantine,
+    /// The node has discarded its state and awaits a snapshot.
+    DiscardedState,
 }
 
 /// Tracks the active blockers and enables elections only while there are none.

@@ -180,7 +180,10 @@ impl Proposer {
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
     fn check_capacity(&self, command: &Command) -> Result<(), ProposeError> {
         // This node is transferring leadership. The caller retries with the next leader.
-        if self.stall_detector.is_stalled() || self.state.quarantine().cause().is_some() {
+        if self.stall_detector.is_stalled()
+            || self.state.is_discarded()
+            || self.state.quarantine().cause().is_some()
+        {
             return Err(ProposeError::NotLeader(None));
         }
         self.idempotency_quota

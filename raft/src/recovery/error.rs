@@ -51,6 +51,15 @@ pub enum RecoveryError {
         /// The reason for the quarantine.
         cause: QuarantineCause,
     },
+    /// The node to recover has discarded its data to make room for a snapshot.
+    #[error(
+        "cannot recover from data_dir {path}: the node has discarded its outdated data to make \
+         room for a snapshot. Recover another node, or restore a backup"
+    )]
+    Discarded {
+        /// The data directory.
+        path: String,
+    },
     /// A damaged node could not obtain a new member ID from its cluster.
     #[error(
         "{damage}; cannot rejoin: no leader with a quorum admitted this node ({reason}). Nothing \

@@ -101,6 +101,10 @@ impl SurvivingNode {
         )
         .await?;
         checkpoints.close();
+        if view.is_discarded {
+            let path = data_dir.display().to_string();
+            return Err(RecoveryError::Discarded { path });
+        }
 
         let log_state = log.get_log_state().await.map_err(OpenError::Storage)?;
         let committed = log.read_committed().await.map_err(OpenError::Storage)?;

@@ -50,6 +50,8 @@ pub struct State {
     pub last_applied: Option<LogId>,
     /// The last membership applied.
     pub membership: Arc<StoredMembership>,
+    /// Whether this is a [placeholder](State::placeholder).
+    pub(crate) is_discarded: bool,
     /// Changes that the next checkpoint must write. Empty in a view.
     pub(crate) dirty: DirtySet,
 }
@@ -92,6 +94,20 @@ impl State {
         SnapshotMeta {
             last_log_id: self.last_applied,
             last_membership: (*self.membership).clone(),
+        }
+    }
+
+    /// Creates the stand-in for a state that was discarded to make room for a snapshot. It has only
+    /// a log position and a membership, applies no commands, and is never read, written or sent.
+    pub(crate) fn placeholder(
+        last_applied: Option<LogId>,
+        membership: Arc<StoredMembership>,
+    ) -> Self {
+        Self {
+            last_applied,
+            membership,
+            is_discarded: true,
+            ..Self::default()
         }
     }
 

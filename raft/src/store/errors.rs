@@ -145,6 +145,12 @@ pub enum ReadError {
     /// This node was removed from the cluster.
     #[error("this node is no longer a cluster member ({0}). Send the request to another node")]
     Removed(String),
+    /// This node has discarded its data to make room for a snapshot.
+    #[error(
+        "this node has discarded its outdated data to make room for a snapshot from the leader. \
+         Retry, or send the request to another node"
+    )]
+    AwaitingSnapshot,
     /// This node did not reach the requested revision in time.
     #[error("this node is at revision {applied} and did not reach revision {requested} in time")]
     RevisionNotReached {

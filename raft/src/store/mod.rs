@@ -117,6 +117,14 @@ pub struct Store {
     _data_dir: Arc<DataDir>,
 }
 
+/// Returns `view` unless it is the placeholder of a discarded state.
+fn readable(view: View) -> Result<View, ReadError> {
+    match view.is_discarded {
+        true => Err(ReadError::AwaitingSnapshot),
+        false => Ok(view),
+    }
+}
+
 impl Drop for Store {
     fn drop(&mut self) {
         for task in &self.tasks {
@@ -153,14 +161,14 @@ impl Store {
     /// calls.
     ///
     /// # Errors
-    /// [`ReadError::Quarantined`].
+    /// [`ReadError::Quarantined`]; [`ReadError::AwaitingSnapshot`].
     pub fn local_view(&self) -> Result<(View, Option<Duration>), ReadError> {
         self.check_not_quarantined()?;
         let staleness_max = self.read_barrier.freshness.staleness_max();
         if staleness_max.is_none_or(|age| age > FRESHNESS_REFRESH_AGE) {
             self.read_barrier.refresh_in_background();
         }
-        Ok((self.state.view(), staleness_max))
+        Ok((readable(self.state.view())?, staleness_max))
     }
 
     /// Returns this node's latest view even if the node is quarantined. Use it to authorize
@@ -185,7 +193,7 @@ impl Store {
     pub async fn bounded_staleness_view(&self, age_max: Duration) -> Result<View, ReadError> {
         self.check_not_quarantined()?;
         match self.read_barrier.freshness.staleness_max() {
-            Some(age) if age <= age_max => Ok(self.state.view()),
+            Some(age) if age <= age_max => readable(self.state.view()),
             _ => self.linearizable_view().await,
         }
     }
@@ -194,9 +202,12 @@ impl Store {
     ///
     /// # Errors
     /// [`ReadError::NoLeader`] after the request timeout; [`ReadError::Removed`];
-    /// [`ReadError::Quarantined`].
+    /// [`ReadError::Quarantined`]; [`ReadError::AwaitingSnapshot`].
     pub async fn linearizable_view(&self) -> Result<View, ReadError> {
         self.check_not_quarantined()?;
+        if self.state.is_discarded() {
+            return Err(ReadError::AwaitingSnapshot);
+        }
         let tracer = self.options.tracer.as_ref();
         let _span = tracer.and_then(|tracer| tracer.current_child_span("read index"));
         let started = Instant::now();
@@ -212,7 +223,7 @@ impl Store {
                 .await
                 .map_err(|_| no_leader())?
             {
-                Some(view) => return Ok(view),
+                Some(view) => return readable(view),
                 None if self.membership.removal_reason().is_some() => return Err(no_leader()),
                 None => {
                     let waited =
@@ -427,7 +438,7 @@ impl Store {
                 .map(|(id, member)| (id, member.name.clone())),
             is_leader: leadership.is_leader,
             is_running: metrics.running_state.is_ok(),
-            is_caught_up: *self.caught_up.borrow(),
+            is_caught_up: *self.caught_up.borrow() && !self.state.is_discarded(),
             apply_lag: committed.saturating_sub(self.state.applied_index()),
             is_disk_low: self.disk.is_low(),
             fsync_stall: self.stall_detector.stalled_for(),

@@ -102,7 +102,8 @@ pub struct NodeStatus {
     pub is_leader: bool,
     /// Whether Raft is running on this node, as a voter or a learner.
     pub is_running: bool,
-    /// Whether this node has applied everything that was committed when it started.
+    /// Whether this node has applied everything that was committed when it started, and has not
+    /// discarded its state since.
     pub is_caught_up: bool,
     /// Number of entries that this node knows to be committed but has not applied.
     pub apply_lag: u64,
@@ -142,7 +143,9 @@ impl StatusReporter {
             disk_free_min: disk.free_min,
             data_bytes_max: self.data_bytes_max,
             applied_index: self.state.applied_index(),
-            can_lead: !self.stall.is_stalled() && self.state.quarantine().cause().is_none(),
+            can_lead: !self.stall.is_stalled()
+                && !self.state.is_discarded()
+                && self.state.quarantine().cause().is_none(),
             needs_snapshot_after: self.needs_snapshot().then(last_log_index),
         }
     }
@@ -150,7 +153,8 @@ impl StatusReporter {
     /// Returns whether the log cannot bring this node up to date. On a full disk, it would never
     /// reach the deletes that free space.
     pub(super) fn needs_snapshot(&self) -> bool {
-        self.stall.stalled_for().is_some() && self.disk.free_bytes() < BALLAST_BYTES
+        self.state.is_discarded()
+            || self.stall.stalled_for().is_some() && self.disk.free_bytes() < BALLAST_BYTES
     }
 
     /// Returns this node's status.

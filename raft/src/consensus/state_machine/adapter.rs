@@ -13,7 +13,6 @@ use crate::consensus::state_machine::{StateMachine, entry_size};
 use crate::state::contents::State;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::frozen_state::FrozenState;
-use crate::threads::background;
 use crate::threads::blocking::blocking;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -71,7 +70,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Only a leader is asked for a snapshot, and a quarantined leader transfers leadership.
         let is_quarantined = self.handle.quarantine().cause().is_some()
             || self.checkpoints.value_directory().corrupt_file().is_some();
-        let snapshot = match is_quarantined {
+        let snapshot = match is_quarantined || self.checkpoints.last_position().is_discarded {
             true => SnapshotData::OnDisk,
             false => SnapshotData::Outgoing(checkpoint),
         };
@@ -105,22 +104,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         let checkpoints = Arc::clone(&self.checkpoints);
         blocking(move || checkpoints.install(*received)).await??;
-        let (old, old_view, wakeups) = {
-            let mut current = self.handle.lock()?;
-            let old = std::mem::replace(&mut *current, State::from_checkpointed(&view));
-            // Also take the old view, so that it can be freed once it is unpublished.
-            let old_view = self.handle.latest_view();
-            self.handle.request_view();
-            self.handle.publish_progress(&current);
-            self.metrics.observe(&current);
-            (old, old_view, self.watches.restart(&current))
-        };
-        wakeups.wake();
+        self.handle
+            .replace(&self.watches, |_| State::from_checkpointed(&view))?;
+        self.handle.with_state(|state| self.metrics.observe(state));
         self.metrics.snapshot_installs.inc();
-        // This includes the value files that no checkpoint has listed yet.
-        old.history.log.mark_obsolete();
-        // Free the old state in the background without waiting.
-        drop(background::dispose((old, old_view)));
         Ok(())
     }
 }

@@ -34,6 +34,7 @@ use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::hash_check::HashChecks;
 use crate::storage::quarantine::{Quarantine, QuarantineCause};
 use crate::telemetry::stages::StageTracker;
+use crate::threads::background;
 use crate::threads::blocking::blocking;
 use crate::types::raft::{Entry, TypeConfig};
 use crate::types::write_outcome::CommittedWrite;
@@ -71,6 +72,7 @@ struct Shared {
     cached_response_bytes: AtomicU64,
     clock_ms: AtomicU64,
     next_expiry_ms: AtomicU64,
+    is_discarded: AtomicBool,
     raft_started: AtomicBool,
     /// Whether applying an entry failed, which may have left it partially applied.
     has_failed: AtomicBool,
@@ -91,6 +93,7 @@ impl StateHandle {
             cached_response_bytes: AtomicU64::new(view.cached_responses.memory_bytes()),
             clock_ms: AtomicU64::new(view.clock_ms),
             next_expiry_ms: AtomicU64::new(view.next_expiry_ms()),
+            is_discarded: AtomicBool::new(view.is_discarded),
             view: ArcSwapOption::new(Some(view)),
             view_requested: AtomicBool::new(false),
             applied: AtomicU64::new(applied),
@@ -167,6 +170,39 @@ impl StateHandle {
     /// Returns [`State::next_expiry_ms`] as of the last applied entry.
     pub(crate) fn next_expiry_ms(&self) -> u64 {
         self.0.next_expiry_ms.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the state is a [placeholder](State::placeholder).
+    pub(crate) fn is_discarded(&self) -> bool {
+        self.0.is_discarded.load(Ordering::Relaxed)
+    }
+
+    /// Replaces the state with what `new` makes of it, and deletes its value files once nothing
+    /// uses them. No manifest may list them.
+    ///
+    /// # Errors
+    /// Fails if applying an entry has failed.
+    pub(crate) fn replace(
+        &self,
+        watches: &Watches,
+        new: impl FnOnce(&State) -> State,
+    ) -> io::Result<()> {
+        let (old, old_view, wakeups) = {
+            let mut current = self.lock()?;
+            let new = new(&current);
+            let old = std::mem::replace(&mut *current, new);
+            // Also take the old view, so that it can be freed once it is unpublished.
+            let old_view = self.latest_view();
+            self.request_view();
+            self.publish_progress(&current);
+            (old, old_view, watches.restart(&current))
+        };
+        wakeups.wake();
+        // This includes the value files that no checkpoint has listed yet.
+        old.history.log.mark_obsolete();
+        // Free the old state in the background without waiting.
+        drop(background::dispose((old, old_view)));
+        Ok(())
     }
 
     /// Calls `read` on the live state without creating a view, so later updates need not copy
@@ -277,6 +313,9 @@ impl StateHandle {
             .cached_response_bytes
             .store(state.cached_responses.memory_bytes(), Ordering::Relaxed);
         self.0.clock_ms.store(state.clock_ms, Ordering::Relaxed);
+        self.0
+            .is_discarded
+            .store(state.is_discarded, Ordering::Relaxed);
         self.0
             .next_expiry_ms
             .store(state.next_expiry_ms(), Ordering::Relaxed);
@@ -391,6 +430,8 @@ impl StateMachine {
                 if is_hash_check {
                     shared.hash_checks.start(Arc::new(state.clone()));
                 }
+                // A placeholder has no outcomes, so the callers are told that they are unknown.
+                let responder = responder.filter(|_| !state.is_discarded);
                 replies.extend(responder.map(|responder| (responder, outcomes)));
             }
             shared
@@ -470,6 +511,7 @@ pub(crate) fn apply_entry(
     let Entry { log_id, payload } = entry;
     let mut outcomes = Vec::new();
     match payload {
+        EntryPayload::Normal(_) if state.is_discarded => state.apply_empty(log_id),
         EntryPayload::Normal(batch) => {
             outcomes.reserve_exact(batch.len());
             for command in batch.commands() {

@@ -58,6 +58,10 @@ impl Commit<'_> {
             manifest.journal >= old.manifest.journal,
             "journal numbers must not be reused"
         );
+        assert!(
+            !position.is_discarded,
+            "a placeholder must not become a checkpoint"
+        );
         let new = LiveFiles::new(
             dir,
             manifest,

@@ -12,7 +12,8 @@
 //!
 //! **Installing.** Complete files are moved to unused local numbers and loaded like a checkpoint at
 //! startup. None of them is live until the manifest is replaced, so a crash at any step leaves
-//! either the old or the new state.
+//! either the old or the new state. If the disk cannot hold both, the old one is
+//! [discarded](discard) first.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::{self, File, OpenOptions};
@@ -28,7 +29,10 @@ use crate::storage::checkpoint::files::{RemoveOnDrop, hash_rest, sync_directory}
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::outgoing::{ContentId, ManifestEntry, all_files, distinct_files};
 use crate::storage::checkpoint::position::CheckpointPosition;
-use crate::storage::checkpoint::{Checkpoints, SPACE_RESERVE_BYTES, base, journal, load, lock};
+use crate::storage::checkpoint::{
+    Checkpoints, SPACE_RESERVE_BYTES, base, discard, journal, load, lock,
+};
+use crate::storage::disk::space::BALLAST_BYTES;
 use crate::sys::is_disk_full_error;
 use crate::value_log::ValueFileV1;
 
@@ -283,6 +287,22 @@ impl Checkpoints {
         Ok(incoming)
     }
 
+    /// Returns whether the files of the peer's encoded `manifest` do not fit beside the current
+    /// state, but would fit in its place with room for the log. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if the manifest is invalid, and any file system error.
+    pub(crate) fn fits_only_in_place(&self, manifest: &[u8]) -> io::Result<bool> {
+        let (total, free) = (
+            total_bytes(&ManifestV3::parse(manifest)?)?,
+            self.free_bytes()?,
+        );
+        let available = free.saturating_add(discard::directory_bytes(&self.dir)?);
+        Ok(!self.last_position().is_discarded
+            && total.saturating_add(SPACE_RESERVE_BYTES) > free
+            && total.saturating_add(BALLAST_BYTES) <= available)
+    }
+
     /// Loads a completely received snapshot, which becomes live only with [`Checkpoints::install`].
     /// Blocks on disk I/O.
     ///
@@ -400,6 +420,9 @@ impl Checkpoints {
             })
         })?;
         old.value_files.iter().for_each(|file| file.mark_obsolete());
+        if old.position.is_discarded {
+            drop(RemoveOnDrop::new(discard::path(&self.dir)));
+        }
         self.finish_index_replacement(old);
         Ok(())
     }

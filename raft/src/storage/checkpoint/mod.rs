@@ -5,6 +5,7 @@
 //! | Entry in `state/` | Contents |
 //! |---|---|
 //! | `manifest` | list of the live files; see [`manifest`] |
+//! | `manifest-discarded` | replaces it while a snapshot is awaited; see [`discard`] |
 //! | `base-00000007/` | sled directory with one key range; see [`base`] |
 //! | `journal-00000042` | changes of one checkpoint; see [`journal`] |
 //! | `values-00000009` | one segment of the value log |
@@ -44,6 +45,7 @@ mod base;
 mod base_builder;
 mod commit;
 mod compaction;
+mod discard;
 mod files;
 pub(crate) mod frozen_state;
 pub(crate) mod incoming;
@@ -139,7 +141,7 @@ impl Checkpoints {
     /// Returns any file system error.
     pub(crate) fn create(dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
-        if !manifest::path(dir).try_exists()? {
+        if !manifest::path(dir).try_exists()? && !discard::path(dir).try_exists()? {
             write_initial(dir, &State::default())?;
         }
         dir.parent().map_or(Ok(()), sync_directory)
@@ -162,9 +164,15 @@ impl Checkpoints {
         if dir.try_exists()? {
             sync_directory(dir)?;
         }
-        let manifest = ManifestV3::read(dir)?;
+        let (manifest, placeholder) = match discard::load(dir)? {
+            Some((manifest, placeholder)) => (manifest, Some(placeholder)),
+            None => (ManifestV3::read(dir)?, None),
+        };
         let value_directory = ValueDirectory::new(dir, cache_bytes)?;
-        let state = load::load(dir, dir, &value_directory, &manifest)?;
+        let state = match placeholder {
+            Some(placeholder) => placeholder,
+            None => load::load(dir, dir, &value_directory, &manifest)?,
+        };
         let next_base = remove_leftovers(dir, &manifest)?;
         let position = Arc::new(CheckpointPosition::from(&state));
         let value_files = state.history.log.files();
@@ -249,6 +257,9 @@ impl Checkpoints {
         loop {
             drop(self.begin_commit()?);
             let last = self.last_position();
+            if last.is_discarded {
+                return Ok(last);
+            }
             if frozen.view.last_applied <= last.last_applied {
                 self.remove_stale_incoming(last.index());
                 return Ok(last);
@@ -315,8 +326,10 @@ impl Checkpoints {
         let (bytes, hash) = journal::write(&self.dir, frozen, &self.throttle_control)?;
         let mut commit = self.begin_commit()?;
         let live = self.live();
-        if !frozen.tracks_all_changes_since(live.position.last_applied) {
-            // A snapshot was installed in the meantime.
+        if live.position.is_discarded
+            || !frozen.tracks_all_changes_since(live.position.last_applied)
+        {
+            // A snapshot took its place in the meantime.
             return Ok(());
         }
         assert!(
@@ -350,8 +363,8 @@ impl Checkpoints {
         let staged = StagedBases::from_state(self.directories(), &self.throttle_control, view)?;
         let mut commit = self.begin_commit()?;
         let live = self.live();
-        if view.last_applied <= live.position.last_applied {
-            // A snapshot was installed in the meantime.
+        if live.position.is_discarded || view.last_applied <= live.position.last_applied {
+            // A snapshot took its place in the meantime.
             return Ok(());
         }
         // A new number makes any compaction in progress abort.
@@ -543,6 +556,8 @@ fn remove_leftovers(dir: &Path, manifest: &ManifestV3) -> io::Result<u32> {
             manifest.journals.iter().any(|live| live.number == number)
         } else if let Some(number) = value_log::parse_file_number(name) {
             value_files.contains(&number)
+        } else if entry.path() == discard::path(dir) {
+            !manifest::path(dir).try_exists()?
         } else {
             !name.ends_with(".new")
         };

@@ -16,6 +16,8 @@ pub(crate) struct CheckpointPosition {
     pub(crate) compacted_revision: u64,
     /// The address after the last durable byte of the value log.
     pub(crate) value_log_end: u64,
+    /// Whether the checkpoint was [discarded](super::discard), so that only its position is left.
+    pub(crate) is_discarded: bool,
     /// Approximate size of the contents of the bases.
     pub(super) index_bytes: u64,
     membership: Arc<StoredMembership>,
@@ -27,6 +29,7 @@ impl From<&State> for CheckpointPosition {
             last_applied: state.last_applied,
             compacted_revision: state.history.compacted_revision,
             value_log_end: state.history.log.end(),
+            is_discarded: state.is_discarded,
             index_bytes: state.index_bytes()
                 + CACHED_RESPONSE_BYTES * state.cached_responses.len() as u64,
             membership: Arc::clone(&state.membership),

@@ -2,7 +2,8 @@
 //! disk is low or its apply loop is blocked.
 //!
 //! Neither condition prevents the node from campaigning, because it may be the only one with the
-//! latest entries. If it wins, it replicates them and transfers leadership again.
+//! latest entries. If it wins, it replicates them and transfers leadership again. Only a node that
+//! has discarded its state does not campaign.
 //!
 //! Nothing here takes the state lock, which a blocked apply loop may hold.
 
@@ -17,6 +18,7 @@ use prometheus::IntCounter;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::consensus::capacity::{ClusterCapacity, Reports};
+use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::status::StatusReporter;
 use crate::transport::handshake::message::Channel;
@@ -42,6 +44,7 @@ pub(in crate::store) struct CapacityMonitor {
     pub(in crate::store) reporter: Arc<StatusReporter>,
     pub(in crate::store) capacity: Arc<ClusterCapacity>,
     pub(in crate::store) peers: Arc<Peers>,
+    pub(in crate::store) elections: Arc<ElectionGate>,
     pub(in crate::store) transfer: LeadershipTransfer,
     pub(in crate::store) stall_transfers: IntCounter,
 }
@@ -127,6 +130,10 @@ impl CapacityMonitor {
         let mut tried = Vec::new();
         loop {
             tick.tick().await;
+            match state.is_discarded() {
+                true => self.elections.block(ElectionBlocker::DiscardedState),
+                false => self.elections.unblock(ElectionBlocker::DiscardedState),
+            }
             let committed = raft.metrics().borrow_watched().local_committed;
             let applied = state.applied_index();
             let previous = std::mem::replace(&mut last_applied, applied);

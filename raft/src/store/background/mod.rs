@@ -262,7 +262,7 @@ pub(super) async fn trigger_checkpoints(
         checkpoints.set_disk_low(is_disk_low);
         // While a snapshot is being received, nothing is applied and the checkpoint is about to be
         // replaced. A lost sender is detected within seconds by the read timeout.
-        if checkpoints.is_receiving() {
+        if checkpoints.is_receiving() || state.is_discarded() {
             continue;
         }
         let durable = checkpoints.last_position();

@@ -61,6 +61,7 @@ use crate::transport::socket::tls::PeerSecurity;
 use crate::types::id_codec::VoteV1;
 use crate::types::member::Member;
 use crate::types::write_outcome::ProposeResult;
+use crate::watch::Watches;
 
 /// Maximum total size of in-flight requests per connection, in bytes. Reading pauses at this limit.
 const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -143,6 +144,7 @@ pub(crate) struct RpcServer {
     pub(super) registry: Arc<PeerRegistry>,
     /// The store into which snapshots are received.
     pub(super) checkpoints: Arc<Checkpoints>,
+    pub(super) watches: Arc<Watches>,
     pub(super) snapshot_slot: SnapshotSlot,
     pub(super) admin: Arc<AdminDispatcher>,
     /// Whether this node is shutting down and no longer accepts forwarded writes. Each forward
@@ -537,6 +539,11 @@ impl RpcServer {
                             "this node cannot become the leader: {cause}"
                         )));
                     }
+                    if self.state.is_discarded() {
+                        return Err(io::Error::other(
+                            "this node cannot become the leader: it awaits a snapshot",
+                        ));
+                    }
                     raft.handle_transfer_leader(transfer_leader_request(vote, to, last_log_id))
                         .await
                         .map_err(io::Error::other)?
@@ -647,6 +654,9 @@ impl RpcServer {
     /// Serves one replication session, receiving entries and responding with log positions in
     /// order.
     async fn serve_replication(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
+        if self.status.needs_snapshot() {
+            return self.refuse_entries(caller).await;
+        }
         let InboundConnection {
             handshake: HandshakeV1 { from, .. },
             mut reader,

@@ -5,6 +5,9 @@
 //! running when another starts was either abandoned or comes from an earlier leader. A transfer is
 //! also aborted if the sender is silent for several seconds, because it suspends checkpoints. The
 //! next transfer continues with the bytes received so far.
+//!
+//! A node that has discarded its state, or whose log is blocked on a full disk, accepts no log
+//! entries. Its capacity report makes the leader purge them, and so send a snapshot.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -18,16 +21,18 @@ use tokio::sync::mpsc;
 use crate::codec;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::snapshot_sender::{SNAPSHOT_CHUNK_BYTES, with_keepalives};
+use crate::state::contents::State;
 use crate::storage::checkpoint::incoming::{FileMismatch, IncomingSnapshot, PendingSync};
 use crate::store::rpc_server::RpcServer;
+use crate::sys::is_disk_full_error;
 use crate::threads::blocking::blocking;
 use crate::transport::frame;
 use crate::transport::frame::{FrameReader, READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::server::InboundConnection;
 use crate::transport::metrics::GaugeGuard;
-use crate::transport::rpc::message::{RequestV1, ResponseV1, snapshot_meta};
+use crate::transport::rpc::message::{RequestV1, ResponseV1, StreamAppendV1, snapshot_meta};
 use crate::transport::socket::stream::{PeerReader, PeerWriter};
-use crate::types::id_codec::VoteV1;
+use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::raft::{SnapshotMeta, TypeConfig, Vote};
 
 /// Maximum number of chunks queued for writing.
@@ -36,6 +41,8 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 const QUEUED_SYNCS_MAX: usize = 4;
 /// Maximum wait for the sender to close the connection after the final response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before log entries are refused, because the leader sends them again at once.
+const REFUSAL_DELAY: Duration = Duration::from_millis(500);
 
 type Reader = FrameReader<PeerReader>;
 
@@ -65,11 +72,7 @@ impl RpcServer {
                 }
             }
         };
-        respond(&mut writer, &response).await?;
-        // Closing with unread data resets the connection, and the sender could miss the response.
-        let drained = async { while let Ok(Some(_)) = reader.next_frame().await {} };
-        drop(tokio::time::timeout(DRAIN_TIMEOUT, drained).await);
-        Ok(())
+        respond_and_close(&mut reader, &mut writer, &response).await
     }
 
     async fn receive_and_install(
@@ -105,7 +108,15 @@ impl RpcServer {
         let incoming = with_keepalives(writer, async {
             let manifest = unless_superseded(superseded.as_mut(), read_manifest(reader)).await?;
             let checkpoints = Arc::clone(&self.checkpoints);
-            blocking(move || checkpoints.begin_receiving(&manifest)).await?
+            let offered = manifest.clone();
+            match blocking(move || checkpoints.begin_receiving(&offered)).await? {
+                Err(error) if is_disk_full_error(&error) => {
+                    // The leader's next attempt finds the space.
+                    self.make_room(&meta, manifest).await?;
+                    Err(error)
+                }
+                begun => begun,
+            }
         });
         let incoming = incoming.await?;
         // The gauge counts these bytes until the snapshot is installed.
@@ -131,6 +142,59 @@ impl RpcServer {
             self.install(vote, meta, incoming).await
         })
         .await
+    }
+
+    /// Discards this node's state if that makes room for the snapshot and is safe.
+    async fn make_room(&self, meta: &SnapshotMeta, manifest: Bytes) -> io::Result<()> {
+        // Otherwise this node may be part of the majority that holds the snapshot's last entry.
+        let last_index = self.status.log.last_log_id().map(|id| id.index);
+        if meta.last_log_id.map(|id| id.index) <= last_index {
+            return Ok(());
+        }
+        let (checkpoints, watches) = (Arc::clone(&self.checkpoints), Arc::clone(&self.watches));
+        let state = self.state.clone();
+        // One closure, so that the end of the connection cannot separate the two steps.
+        let discard = move || {
+            if !checkpoints.fits_only_in_place(&manifest)? {
+                return Ok(());
+            }
+            checkpoints.discard()?;
+            tracing::warn!("discarded this node's outdated state to make room for a snapshot");
+            state.replace(&watches, |old| {
+                State::placeholder(old.last_applied, Arc::clone(&old.membership))
+            })
+        };
+        blocking(discard).await?
+    }
+
+    /// Responds to the first request of a replication session without appending anything. A
+    /// conflict is still reported, because a new leader learns from it where this log ends.
+    pub(super) async fn refuse_entries(&self, mut caller: InboundConnection) -> io::Result<()> {
+        let Some(frame) = caller.reader.next_frame().await? else {
+            return Ok(());
+        };
+        let RequestV1::Append(append) = codec::decode("request", &frame.body)? else {
+            return Err(invalid_data(
+                "unexpected request type on the append channel",
+            ));
+        };
+        let (vote, current_vote) = (append.vote(), self.read_index.current_vote());
+        self.check_leader(caller.handshake.from, vote).await?;
+        let last = self.status.log.last_log_id();
+        let is_missing =
+            |id: &LogIdV1| last.is_none_or(|last| id.index > last.index || id.term > last.term);
+        let previous = append.into_request()?.prev_log_id.map(LogIdV1::from);
+        let response = match previous.filter(is_missing) {
+            _ if vote < current_vote => {
+                ResponseV1::StreamAppend(StreamAppendV1::HigherVote(current_vote))
+            }
+            Some(id) => ResponseV1::StreamAppend(StreamAppendV1::Conflict(id)),
+            None => {
+                tokio::time::sleep(REFUSAL_DELAY).await;
+                ResponseV1::Failed("the node is short of disk space and needs a snapshot".into())
+            }
+        };
+        respond_and_close(&mut caller.reader, &mut caller.writer, &response).await
     }
 
     /// Reads and checks `SnapshotBegin`.
@@ -269,6 +333,18 @@ async fn respond(writer: &mut PeerWriter, response: &ResponseV1) -> io::Result<(
     writer
         .write_all(&frame::encode("response", 0, response)?)
         .await
+}
+
+async fn respond_and_close(
+    reader: &mut Reader,
+    writer: &mut PeerWriter,
+    response: &ResponseV1,
+) -> io::Result<()> {
+    respond(writer, response).await?;
+    // Closing with unread data resets the connection, and the sender could miss the response.
+    let drained = async { while let Ok(Some(_)) = reader.next_frame().await {} };
+    drop(tokio::time::timeout(DRAIN_TIMEOUT, drained).await);
+    Ok(())
 }
 
 fn truncated_error() -> io::Error {

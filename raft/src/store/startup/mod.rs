@@ -334,6 +334,7 @@ impl Store {
             reporter: Arc::clone(&reporter),
             capacity: Arc::clone(&capacity),
             peers: Arc::clone(&peers),
+            elections: Arc::clone(&elections),
             transfer: new_transfer(),
             stall_transfers: gauges.stall_transfers.clone(),
         };
@@ -379,6 +380,7 @@ impl Store {
             status: Arc::clone(&reporter),
             registry: peer_registry,
             checkpoints: Arc::clone(&checkpoints),
+            watches: Arc::clone(&watches),
             snapshot_slot: SnapshotSlot::new(),
             admin: Arc::clone(&queries),
             stopping: stopping.clone(),

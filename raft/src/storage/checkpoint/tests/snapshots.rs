@@ -369,3 +369,38 @@ fn snapshot_aborts_compaction_and_collection_of_old_state() {
     let (_, loaded) = restart(checkpoints, &dir);
     assert_eq!(dump_state(&loaded), dump_state(&leader.state));
 }
+
+/// A crash at any later point leaves some of the old files and some of the received ones.
+#[test]
+fn discarded_state_stays_a_placeholder_until_a_snapshot_is_installed() {
+    let (leader, dir) = (Leader::new(large_state()), TempDir::new().unwrap());
+    let (checkpoints, _) = open(dir.path()).unwrap();
+    let mut old = state_after([put("old", &[1; 3000])]);
+    checkpoints.write_blocking(old.freeze()).unwrap();
+    let position = checkpoints.last_position().meta();
+    checkpoints.discard().unwrap();
+    // A checkpoint of the old state that was already requested must not bring it back.
+    apply_next(&mut old, put("later", b"v"));
+    let written = checkpoints.write_blocking(old.freeze()).unwrap();
+    assert_eq!(written.meta(), position);
+    assert!(file_names(dir.path()).len() > 1, "a view holds the values");
+
+    let (checkpoints, loaded) = restart(checkpoints, &dir);
+    assert!(loaded.is_discarded && loaded.keys.is_empty());
+    assert_eq!(loaded.snapshot_meta(), position);
+    assert_eq!(file_names(dir.path()), ["manifest-discarded"]);
+    let marker = fs::read(discard::path(dir.path())).unwrap();
+    drop(old);
+
+    std::mem::forget(leader.transfer(&checkpoints));
+    let (checkpoints, loaded) = restart(checkpoints, &dir);
+    assert!(loaded.is_discarded);
+    checkpoints.install(leader.transfer(&checkpoints)).unwrap();
+    assert_only_live_files(&checkpoints);
+
+    fs::write(discard::path(dir.path()), marker).unwrap();
+    let (checkpoints, loaded) = restart(checkpoints, &dir);
+    assert!(!loaded.is_discarded);
+    assert_eq!(dump_state(&loaded), dump_state(&leader.state));
+    assert_only_live_files(&checkpoints);
+}
