@@ -7,6 +7,7 @@
 //! to it.
 
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -14,6 +15,12 @@ use socket2::Socket;
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
 compile_error!("Hearth supports only Linux and macOS");
+
+/// Returns the number of bytes that an unprivileged process can write to the disk that holds `path`.
+pub(crate) fn free_disk_bytes(path: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(path)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
 
 /// Returns the monotonic time since boot, including the time spent suspended.
 pub(crate) fn time_since_boot() -> Duration {

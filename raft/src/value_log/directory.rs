@@ -11,6 +11,8 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use tokio::sync::watch;
 
+use crate::sys::free_disk_bytes;
+
 const FILE_PREFIX: &str = "values-";
 /// A value must fit in one shard. With four, the smallest allowed cache holds the largest value.
 const CACHE_SHARDS: usize = 4;
@@ -100,6 +102,18 @@ impl ValueDirectory {
     /// Returns the path of the file with this number.
     pub(crate) fn path(&self, number: u64) -> PathBuf {
         self.path.join(file_name(number))
+    }
+
+    /// Fails with `StorageFull` if fewer than `bytes` are free. Blocks on disk I/O.
+    pub(crate) fn check_space(&self, bytes: u64) -> io::Result<()> {
+        match free_disk_bytes(&self.path) {
+            Ok(free) if free < bytes => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                format!("{bytes} bytes are needed, but only {free} are free"),
+            )),
+            // If the free space is unknown, the write itself shows whether it fits.
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Returns the memory that the cache uses, in bytes.

@@ -212,6 +212,54 @@ impl ValueLog {
         self.tail(finished.map_or(0, |segment| segment.start() + 1))
     }
 
+    /// Returns the number of bytes that are only in memory.
+    pub(crate) fn buffered_bytes(&self) -> u64 {
+        self.segments.iter().map(|it| it.buffered_bytes()).sum()
+    }
+
+    /// Removes and returns the segments that hold only garbage as of `compacted_revision`, so that
+    /// a checkpoint of that revision need not write them. The log must be sealed, and
+    /// `current_values` must be the stored values of all keys.
+    pub(crate) fn split_off_garbage(
+        &mut self,
+        compacted_revision: u64,
+        current_values: impl Iterator<Item = ValueRef>,
+    ) -> Self {
+        let is_cold = |segment: &Arc<Segment>| segment.last_revision() <= compacted_revision;
+        let mut garbage: Vec<_> = self.segments.iter().map(is_cold).collect();
+        if garbage.contains(&true) {
+            let replaced = self.segments.iter();
+            let replaced = replaced.flat_map(|it| it.values_replaced_after(compacted_revision));
+            for value in current_values.chain(replaced) {
+                let next = (self.segments).partition_point(|it| it.start() <= value.address);
+                if let Some(index) = next.checked_sub(1) {
+                    garbage[index] = false;
+                }
+            }
+        }
+        let select = |is_garbage: bool| {
+            let all = self.segments.iter().zip(&garbage);
+            let selected = all.filter(|(_, flag)| **flag == is_garbage);
+            Self {
+                segments: Arc::new(selected.map(|(it, _)| Arc::clone(it)).collect()),
+                ..*self
+            }
+        };
+        let (kept, removed) = (select(false), select(true));
+        *self = kept;
+        removed
+    }
+
+    /// Returns whether a segment is marked for deletion.
+    pub(crate) fn has_obsolete_segments(&self) -> bool {
+        self.segments.iter().any(|segment| segment.is_obsolete())
+    }
+
+    /// Removes the segments that are marked for deletion.
+    pub(crate) fn remove_obsolete_segments(&mut self) {
+        Arc::make_mut(&mut self.segments).retain(|segment| !segment.is_obsolete());
+    }
+
     /// Returns the finished files.
     pub(crate) fn files(&self) -> Vec<Arc<ValueFile>> {
         let files = self.segments.iter().filter_map(|segment| segment.file());

@@ -219,6 +219,10 @@ impl Segment {
         self.file().inspect(|file| file.mark_obsolete());
     }
 
+    pub(super) fn is_obsolete(&self) -> bool {
+        self.is_obsolete.load(Ordering::SeqCst)
+    }
+
     /// Returns whether [`Segment::write`] has anything to do.
     pub(super) fn needs_write(&self) -> bool {
         let contents = self.contents();

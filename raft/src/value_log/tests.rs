@@ -411,7 +411,7 @@ async fn values_stay_readable_while_they_are_written_in_the_background() {
     let mut writer = BackgroundWriter::new(Arc::clone(&disk.directory));
     for key in 0..=250 {
         apply_next(&mut state, put(&key.to_string(), &[key; 1500]));
-        writer.write(&state.history.log).await.unwrap();
+        writer.write(&state.history.log, false).await.unwrap();
         for key in key.saturating_sub(20)..=key {
             assert_eq!(value_of(&state, key.to_string()), vec![key; 1500]);
         }
@@ -424,7 +424,7 @@ async fn values_stay_readable_while_they_are_written_in_the_background() {
     while buffered_bytes(&state.history.log) > BLOCK_BYTES as u64 {
         assert!(started.elapsed() < Duration::from_secs(60));
         tokio::time::sleep(Duration::from_millis(1)).await;
-        writer.write(&state.history.log).await.unwrap();
+        writer.write(&state.history.log, false).await.unwrap();
     }
     disk.persist(&mut state);
     let expected = dump_state(&state);
@@ -444,7 +444,7 @@ async fn writer_waits_for_the_disk_when_its_buffer_is_full() {
             fs::create_dir(disk.directory.path(1)).unwrap();
         }
         let mut writer = BackgroundWriter::new(Arc::clone(&disk.directory));
-        assert_eq!(writer.write(&log).await.is_err(), is_broken);
+        assert_eq!(writer.write(&log, false).await.is_err(), is_broken);
         assert_eq!(buffered_bytes(&log) > 0, is_broken);
         if is_broken {
             // A failed write is never retried, even if its cause is gone.

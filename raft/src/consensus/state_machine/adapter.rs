@@ -9,12 +9,13 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use crate::consensus::snapshot_data::SnapshotData;
-use crate::consensus::state_machine::{StateMachine, entry_size};
+use crate::consensus::state_machine::{StateHandle, StateMachine, entry_size};
 use crate::state::contents::State;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::threads::blocking::blocking;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::watch::Watches;
 
 /// Number of commands after which a batch is applied and its replies are sent. This limits how long
 /// a read can be blocked.
@@ -58,6 +59,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
         CheckpointBuilder {
             checkpoints: Arc::clone(&self.checkpoints),
+            state: self.handle.clone(),
+            watches: Arc::clone(&self.watches),
             frozen: Some(self.handle.freeze()),
         }
     }
@@ -116,6 +119,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// purged.
 pub struct CheckpointBuilder {
     checkpoints: Arc<Checkpoints>,
+    state: StateHandle,
+    watches: Arc<Watches>,
     /// `None` once writing has started.
     frozen: Option<io::Result<FrozenState>>,
 }
@@ -128,8 +133,17 @@ impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
             .frozen
             .take()
             .ok_or_else(|| io::Error::other("this checkpoint has already been written"))??;
+        let position = self.checkpoints.write(frozen).await?;
+        // On a full disk, the checkpoint has left out the segments that hold only garbage.
+        if (self.state).with_state(|state| state.history.log.has_obsolete_segments()) {
+            let wakeups = self.state.update_local_state(|state| {
+                state.history.log.remove_obsolete_segments();
+                self.watches.restart(state)
+            });
+            wakeups.wake();
+        }
         Ok(Snapshot {
-            meta: self.checkpoints.write(frozen).await?.meta(),
+            meta: position.meta(),
             snapshot: SnapshotData::OnDisk,
         })
     }

@@ -393,8 +393,11 @@ impl StateMachine {
             };
             blocking(prefetch).await.map_err(io::Error::other)?;
         }
+        let (data_bytes, revision) = (self.handle.data_bytes(), self.handle.revision());
         let log = self.apply_batch(batch)?;
-        self.value_writer.write(&log).await
+        let is_shrinking =
+            self.handle.data_bytes() < data_bytes || self.handle.revision() == revision;
+        self.value_writer.write(&log, is_shrinking).await
     }
 
     /// Applies and drains `batch`, sends its replies, and returns the unwritten part of the value

@@ -114,6 +114,15 @@ impl DirtySet {
         }
     }
 
+    /// Adds the changes of `earlier`, which ends where this set begins but was never written.
+    pub(crate) fn prepend(&mut self, mut earlier: Self) {
+        earlier.keys.append(&mut self.keys);
+        earlier.age_lists.append(&mut self.age_lists);
+        earlier.cached_responses.append(&mut self.cached_responses);
+        earlier.abandoned |= self.abandoned;
+        *self = earlier;
+    }
+
     /// Abandons tracking if the set exceeds the limit for a state with `item_count` items.
     pub(crate) fn enforce_limit(&mut self, item_count: usize) {
         if self.len() > DIRTY_RECORDS_MAX.max(item_count) {

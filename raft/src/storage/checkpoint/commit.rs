@@ -75,7 +75,7 @@ impl Commit<'_> {
         // it is completed even if that means waiting.
         let mut synced = sync_directory(dir);
         while let Err(error) = synced {
-            if !is_disk_full_error(&error) || !checkpoints.wait_for_space(&error, 0) {
+            if !is_disk_full_error(&error) || !checkpoints.wait_for_space(&error) {
                 **is_open = false;
                 let reason = format!("failed to sync {}: {error}", dir.display());
                 return Err(io::Error::other(reason));

@@ -7,7 +7,8 @@
 //! ranges are compacted in turn rather than all at once. As a result, two bytes are rewritten for
 //! each byte changed, and journals add at most 50% to the data read at startup. While disk space is
 //! low, the thresholds are divided by eight. Otherwise journals alone could fill the remaining
-//! space and leave none for a new base.
+//! space and leave none for a new base. Compaction is then also due once the index has shrunk,
+//! because the journal of a delete is much smaller than the space that it frees in a base.
 //!
 //! **Selection.** The base with the highest lag is rewritten from a checkpoint's view, covering as
 //! much of its range as fits in one base. The remainder of the old base stays live and is compacted
@@ -23,9 +24,10 @@ use std::sync::atomic::Ordering;
 
 use crate::command::key::Key;
 use crate::state::contents::{State, View};
+use crate::state::history::History;
 use crate::storage::checkpoint::base_builder::{BaseBuilder, target_base_bytes};
 use crate::storage::checkpoint::live_files::LiveFiles;
-use crate::storage::checkpoint::{Checkpoints, lock};
+use crate::storage::checkpoint::{Checkpoints, SPACE_POLL_INTERVAL, lock};
 use crate::storage::snapshot::items;
 use crate::storage::snapshot::items::ItemKindV1;
 use crate::sys::is_disk_full_error;
@@ -37,6 +39,8 @@ const INDEX_BYTES_MIN: u64 = if cfg!(test) { 32 << 10 } else { 4 << 20 };
 const JOURNAL_WEIGHT_DIVISOR: u64 = 256;
 /// Multiplier for journal sizes while disk space is low.
 const LOW_DISK_MULTIPLIER: u128 = 8;
+/// While disk space is low, compaction is due once the index has lost its size divided by this.
+const LOW_DISK_SHRINK_DIVISOR: u64 = 16;
 /// Number of keys, lists and cached responses that are written before they are removed from the
 /// view.
 const BATCH_ITEMS: usize = 512;
@@ -54,7 +58,9 @@ pub(super) struct CompactionSource {
 
 impl CompactionSource {
     pub(super) fn new(view: View, journal: u64) -> Self {
-        let remaining = Arc::unwrap_or_clone(view);
+        let mut remaining = Arc::unwrap_or_clone(view);
+        // Bases hold no values, and waiting for space must not delay the deletion of their files.
+        remaining.history = History::default();
         Self {
             index_bytes: remaining.index_bytes(),
             remaining_state: remaining,
@@ -105,8 +111,22 @@ impl Checkpoints {
     /// Returns whether compaction is due.
     pub(super) fn needs_compaction(&self) -> bool {
         let is_disk_low = self.is_disk_low.load(Ordering::Relaxed);
-        self.live()
-            .needs_compaction(if is_disk_low { LOW_DISK_MULTIPLIER } else { 1 })
+        let live = self.live();
+        live.manifest.oldest_journal() < self.compact_through.load(Ordering::Relaxed)
+            || live.needs_compaction(if is_disk_low { LOW_DISK_MULTIPLIER } else { 1 })
+    }
+
+    /// Makes compaction due if disk space is low and the index has shrunk as of the new `journal`.
+    pub(super) fn record_index_size(&self, journal: u64) {
+        let bytes = self.last_position().index_bytes;
+        let peak = self.index_bytes_peak.fetch_max(bytes, Ordering::Relaxed);
+        if self.is_disk_low.load(Ordering::Relaxed)
+            && peak >= INDEX_BYTES_MIN
+            && bytes < peak - peak / LOW_DISK_SHRINK_DIVISOR
+        {
+            self.index_bytes_peak.store(bytes, Ordering::Relaxed);
+            self.compact_through.store(journal, Ordering::Relaxed);
+        }
     }
 
     /// Compacts bases from the last checkpoint's view until compaction is no longer due. Blocks on
@@ -134,6 +154,16 @@ impl Checkpoints {
             };
             if !self.needs_compaction() {
                 return Ok(());
+            }
+            // Do not take the remaining space from the log only to give up. Space may become free
+            // without another checkpoint, when the log is purged and value files are collected.
+            let needed_bytes = 2 * target_base_bytes(source.index_bytes);
+            if self.value_directory.check_space(needed_bytes).is_err() {
+                if self.throttle_control.is_disabled() {
+                    return Ok(());
+                }
+                std::thread::sleep(SPACE_POLL_INTERVAL);
+                continue;
             }
             match self.compact_base(source) {
                 Ok(true) => {}
@@ -180,10 +210,6 @@ impl Checkpoints {
             (oldest.from.clone(), written.map(|base| base.from.clone()))
         };
         let from = (from.0, &*from.1);
-        // Fail early rather than take the remaining space from the log only to give up.
-        if self.free_bytes()? < 2 * target_base_bytes(index_bytes) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
         let mut builder = BaseBuilder::new(
             self.directories(),
             &self.throttle_control,

@@ -430,7 +430,7 @@ impl Checkpoints {
     fn retry_while_disk_full(&self, mut write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
         loop {
             match write() {
-                Err(error) if is_disk_full_error(&error) && self.wait_for_space(&error, 0) => {}
+                Err(error) if is_disk_full_error(&error) && self.wait_for_space(&error) => {}
                 result => return result,
             }
         }

@@ -34,9 +34,11 @@
 //! the files that the manifest does not list. A listed file that is missing or modified is reported
 //! as corruption.
 //!
-//! **Full disk.** A checkpoint that runs out of space removes its partial output, waits for free
-//! space, and retries automatically. The log is not purged in the meantime. Any other error stops
-//! the node.
+//! **Full disk.** A checkpoint that runs out of space removes its partial output and is
+//! postponed: the next attempt writes a newer state, with the changes of both. That state includes
+//! the deletes and compactions made meanwhile, and its compacted history is not written at all, so
+//! deleting data makes the checkpoint fit. The log is not purged in the meantime. Any other error
+//! stops the node.
 //!
 //! Checkpoints and compaction run on low-priority threads that are throttled to a 50% duty cycle,
 //! unless the next checkpoint is due or the node is shutting down. Snapshots are never throttled.
@@ -58,7 +60,7 @@ mod position;
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -68,6 +70,8 @@ use arc_swap::ArcSwap;
 use prometheus::{Histogram, IntGauge};
 
 use crate::state::contents::{State, View};
+use crate::state::dirty_set::DirtySet;
+use crate::state::record::Record;
 use crate::storage::checkpoint::base_builder::{DirectoryAllocator, StagedBases};
 use crate::storage::checkpoint::files::{RemoveOnDrop, sync_directory};
 use crate::storage::checkpoint::frozen_state::FrozenState;
@@ -75,20 +79,19 @@ use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::{JournalV1, ManifestV3};
 use crate::storage::checkpoint::position::CheckpointPosition;
 use crate::storage::disk::space::Ballast;
-use crate::sys::is_disk_full_error;
+use crate::sys::{free_disk_bytes, is_disk_full_error};
 use crate::threads::background;
 use crate::threads::throttle::ThrottleControl;
-use crate::value_log::{self, ValueDirectory, ValueFile};
+use crate::types::raft::LogId;
+use crate::value_log::{self, ValueDirectory, ValueFile, ValueLog};
 
 /// Interval at which a full disk is polled for free space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Free space left for other writers, mainly the log, when a checkpoint retries on a full disk.
+/// Free space left for other writers, mainly the log, by a large checkpoint or a snapshot.
 const SPACE_RESERVE_BYTES: u64 = 4 << 20;
-/// Maximum size of the changes in a checkpoint that may release the ballast.
-const BALLAST_CHECKPOINT_BYTES_MAX: u64 = 4 << 20;
-/// Maximum wait before retrying regardless of the reported free space, which does not reflect
-/// quotas.
-const SPACE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// A checkpoint with at most this many unwritten bytes of the value log may use all free space,
+/// including that of the ballast.
+const SMALL_CHECKPOINT_BYTES_MAX: u64 = 4 << 20;
 
 /// Writes checkpoints, one at a time.
 pub(crate) struct Checkpoints {
@@ -99,8 +102,9 @@ pub(crate) struct Checkpoints {
     /// Position of the last durable checkpoint. Readable without waiting for a checkpoint in
     /// progress.
     last_position: ArcSwap<CheckpointPosition>,
-    /// Held for the entire time that a checkpoint is written.
-    write_lock: Mutex<()>,
+    /// Held for the entire time that a checkpoint is written. Contains the last entry and the
+    /// changes of a checkpoint that was postponed because the disk was full.
+    write_lock: Mutex<Option<(Option<LogId>, DirtySet)>>,
     /// Held during compaction.
     compaction_lock: Mutex<()>,
     /// Whether the manifest may still be replaced. Held only briefly, so that a snapshot can be
@@ -120,6 +124,10 @@ pub(crate) struct Checkpoints {
     is_disk_full: AtomicBool,
     /// Whether free disk space is below the configured minimum; see [`Checkpoints::set_disk_low`].
     is_disk_low: AtomicBool,
+    /// The largest size of the key index since `compact_through` was last raised.
+    index_bytes_peak: AtomicU64,
+    /// Compaction is due until every base includes this journal, which deleted much of the index.
+    compact_through: AtomicU64,
     next_base: AtomicU32,
     /// Threads that remove obsolete files. The directory must not be reopened until they finish.
     cleanup_threads: Mutex<Vec<JoinHandle<()>>>,
@@ -181,6 +189,8 @@ impl Checkpoints {
             dir: dir.to_owned(),
             value_directory,
             live_files: ArcSwap::from_pointee(live),
+            index_bytes_peak: AtomicU64::new(position.index_bytes),
+            compact_through: AtomicU64::new(0),
             last_position: ArcSwap::new(position),
             write_lock: Mutex::default(),
             compaction_lock: Mutex::default(),
@@ -238,9 +248,9 @@ impl Checkpoints {
     }
 
     /// Makes `frozen` durable and returns the durable position. That position is newer than
-    /// `frozen` if a newer state was written or installed in the meantime, and older only if the
-    /// node shuts down while the disk is full. Blocks on disk I/O, waits while the disk is full,
-    /// and is throttled; see [`Checkpoints::unthrottle`].
+    /// `frozen` if a newer state was written or installed in the meantime, and older if the disk
+    /// is full or the state was discarded. The caller must then try again with the next frozen
+    /// state. Blocks on disk I/O and is throttled; see [`Checkpoints::unthrottle`].
     ///
     /// # Errors
     /// Returns any sled or file system error. The caller must stop the node.
@@ -248,12 +258,18 @@ impl Checkpoints {
         &self,
         mut frozen: FrozenState,
     ) -> io::Result<Arc<CheckpointPosition>> {
-        let _write_guard = lock(&self.write_lock);
+        let mut postponed = lock(&self.write_lock);
         if let Some(error) = lock(&self.compaction_error).take() {
             return Err(error);
         }
+        if let Some((until, earlier)) = postponed.take()
+            && until == frozen.dirty.since
+        {
+            frozen.dirty.prepend(earlier);
+        }
         self.throttle_control.resume();
         let started = Instant::now();
+        // The second round finds the new checkpoint, or the snapshot that took its place.
         loop {
             drop(self.begin_commit()?);
             let last = self.last_position();
@@ -264,57 +280,68 @@ impl Checkpoints {
                 self.remove_stale_incoming(last.index());
                 return Ok(last);
             }
-            let log = &mut Arc::make_mut(&mut frozen.view).history.log;
+            let State { keys, history, .. } = Arc::make_mut(&mut frozen.view);
+            let log = &mut history.log;
             *log = log.tail(last.value_log_end);
-            let (written, bytes) = match log.persist(&self.value_directory, last.value_log_end) {
-                Ok(new_files) => self.write_index(&mut frozen, &last, new_files),
-                // The new values are partially written, and it is unknown how much is missing.
-                Err(error) => (Err(error), 0),
+            let garbage = match self.is_disk_full.load(Ordering::Relaxed) {
+                true => {
+                    let values = keys.values().filter_map(Record::stored_value);
+                    log.split_off_garbage(history.compacted_revision, values)
+                }
+                false => ValueLog::default(),
             };
+            let unwritten_bytes = log.buffered_bytes();
+            let is_small = unwritten_bytes <= SMALL_CHECKPOINT_BYTES_MAX;
+            let space = match is_small {
+                true => Ok(()),
+                // Partially written values would keep the space that the log needs.
+                false => (self.value_directory).check_space(unwritten_bytes + SPACE_RESERVE_BYTES),
+            };
+            let written = space
+                .and_then(|()| log.persist(&self.value_directory, last.value_log_end))
+                .and_then(|new_files| self.write_index(&mut frozen, &last, new_files));
             match written {
-                Ok(()) => self
-                    .duration_seconds
-                    .observe(started.elapsed().as_secs_f64()),
+                Ok(()) => {
+                    garbage.mark_obsolete();
+                    self.duration_seconds
+                        .observe(started.elapsed().as_secs_f64());
+                }
                 Err(error) if is_disk_full_error(&error) => {
                     // Deletes free no space until a checkpoint includes them. A large checkpoint
                     // would take the ballast from the log, which needs it more.
-                    let new_bytes = frozen.view.history.log.end() - last.value_log_end;
-                    if new_bytes <= BALLAST_CHECKPOINT_BYTES_MAX
-                        && let Some(data_dir) = self.dir.parent()
-                    {
+                    if is_small && let Some(data_dir) = self.dir.parent() {
                         Ballast::new(data_dir).release()?;
                     }
-                    if !self.wait_for_space(&error, bytes) {
-                        return Ok(last);
-                    }
+                    *postponed = Some((frozen.view.last_applied, frozen.dirty));
+                    self.wait_for_space(&error);
+                    return Ok(last);
                 }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Writes a journal or new bases, and commits them together with `new_files`. Also returns the
-    /// space needed for another attempt, in bytes.
+    /// Writes a journal or new bases, and commits them together with `new_files`.
     fn write_index(
         &self,
         frozen: &mut FrozenState,
         last: &CheckpointPosition,
         new_files: Vec<Arc<ValueFile>>,
-    ) -> (io::Result<()>, u64) {
+    ) -> io::Result<()> {
         if frozen.tracks_all_changes_since(last.last_applied)
             && !self.is_index_corrupt.load(Ordering::Relaxed)
         {
-            let temp_file = RemoveOnDrop::new(journal::temp_path(&self.dir));
-            let written = self.write_journal(frozen, new_files);
-            let bytes = fs::metadata(temp_file.path()).map_or(0, |file| file.len());
-            return (written, bytes);
+            let _temp_file = RemoveOnDrop::new(journal::temp_path(&self.dir));
+            return self.write_journal(frozen, new_files);
         }
         tracing::info!(
             "the changes since the last checkpoint are too large or unknown; writing a full \
              checkpoint"
         );
-        let view = &frozen.view;
-        (self.write_bases(view, new_files), view.index_bytes())
+        // Do not take the remaining space from the log only to give up.
+        self.value_directory
+            .check_space(frozen.view.index_bytes())?;
+        self.write_bases(&frozen.view, new_files)
     }
 
     /// Adds a journal with the changes since the previous one.
@@ -351,6 +378,7 @@ impl Checkpoints {
         let value_files = live.value_files.iter().cloned().chain(new_files).collect();
         commit.replace_manifest(manifest, position, value_files, || file.persist())?;
         self.record_written();
+        self.record_index_size(number);
         // Always drop the previous view, because it keeps overwritten values in memory.
         *lock(&self.compaction_input) = self
             .needs_compaction()
@@ -449,8 +477,8 @@ impl Checkpoints {
         }
     }
 
-    /// Waits until `bytes` may fit on the disk. Returns `false` if the node shuts down first.
-    fn wait_for_space(&self, error: &io::Error, bytes: u64) -> bool {
+    /// Pauses before a write is repeated on a full disk. Returns `false` if the node shuts down.
+    fn wait_for_space(&self, error: &io::Error) -> bool {
         if !self.is_disk_full.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 %error,
@@ -458,24 +486,15 @@ impl Checkpoints {
                  keeps growing"
             );
         }
-        let started = Instant::now();
-        while !self.throttle_control.is_disabled() {
-            // Keep waiting even if the next checkpoint is due, since that frees no space.
-            self.throttle_control.resume();
-            self.throttle_control.wait(SPACE_POLL_INTERVAL);
-            let has_space = self
-                .free_bytes()
-                .is_ok_and(|free| free >= bytes.saturating_add(SPACE_RESERVE_BYTES));
-            if has_space || started.elapsed() >= SPACE_WAIT_MAX {
-                return true;
-            }
+        // Wait even if the next checkpoint is due, since that frees no space.
+        if !self.throttle_control.is_disabled() {
+            std::thread::sleep(SPACE_POLL_INTERVAL);
         }
-        false
+        !self.throttle_control.is_disabled()
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let disk = rustix::fs::statvfs(&self.dir)?;
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+        free_disk_bytes(&self.dir)
     }
 
     /// Waits for writes in progress and rejects all further writes.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::sys::is_disk_full_error;
+use crate::sys::{free_disk_bytes, is_disk_full_error};
 use crate::threads::blocking::blocking;
 
 /// Size of the ballast, which covers the most that a startup writes: the log marker, the first
@@ -198,8 +198,7 @@ impl DiskMonitor {
     }
 
     fn refresh(&self) -> io::Result<()> {
-        let stat = rustix::fs::statvfs(&self.dir)?;
-        let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+        let free = free_disk_bytes(&self.dir)?;
         self.free_bytes.store(free, Ordering::Relaxed);
         // Best effort: without the ballast, only the next start on a full disk is at risk.
         if free >= self.free_min.saturating_add(2 * BALLAST_BYTES)

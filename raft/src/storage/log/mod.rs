@@ -297,6 +297,11 @@ impl LogStore {
             .saturating_sub(1)
     }
 
+    /// Records whether free disk space is low. While it is, segments are smaller.
+    pub(crate) fn set_disk_low(&self, is_low: bool) {
+        self.shared.lock().is_disk_low = is_low;
+    }
+
     /// Enables reporting of each fdatasync to `stages`.
     pub(crate) fn set_stage_tracker(&self, stages: Arc<StageTracker>) {
         // A second call would pass the same value, so it can be ignored.

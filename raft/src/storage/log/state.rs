@@ -18,6 +18,9 @@ use crate::types::raft::{Entry, TypeConfig};
 /// size.
 const FRAME_BYTES_MAX: usize = 4 << 20;
 
+/// Segment size while disk space is low. A purge cannot free any part of the newest segment.
+const LOW_DISK_SEGMENT_BYTES: u64 = 2 << 20;
+
 /// Maximum capacity of a frame buffer that is kept for reuse.
 const SPARE_BUFFER_BYTES_MAX: usize = 256 << 10;
 
@@ -91,6 +94,8 @@ pub(super) struct Wal {
     /// Sequence number of the last frame handed to the writer.
     last_frame_number: u64,
     segment_bytes: u64,
+    /// Whether segments are limited to [`LOW_DISK_SEGMENT_BYTES`].
+    pub(super) is_disk_low: bool,
     spare_buffer: Vec<u8>,
     /// Whether the writer is asleep. This avoids a wakeup system call while it is running.
     pub(super) is_writer_idle: bool,
@@ -127,6 +132,7 @@ impl Wal {
             closed_groups: VecDeque::new(),
             last_frame_number,
             segment_bytes,
+            is_disk_low: false,
             spare_buffer: Vec::new(),
             is_writer_idle: false,
             closing: false,
@@ -245,7 +251,10 @@ impl Wal {
         let next = next_group(
             self.open_group.end(),
             self.open_group.salt,
-            self.segment_bytes,
+            match self.is_disk_low {
+                true => self.segment_bytes.min(LOW_DISK_SEGMENT_BYTES),
+                false => self.segment_bytes,
+            },
             &prior,
             buffer,
         )?;

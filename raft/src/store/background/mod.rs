@@ -179,6 +179,7 @@ pub(super) async fn purge_log(
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
+        log.set_disk_low(disk.is_low());
         let checkpoint_index = checkpoints.last_position().index();
         // Compare with the actual progress instead of the last request. openraft shortens a purge
         // if it has not heard of the latest checkpoint yet, and the request must then be repeated.
