@@ -178,8 +178,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            {{ $labels.node }} has {{ $value | humanize1024 }}B of free disk space. While it is the
-            leader, writes that grow the data are rejected.
+            {{ $labels.node }} has {{ $value | humanize1024 }}B of free disk space. Unless a quorum
+            has space, writes that grow the data are rejected.
           runbook: docs/runbooks/alerts.md#hearthdiskfull
       - alert: HearthDiskFull
         expr: |

@@ -302,7 +302,7 @@ tests:
           - exp_labels: {severity: critical, node: n2}
             exp_annotations:
               summary: >-
-                n2 has 190.7MiB of free disk space. While it is the leader, writes that grow the
+                n2 has 190.7MiB of free disk space. Unless a quorum has space, writes that grow the
                 data are rejected.
               runbook: docs/runbooks/alerts.md#hearthdiskfull
           - exp_labels: {severity: warning, node: n1}

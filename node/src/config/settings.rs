@@ -576,8 +576,8 @@ keys! {
             value_parser = parse_duration
         )]
         pub storage_scrub_interval: Duration,
-        /// Minimum free space on the file system that contains data_dir. Below it, writes that grow
-        /// the data are rejected, but deletes still work
+        /// Minimum free space on the file system that contains data_dir. If no quorum of nodes has
+        /// it, writes that grow the data are rejected, but deletes still work
         #[arg(
             long,
             env = "HEARTH_STORAGE_DISK_FREE_MIN",
@@ -586,9 +586,9 @@ keys! {
             value_parser = parse_size
         )]
         pub storage_disk_free_min: ByteSize,
-        /// Maximum duration of a log fsync. During a longer stall the node reports not ready, and a
-        /// leader transfers leadership. Must be at least raft.election_timeout_max, which is
-        /// roughly how long a leadership transfer takes
+        /// Maximum duration of a log fsync, or of a pause in applying committed entries. During a
+        /// longer stall the node reports not ready, and a leader transfers leadership. Must be at
+        /// least raft.election_timeout_max, which is roughly how long a leadership transfer takes
         #[arg(
             long,
             env = "HEARTH_STORAGE_STALL_TIMEOUT",
