@@ -107,8 +107,8 @@ pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Re
 /// Restores a backup into an empty data directory, and returns the report.
 ///
 /// # Errors
-/// Fails without changing anything if the backup is unreadable or invalid, or the directory is not
-/// empty.
+/// Fails without changing anything if the backup is invalid or the directory is not empty. After an
+/// interruption, the node refuses to start until a restore succeeds.
 pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
     let RestoreOptions {
         backup,

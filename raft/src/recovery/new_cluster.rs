@@ -89,8 +89,8 @@ pub struct NewCluster {
     pub previous_data: Option<PathBuf>,
 }
 
-/// A new cluster whose values are being written to a staging directory. Dropping it leaves the data
-/// directory unchanged.
+/// A new cluster whose values are being written to a staging directory. Dropping it leaves the
+/// node's data unchanged.
 pub(crate) struct StagedCluster {
     /// Destination for the values of the state that is passed to [`StagedCluster::commit`].
     pub(super) importer: ValueImporter,
@@ -110,11 +110,11 @@ impl StagedCluster {
         data_bytes: u64,
         items: u64,
     ) -> Result<Self, RecoveryError> {
-        now_ms()?;
         let data_dir = dir.path().to_owned();
         let io_error = RecoveryError::io_in(&data_dir);
         // This comes first, because it frees the space of an interrupted attempt.
         let staging = StagingDir::create(dir).map_err(io_error)?;
+        now_ms()?;
         check_free_space(&data_dir, data_bytes, items)?;
         let state_dir = staging.path().join(STATE_DIR);
         std::fs::create_dir(&state_dir).map_err(io_error)?;

@@ -8,7 +8,7 @@
 //!
 //! A removed node returns in the same way, as a new member. Rejoining ignores the `replace`
 //! setting, which applies only to the first join, and the leader never lets the node replace a
-//! member that is responding.
+//! member that is responding or may only be paused.
 
 use std::io;
 use std::path::Path;
@@ -35,7 +35,8 @@ use crate::store::startup::storage;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::types::join_message::JoinRequest;
 
-/// Timeout for reserving a member ID. Allows time for a leader election.
+/// Timeout for reserving a member ID. Allows time for a leader election, and for the leader to rule
+/// out that the old member is only paused.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for asking the cluster whether this node was removed. Without a response, the node
 /// assumes that it is still a member.
@@ -53,7 +54,11 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// a member ID. Also fails on I/O errors.
 pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
     let data_dir = &options.data_dir;
-    staging_dir::recover_interrupted_replacement(data_dir)?;
+    match staging_dir::recover_interrupted_replacement(data_dir) {
+        // An interrupted rejoin looks the same, and joining cannot create an empty cluster.
+        Err(DataDirError::IncompleteRestore { .. }) => {}
+        result => result?,
+    }
     if let Some(replace) = &options.replace {
         tracing::info!(
             replace,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
 use crate::state::contents::State;
-use crate::storage::backup::BackupReader;
+use crate::storage::backup::{BackupError, BackupReader};
 use crate::storage::disk::data_dir::{
     BOOTSTRAP_FILE, DataDir, DataDirError, LOCK_FILE, LOG_DIR, STATE_DIR, is_system_entry,
 };
@@ -34,7 +34,8 @@ const EMPTY_NODE_FILES: [&str; 7] = [
 ///
 /// # Errors
 /// Fails if the directory is not empty, the backup is invalid, or the disk returns an error. An
-/// invalid backup leaves the contents of the directory as they were.
+/// invalid backup leaves the contents of the directory as they were. After an interruption, such as
+/// an I/O error or a stream that ends early, the node refuses to start until a restore succeeds.
 pub async fn restore(
     backup: BackupReader<impl Read>,
     data_dir: &Path,
@@ -46,8 +47,14 @@ pub async fn restore(
     let dir = Arc::new(DataDir::open(data_dir, &member.name)?.0);
     // Check again, now that the directory is locked.
     check_empty(data_dir)?;
-    let (staged, state) = stage(backup, &dir).inspect_err(|_| {
-        if let Err(error) = original.reinstate() {
+    let is_file = backup.is_file();
+    let (staged, state) = stage(backup, &dir).inspect_err(|error| {
+        let is_invalid = match error {
+            RecoveryError::Backup(BackupError::Damaged { .. }) => true,
+            RecoveryError::Backup(BackupError::Truncated { .. }) => is_file,
+            _ => false,
+        };
+        if is_invalid && let Err(error) = original.reinstate() {
             tracing::warn!(%error, "cannot clean up data_dir after the failed restore");
         }
     })?;
@@ -91,9 +98,9 @@ impl<'a> OriginalDir<'a> {
 
     /// Undoes the changes. The directory must still be locked.
     fn reinstate(&self) -> io::Result<()> {
-        if self.had_staging_dir {
-            // After an interrupted restore, it keeps the node from starting without data.
-            fs::create_dir_all(self.path.join(STAGING_DIR))?;
+        // After an earlier interrupted restore, it keeps the node from starting without data.
+        if !self.had_staging_dir {
+            fs::remove_dir(self.path.join(STAGING_DIR))?;
         }
         if !self.had_lock_file {
             fs::remove_file(self.path.join(LOCK_FILE))?;

@@ -411,15 +411,68 @@ async fn invalid_backup_leaves_directory_unchanged() {
     fs::create_dir(&empty).unwrap();
     fs::create_dir_all(interrupted.join("new.part")).unwrap();
     fs::write(interrupted.join("LOCK"), "").unwrap();
+    let (backup, file) = (
+        include_bytes!("../fixtures/5c7bca9.backup"),
+        dir.path().join("file"),
+    );
+    fs::write(&file, &backup[..backup.len() - 1]).unwrap();
     let paths = walk(dir.path());
-    let backup = include_bytes!("../fixtures/5c7bca9.backup");
     for data_dir in [missing, empty, interrupted] {
-        let truncated = BackupReader::new(&backup[..backup.len() - 1], "b".to_owned()).unwrap();
+        let truncated = BackupReader::open(&file).unwrap();
         let member = Member::new("n1", "h:1");
         let result = restore(truncated, &data_dir, member, TokenPolicy::Drop).await;
         let error = result.unwrap_err().to_string();
         assert!(error.contains("is truncated"), "{error}");
         assert_eq!(walk(dir.path()), paths);
+    }
+}
+
+#[tokio::test]
+async fn interrupted_restore_never_becomes_an_empty_cluster() {
+    let backup = include_bytes!("../fixtures/5c7bca9.backup");
+    let restore_from = async |bytes: &[u8], dir: &Path| {
+        let stream = BackupReader::new(bytes, "stdin".to_owned()).unwrap();
+        restore(stream, dir, Member::new("n1", "h:1"), TokenPolicy::Drop).await
+    };
+    for has_waited in [false, true] {
+        let dir = TempDir::new().unwrap();
+        let dir = dir.path();
+        if has_waited {
+            // The node creates an empty log and state, and then fails for lack of members.
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            fs::create_dir(dir.join("log")).unwrap();
+            fs::write(dir.join("LOCK"), "").unwrap();
+            let mut waiting = options(dir, "h:1");
+            waiting.initial_cluster.clear();
+            assert!(
+                Store::open(waiting, listener, &Registry::new())
+                    .await
+                    .is_err()
+            );
+            assert!(dir.join("state/manifest").exists());
+        }
+        restore_from(&backup[..backup.len() - 1], dir)
+            .await
+            .unwrap_err();
+        for _ in 0..2 {
+            let error = open(dir).await.err().unwrap().to_string();
+            assert!(error.contains("was not completed"), "{error}");
+        }
+        // A rejoin may continue from here. It fails only because there is no cluster.
+        let error = rejoin(&options(dir, "h:1")).await.unwrap_err().to_string();
+        assert!(error.contains("no other member is known"), "{error}");
+
+        restore_from(backup, dir).await.unwrap();
+        let store = open(dir).await.unwrap();
+        assert!(
+            store
+                .linearizable_view()
+                .await
+                .unwrap()
+                .get("greeting")
+                .is_some()
+        );
+        close(store).await;
     }
 }
 

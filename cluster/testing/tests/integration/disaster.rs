@@ -232,6 +232,30 @@ async fn rejoin_never_evicts_a_running_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejoin_never_evicts_a_paused_member() {
+    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    cluster.wait_addresses_committed().await.unwrap();
+    // The impostor asks the first node first.
+    let paused = if cluster.leader().await.unwrap() == 2 {
+        1
+    } else {
+        2
+    };
+    let name = cluster.node(paused).name.clone();
+    let impostor = cluster.add_node(&name, &["--rejoin"]).unwrap();
+    cluster.pause(paused).unwrap();
+    cluster.spawn(impostor).unwrap();
+    wait_for_log(&cluster, impostor, "requesting a new member ID").await;
+    tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+    cluster.resume(paused).unwrap();
+    let log = wait_for_failure(&mut cluster, impostor).await;
+    assert!(
+        log.contains(&format!("member {name} is running at")),
+        "{log}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_works_while_replace_is_still_configured() {
     let mut cluster = Cluster::start(Options::default()).await.unwrap();
     cluster.kill(2).unwrap();

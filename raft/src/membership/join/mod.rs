@@ -44,6 +44,9 @@ use crate::types::member_change_error::ChangeError;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between log messages while a node is waiting.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for which a member must be unreachable before a node at another address may replace it
+/// under the same name. It exceeds a typical pause of a process or virtual machine.
+const MEMBER_PAUSE_MAX: Duration = Duration::from_secs(15);
 
 impl MembershipManager {
     /// Handles a join request, responding by `deadline`.
@@ -170,8 +173,11 @@ impl MembershipManager {
             )));
         }
         // The member has either just stopped or is responding slowly. The joining node retries
-        // until the leader can tell which.
-        if self.view()?.reachable.contains(&id) {
+        // until the leader can tell which. A node with the member's own address need not outwait a
+        // pause: it receives no data, and so replaces nothing, while the member holds that address.
+        let may_be_paused = view.members.all[&id].peer != request.peer
+            && self.unreachable_for(id) < MEMBER_PAUSE_MAX;
+        if may_be_paused || self.view()?.reachable.contains(&id) {
             return Err(ChangeError::InProgress(format!(
                 "checking that member {} has stopped",
                 request.name

@@ -64,6 +64,8 @@ pub(crate) struct MembershipManager {
     current_change: Mutex<String>,
     /// Reserved member IDs that were never delivered to a node because the reservation timed out.
     pub(crate) undelivered_ids: Mutex<BTreeSet<u64>>,
+    /// Time at which this leader first found each unresponsive member unreachable.
+    unreachable_since: Mutex<HashMap<u64, Instant>>,
 }
 
 impl MembershipManager {
@@ -85,6 +87,7 @@ impl MembershipManager {
             change_lock: Arc::default(),
             current_change: Mutex::default(),
             undelivered_ids: Mutex::default(),
+            unreachable_since: Mutex::default(),
         })
     }
 
@@ -184,6 +187,26 @@ impl MembershipManager {
         self.current_change
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the time since this leader found member `id` unreachable, or zero if it has not.
+    pub(super) fn unreachable_for(&self, id: u64) -> Duration {
+        let since = self.unreachable_since.lock();
+        let since = since.unwrap_or_else(PoisonError::into_inner);
+        since.get(&id).map_or(Duration::ZERO, Instant::elapsed)
+    }
+
+    /// Records which members are unreachable in `view`, which is `None` if this node does not lead.
+    fn record_unreachable(&self, view: Option<&MembershipView>) {
+        let since = self.unreachable_since.lock();
+        let mut since = since.unwrap_or_else(PoisonError::into_inner);
+        let unreachable = view.into_iter().flat_map(|view| {
+            let members = view.members.all.keys();
+            members.filter(|id| !view.reachable.contains(id))
+        });
+        *since = unreachable
+            .map(|id| (*id, since.get(id).copied().unwrap_or_else(Instant::now)))
+            .collect();
     }
 
     fn member_name(&self, view: &MembershipView, id: u64) -> String {
@@ -430,8 +453,6 @@ impl MembershipManager {
     pub(crate) async fn run_maintenance(self: Arc<Self>) {
         let mut tick = tokio::time::interval(MAINTENANCE_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // Time at which each unresponsive voter was first found unreachable.
-        let mut unreachable_since: HashMap<u64, Instant> = HashMap::new();
         let mut is_member = true;
         let (mut last_probed_id, mut last_probed_at) = (0, Instant::now());
         loop {
@@ -450,19 +471,16 @@ impl MembershipManager {
                     None => tracing::info!("this node is a cluster member again"),
                 }
             }
-            let Ok(view) = self.view() else {
-                unreachable_since.clear();
+            let view = self.view().ok();
+            self.record_unreachable(view.as_ref());
+            let Some(view) = view else {
                 if last_probed_at.elapsed() >= MEMBERSHIP_PROBE_INTERVAL {
                     last_probed_at = Instant::now();
                     last_probed_id = self.probe_membership(last_probed_id).await;
                 }
                 continue;
             };
-            unreachable_since.retain(|id, _| !view.reachable.contains(id));
-            for id in view.members.voters.difference(&view.reachable) {
-                unreachable_since.entry(*id).or_insert_with(Instant::now);
-            }
-            if let Err(error) = self.maintain_once(&view, &unreachable_since).await {
+            if let Err(error) = self.maintain_once(&view).await {
                 tracing::warn!(%error, "automatic membership change failed; will retry");
             }
         }
@@ -494,11 +512,7 @@ impl MembershipManager {
         *id
     }
 
-    async fn maintain_once(
-        &self,
-        view: &MembershipView,
-        unreachable_since: &HashMap<u64, Instant>,
-    ) -> Result<(), ChangeError> {
+    async fn maintain_once(&self, view: &MembershipView) -> Result<(), ChangeError> {
         // A change already in progress takes precedence. Hold the lock until done, because a plan
         // based on an older membership would undo concurrent changes.
         let Ok(change_guard) = Arc::clone(&self.change_lock).try_lock_owned() else {
@@ -517,13 +531,11 @@ impl MembershipManager {
         }
         self.warn_about_address_conflicts(view);
         let remove_after = self.options.remove_dead_after;
-        let is_dead = |since: &Instant| remove_after.is_some_and(|after| since.elapsed() >= after);
+        let is_dead =
+            |id: &u64| remove_after.is_some_and(|after| self.unreachable_for(*id) >= after);
+        let unreachable_voters = view.members.voters.difference(&view.reachable);
         let autopilot = Autopilot {
-            dead_voters: unreachable_since
-                .iter()
-                .filter(|(_, since)| is_dead(since))
-                .map(|(id, _)| *id)
-                .collect(),
+            dead_voters: unreachable_voters.copied().filter(is_dead).collect(),
             auto_promote: self.options.auto_promote,
             lag_entries_max: self.options.promote_lag_entries,
             view,

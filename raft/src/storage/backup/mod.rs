@@ -277,6 +277,11 @@ impl<R: Read> BackupReader<R> {
         })
     }
 
+    /// Returns whether the source is a regular file, as opposed to a pipe or a download.
+    pub(crate) fn is_file(&self) -> bool {
+        Path::new(&self.source).is_file()
+    }
+
     /// Verifies the rest of the backup, holding one item in memory at a time.
     ///
     /// # Errors

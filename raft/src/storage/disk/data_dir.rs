@@ -151,7 +151,8 @@ pub enum DataDirError {
     /// A restore into an empty directory was interrupted.
     #[error(
         "data_dir {path}: a restore into this directory was not completed. Run the restore again, \
-         or delete the contents of the directory"
+         or delete the contents of the directory. If a rejoin was interrupted, start the node with \
+         --rejoin again"
     )]
     IncompleteRestore {
         /// Path of the directory.

@@ -11,6 +11,9 @@
 //! Each step consists of a few renames and can be repeated safely. Everything happens inside the
 //! data directory, because it may be a mount point that cannot be renamed. The only extra space
 //! needed is that of the new data.
+//!
+//! In a directory without an identity, `new.part` also records that a restore has begun. It stays
+//! until a replacement is committed, so that the node cannot start an empty cluster instead.
 
 use std::fs::{self, File};
 use std::io;
@@ -39,22 +42,23 @@ const NEW_PREFIX: &str = "new-";
 const PLACING_PREFIX: &str = "placing-";
 const ASIDE_PREFIX: &str = "aside-";
 
-/// A directory in which the replacement for a node's data is written. Removed on drop unless
-/// committed.
+/// A directory in which the replacement for a node's data is written. Unless it is committed, its
+/// contents are removed on drop.
 pub(crate) struct StagingDir {
     dir: Arc<DataDir>,
     path: PathBuf,
 }
 
 impl StagingDir {
-    /// Creates an empty staging directory, removing any that a killed process left behind.
+    /// Durably creates the staging directory, or empties one that a killed process left behind.
     ///
     /// # Errors
     /// Fails on I/O errors.
     pub(crate) fn create(dir: Arc<DataDir>) -> io::Result<Self> {
         let path = dir.path().join(STAGING_DIR);
-        remove_dir_if_exists(&path)?;
-        fs::create_dir(&path)?;
+        fs::create_dir_all(&path)?;
+        sync_dir(dir.path())?;
+        remove_contents(&path)?;
         Ok(Self { dir, path })
     }
 
@@ -87,7 +91,11 @@ impl StagingDir {
 
 impl Drop for StagingDir {
     fn drop(&mut self) {
-        if let Err(error) = remove_dir_if_exists(&self.path) {
+        let removed = match self.dir.path().join(IDENTITY_FILE).exists() {
+            true => remove_dir_if_exists(&self.path),
+            false => remove_contents(&self.path),
+        };
+        if let Err(error) = removed {
             // The next attempt removes it.
             tracing::warn!(
                 %error,
@@ -102,8 +110,8 @@ impl Drop for StagingDir {
 /// interrupted earlier. Call it before a node reads its data directory `dir`.
 ///
 /// # Errors
-/// Returns [`DataDirError::IncompleteRestore`] if the directory contains only uncommitted staged
-/// data, because the node would otherwise start empty.
+/// Returns [`DataDirError::IncompleteRestore`] if the directory has uncommitted staged data and no
+/// identity, because the node would otherwise start empty.
 pub(crate) fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirError> {
     let io_error = |source| DataDirError::Io {
         path: dir.display().to_string(),
@@ -111,7 +119,7 @@ pub(crate) fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirE
     };
     let staging_path = dir.join(STAGING_DIR);
     let pending = find_pending(dir).map_err(io_error)?.map(|(path, _)| path);
-    if pending.is_none() && !staging_path.exists() {
+    if pending.is_none() && !staging_path.try_exists().map_err(io_error)? {
         return Ok(());
     }
     // A directory in an outdated format must not be modified. Other errors are ignored, because
@@ -123,7 +131,8 @@ pub(crate) fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirE
     }
     let _lock = DataDir::lock(dir)?;
     complete_pending(dir).map_err(io_error)?;
-    match NODE_FILES.iter().any(|file| dir.join(file).exists()) {
+    // A node that only waited for a cluster has an empty log and state, but no identity.
+    match dir.join(IDENTITY_FILE).try_exists().map_err(io_error)? {
         true => remove_dir_if_exists(&staging_path).map_err(io_error),
         false => Err(DataDirError::IncompleteRestore {
             path: dir.display().to_string(),
@@ -158,22 +167,18 @@ fn complete_pending(dir: &Path) -> io::Result<()> {
     let placing = dir.join(format!("{PLACING_PREFIX}{time}"));
     if new != placing {
         let aside = dir.join(format!("{ASIDE_PREFIX}{time}"));
-        for file in NODE_FILES.iter().filter(|file| dir.join(file).exists()) {
+        for file in existing_node_files(dir)? {
             fs::create_dir_all(&aside)?;
             fs::rename(dir.join(file), aside.join(file))?;
         }
-        if aside.exists() {
+        if aside.try_exists()? {
             sync_dir(&aside)?;
         }
         sync_dir(dir)?;
         fs::rename(&new, &placing)?;
         sync_dir(dir)?;
     }
-    for file in NODE_FILES
-        .iter()
-        .rev()
-        .filter(|file| placing.join(file).exists())
-    {
+    for file in existing_node_files(&placing)?.into_iter().rev() {
         fs::rename(placing.join(file), dir.join(file))?;
         // Sync after each rename, so that the identity appears only once all other files are in
         // place.
@@ -183,11 +188,38 @@ fn complete_pending(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
+/// Returns the [`NODE_FILES`] in `dir`. A failed lookup must not count as a missing file, because
+/// that file would be left behind and deleted.
+fn existing_node_files(dir: &Path) -> io::Result<Vec<&'static str>> {
+    let mut existing = Vec::new();
+    for file in NODE_FILES {
+        if dir.join(file).try_exists()? {
+            existing.push(file);
+        }
+    }
+    Ok(existing)
+}
+
 fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
+fn remove_contents(dir: &Path) -> io::Result<()> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        match entry.file_type()?.is_dir() {
+            true => fs::remove_dir_all(entry.path())?,
+            false => fs::remove_file(entry.path())?,
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
