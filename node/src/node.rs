@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
@@ -15,8 +16,8 @@ use futures_util::future::join_all;
 use hearth_monitoring::logs::{self, LogError};
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
-use hearth_raft::{Store, StoreOptions, stored_name};
-use prometheus::{IntGauge, Opts};
+use hearth_raft::{OpenError, RecoveryError, Store, StoreOptions, stored_name};
+use prometheus::{IntGauge, Opts, Registry};
 use sd_notify::NotifyState;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -276,7 +277,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         if options.rejoin {
             hearth_raft::rejoin(&store_options).await?;
         }
-        anyhow::Ok(Store::open(store_options, peer_listener, &registry).await?)
+        open_or_rejoin(store_options, peer_listener, &registry).await
     };
     let store = tokio::select! {
         opened = open_store => Arc::new(opened?),
@@ -375,6 +376,27 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     }
     tracing::info!("stopped");
     Ok(code)
+}
+
+/// Opens the store. If its log is corrupt, the node rejoins its cluster as a new member.
+async fn open_or_rejoin(
+    options: StoreOptions,
+    listener: TcpListener,
+    registry: &Registry,
+) -> anyhow::Result<Store> {
+    let spare_listener = listener.as_fd().try_clone_to_owned()?;
+    let damage = match Store::open(options.clone(), listener, registry).await {
+        Err(damage @ OpenError::CorruptLog(_)) => damage,
+        opened => return Ok(opened?),
+    };
+    tracing::error!("the data on disk is corrupt; trying to rejoin the cluster");
+    match hearth_raft::replace_corrupt_log(&options).await {
+        // This error describes the damage itself.
+        Err(error @ RecoveryError::ClusterUnavailable { .. }) => return Err(error.into()),
+        rejoined => rejoined.context(damage)?,
+    }
+    let listener = TcpListener::from_std(spare_listener.into())?;
+    Ok(Store::open(options, listener, registry).await?)
 }
 
 /// Reports the node's state to systemd, if it runs under systemd.

@@ -49,7 +49,8 @@
 //! 4. A log entry is purged only after a durable checkpoint includes it.
 //! 5. Every queue, batch, cache and stream is bounded.
 //! 6. A failed write or fsync is never retried. The node stops instead.
-//! 7. A node that cannot verify the integrity of its data does not start.
+//! 7. A node that cannot verify the integrity of its data takes no part in Raft until it has
+//!    replaced that data.
 //!
 //! **Non-goals.** This crate contains no HTTP code. It does not use leader leases for reads,
 //! because openraft's leases do not survive a restart.
@@ -93,7 +94,7 @@ pub use membership::reconfiguration::MembershipOptions;
 pub use mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
 pub use recovery::error::RecoveryError;
 pub use recovery::new_cluster::{NewCluster, RestoreCounts, TokenPolicy};
-pub use recovery::rejoin::rejoin;
+pub use recovery::rejoin::{rejoin, replace_corrupt_log};
 pub use recovery::restore::restore;
 pub use recovery::survivor::{SurvivingNode, SurvivingState};
 pub use state::ages::AgeList;

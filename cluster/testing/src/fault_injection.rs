@@ -128,7 +128,8 @@ impl Trial {
     /// # Errors
     /// The server cannot be built, or the disks cannot be mounted.
     pub fn new(options: Options, random: StdRng) -> Result<Self> {
-        let cluster = Cluster::prepare(options)?;
+        let mut cluster = Cluster::prepare(options)?;
+        cluster.forbids_corruption = true;
         let clients = cluster.clients();
         Ok(Self {
             cluster,

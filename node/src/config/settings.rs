@@ -566,7 +566,7 @@ keys! {
             value_parser = parse_size
         )]
         pub storage_cache_bytes: ByteSize,
-        /// Interval at which the value files are checked for corruption in the background, or 0s to
+        /// Interval at which the data files are checked for corruption in the background, or 0s to
         /// disable. Every read from disk is checked regardless
         #[arg(
             long,

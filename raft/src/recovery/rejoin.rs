@@ -11,19 +11,19 @@
 //! member that is responding or may only be paused.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::Registry;
 
-use crate::clock::anchor::ClockAnchor;
 use crate::command::level::LEVEL_LATEST;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::membership::join::JoinClient;
 use crate::recovery::error::RecoveryError;
+use crate::storage::checkpoint::verify::stored_membership;
 use crate::storage::disk::data_dir::{
-    CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, read_identity,
+    DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR, read_identity,
 };
 use crate::storage::disk::staging_dir::StagingDir;
 use crate::storage::disk::{marker, staging_dir};
@@ -47,12 +47,12 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// Does nothing if the data is intact and the node has not been removed. Otherwise, moves the
 /// existing data aside and persists a reserved member ID, which the store uses to join when it is
-/// opened.
+/// opened. Returns the directory that then holds the previous data.
 ///
 /// # Errors
 /// Returns [`RecoveryError::ClusterUnavailable`], without changing anything, if no leader reserves
 /// a member ID. Also fails on I/O errors.
-pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
+pub async fn rejoin(options: &StoreOptions) -> Result<Option<PathBuf>, RecoveryError> {
     let data_dir = &options.data_dir;
     match staging_dir::recover_interrupted_replacement(data_dir) {
         // An interrupted rejoin looks the same, and joining cannot create an empty cluster.
@@ -74,7 +74,7 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
         Ok(Some(identity)) if identity.name != options.name => {
             // `open` reports the name mismatch.
             DataDir::open(data_dir, &options.name)?;
-            return Ok(());
+            return Ok(None);
         }
         Ok(Some(_)) if is_superseded()? => (
             None,
@@ -93,7 +93,7 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
             }
             None => {
                 tracing::info!("rejoin: the data is intact, starting normally");
-                return Ok(());
+                return Ok(None);
             }
         },
         Ok(None) => (
@@ -154,11 +154,30 @@ pub async fn rejoin(options: &StoreOptions) -> Result<(), RecoveryError> {
         path: path(),
         source,
     })?;
-    let aside = aside.map(|aside| aside.display().to_string());
     tracing::warn!(
         id = reserved.node_id,
-        aside,
+        aside = aside.as_ref().map(|aside| aside.display().to_string()),
         "rejoin: reserved a new member ID and moved the old data aside"
+    );
+    Ok(aside)
+}
+
+/// Runs [`rejoin`] for a node that failed to open with [`OpenError::CorruptLog`]. No operator cleans
+/// up after this, so the previous data replaces that of any earlier call, in `aside-corrupt-log`.
+///
+/// # Errors
+/// See [`rejoin`].
+pub async fn replace_corrupt_log(options: &StoreOptions) -> Result<(), RecoveryError> {
+    let Some(aside) = rejoin(options).await? else {
+        return Ok(());
+    };
+    let target = options.data_dir.join("aside-corrupt-log");
+    staging_dir::remove_dir_if_exists(&target)
+        .and_then(|()| std::fs::rename(aside, &target))
+        .map_err(RecoveryError::io_in(&options.data_dir))?;
+    tracing::warn!(
+        aside = %target.display(),
+        "rejoining because the log was corrupt. Check the disk, and delete the old data"
     );
     Ok(())
 }
@@ -192,15 +211,10 @@ async fn find_corruption(
     let registry = Registry::new();
     let metrics = StateMetrics::register(&registry).map_err(OpenError::from)?;
     let opened = storage::open(dir, storage::INSPECTION_CACHE_BYTES, &registry, &metrics).await;
-    let anchor = ClockAnchor::read(&data_dir.join(CLOCK_FILE));
-    match (opened, anchor) {
-        (Err(OpenError::Corrupt(error)), _) => Ok(Some(error.to_string())),
-        (Err(error), _) => Err(error.into()),
-        (Ok(_), Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-            Ok(Some(error.to_string()))
-        }
-        (Ok(_), Err(error)) => Err(OpenError::Storage(error).into()),
-        (Ok(on_disk), Ok(_)) => {
+    match opened {
+        Err(OpenError::Corrupt(error)) => Ok(Some(error.to_string())),
+        Err(error) => Err(error.into()),
+        Ok(on_disk) => {
             on_disk.checkpoints.close();
             Ok(None)
         }
@@ -232,10 +246,13 @@ fn prepare_join(
         .iter()
         .flat_map(|identity| &identity.initial_members)
         .map(|(_, member)| member);
+    // Members that joined after this node are known only from the manifest, if it is readable.
+    let stored = stored_membership(&options.data_dir.join(STATE_DIR)).unwrap_or_default();
     let others = options
         .initial_cluster
         .iter()
         .chain(known)
+        .chain(stored.nodes().map(|(_, member)| member))
         .filter(|member| member.name != options.name);
     let mut addresses = options.join.clone();
     addresses.extend(others.map(|member| member.peer.clone()));

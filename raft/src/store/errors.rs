@@ -67,6 +67,13 @@ pub enum OpenError {
          nodes. If there are none, restore a backup"
     )]
     Corrupt(std::io::Error),
+    /// The log is corrupt, so the node may have lost its vote or entries that it acknowledged. It
+    /// can return only as a new member; see [`replace_corrupt_log`](crate::replace_corrupt_log).
+    #[error(
+        "{0}. The log failed verification, so the node does not start. To recover, start it once \
+         with --rejoin while the other nodes have a quorum. If there are none, restore a backup"
+    )]
+    CorruptLog(std::io::Error),
     /// Raft rejected the configured timeouts.
     #[error("raft timeouts: {0}")]
     InvalidTimeouts(#[from] openraft::ConfigError),

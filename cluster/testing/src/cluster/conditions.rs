@@ -93,7 +93,7 @@ impl Cluster {
     /// # Errors
     /// See [`Cluster::wait_ready`].
     pub async fn wait_ok(&mut self, path: &str) -> Result<()> {
-        let nodes = &mut self.nodes;
+        let (nodes, forbids_corruption) = (&mut self.nodes, self.forbids_corruption);
         let ready = wait::until(READY_TIMEOUT, "all nodes ready", async || {
             for node in nodes.iter_mut().filter(|node| node.is_started()) {
                 if let Some(status) = node.exit_status() {
@@ -102,7 +102,14 @@ impl Cluster {
                         node.name
                     )));
                 }
-                node.probe(path).await?;
+                let probed = node.probe(path).await;
+                if forbids_corruption
+                    && std::fs::read_to_string(&node.log)
+                        .is_ok_and(|log| log.contains("the data on disk is corrupt"))
+                {
+                    return Ok(Err(anyhow!("{} found corrupt data", node.name)));
+                }
+                probed?;
             }
             Ok(Ok(()))
         });

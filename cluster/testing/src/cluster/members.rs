@@ -54,6 +54,7 @@ impl Cluster {
             flags: options.flags,
             token: None,
             etcd_api: options.etcd_api,
+            forbids_corruption: false,
             directory,
         };
         if options.authentication {

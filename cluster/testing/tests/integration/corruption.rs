@@ -1,14 +1,15 @@
-//! A node with a corrupt disk refuses to start, reports the location and the remedy, and does not
-//! affect other nodes.
+//! A node with a corrupt log returns as a new member, without an operator.
 
 use std::path::PathBuf;
 
+use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::Outcome;
+use hearth_testing::membership::wait_for_members;
 use hearth_testing::{Cluster, Options};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn corrupt_log_prevents_start_without_affecting_other_nodes() {
+async fn node_with_corrupt_log_returns_as_a_new_member() {
     let flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
     let mut cluster = Cluster::start(Options {
         flags,
@@ -40,27 +41,26 @@ async fn corrupt_log_prevents_start_without_affecting_other_nodes() {
     bytes[middle] ^= 4;
     std::fs::write(&file, &bytes).unwrap();
 
-    cluster.spawn(victim).unwrap();
-    let status = cluster.wait_stopped(victim).await.unwrap();
-    assert_eq!(status.code(), Some(1));
-    let log = std::fs::read_to_string(&cluster.node(victim).log).unwrap();
-    let message = log
-        .lines()
-        .rfind(|line| line.starts_with("hearthd: "))
-        .unwrap();
-    for part in [
-        &cluster.node(victim).data_dir.display().to_string(),
-        "offset",
-        "does not start",
-        "--rejoin",
-    ] {
-        assert!(message.contains(part), "no {part:?} in {message}");
-    }
-    assert_eq!(
-        std::fs::read(&file).unwrap(),
-        bytes,
-        "the node modified the corrupt file"
+    let data_dir = cluster.node(victim).data_dir.clone();
+    let member_id = || {
+        let identity = std::fs::read(data_dir.join("identity.json")).unwrap();
+        serde_json::from_slice::<serde_json::Value>(&identity).unwrap()["node_id"].as_u64()
+    };
+    let old_id = member_id();
+    cluster.restart(victim).await.unwrap();
+    assert_ne!(
+        member_id(),
+        old_id,
+        "the node may vote with a log that it lost"
     );
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
+        .await
+        .unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    let kept = data_dir
+        .join("aside-corrupt-log/log")
+        .join(file.file_name().unwrap());
+    assert_eq!(std::fs::read(kept).unwrap(), bytes);
     assert_eq!(
         clients[(victim + 1) % 3].put_key("after", "value").await,
         Outcome::Acknowledged

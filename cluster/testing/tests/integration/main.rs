@@ -16,6 +16,7 @@ mod check;
 mod command_line;
 mod compute;
 mod coordination;
+mod corrupt_checkpoint;
 mod corruption;
 mod crash_loop;
 mod credentials;

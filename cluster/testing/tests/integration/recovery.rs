@@ -162,10 +162,6 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     let (file, corrupt_bytes) = corrupt_log(&data_dir);
     cluster.spawn(victim).unwrap();
     let message = fatal_error(&mut cluster, victim).await;
-    assert!(message.contains("start it once with --rejoin"), "{message}");
-    cluster.add_flag(victim, "--rejoin");
-    cluster.spawn(victim).unwrap();
-    let message = fatal_error(&mut cluster, victim).await;
     assert!(
         message.contains("offset") && message.contains("may be the last copy"),
         "{message}"
@@ -176,7 +172,8 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
         "the corrupt file was modified"
     );
 
-    // The same command succeeds once a quorum is running.
+    // The node rejoins once a quorum is running.
+    cluster.add_flag(victim, "--rejoin");
     for other in (0..3).filter(|i| *i != victim) {
         cluster.spawn(other).unwrap();
     }

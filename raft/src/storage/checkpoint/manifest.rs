@@ -246,6 +246,17 @@ impl ManifestV3 {
     }
 }
 
+/// Returns whether `bytes` are the intact manifest of another version of Hearth.
+pub(super) fn is_other_version(bytes: &[u8]) -> bool {
+    let [name @ .., known] = MAGIC;
+    let Some((version, mut frame)) = bytes.strip_prefix(name).and_then(<[u8]>::split_first) else {
+        return false;
+    };
+    let has_checksum = frames::read(&mut frame, 0, &mut Vec::new()).is_ok() && frame.is_empty();
+    // No checksum covers the version, so a corrupt one cannot be told from another one.
+    version != known || (has_checksum && ManifestV3::parse(bytes).is_err())
+}
+
 pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join("manifest")
 }

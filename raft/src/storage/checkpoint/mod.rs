@@ -32,7 +32,7 @@
 //! **Crashes.** Every change takes effect by atomically replacing the manifest; see [`commit`]. A
 //! crash at any point leaves either the old or the new state, never a mixture, and startup removes
 //! the files that the manifest does not list. A listed file that is missing or modified is reported
-//! as corruption.
+//! as corruption; see [`verify`].
 //!
 //! **Full disk.** A checkpoint that runs out of space removes its partial output and is
 //! postponed: the next attempt writes a newer state, with the changes of both. That state includes
@@ -57,6 +57,7 @@ mod load;
 mod manifest;
 pub(crate) mod outgoing;
 mod position;
+pub(crate) mod verify;
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -276,7 +277,7 @@ impl Checkpoints {
             if last.is_discarded {
                 return Ok(last);
             }
-            if frozen.view.last_applied <= last.last_applied {
+            if !self.is_needed(&frozen.view, &last) {
                 self.remove_stale_incoming(last.index());
                 return Ok(last);
             }
@@ -321,6 +322,12 @@ impl Checkpoints {
         }
     }
 
+    /// Returns whether a checkpoint of `state` would advance or repair the one at `last`.
+    fn is_needed(&self, state: &State, last: &CheckpointPosition) -> bool {
+        state.last_applied > last.last_applied
+            || (state.last_applied == last.last_applied && self.is_index_corrupt())
+    }
+
     /// Writes a journal or new bases, and commits them together with `new_files`.
     fn write_index(
         &self,
@@ -328,15 +335,13 @@ impl Checkpoints {
         last: &CheckpointPosition,
         new_files: Vec<Arc<ValueFile>>,
     ) -> io::Result<()> {
-        if frozen.tracks_all_changes_since(last.last_applied)
-            && !self.is_index_corrupt.load(Ordering::Relaxed)
-        {
+        if frozen.tracks_all_changes_since(last.last_applied) && !self.is_index_corrupt() {
             let _temp_file = RemoveOnDrop::new(journal::temp_path(&self.dir));
             return self.write_journal(frozen, new_files);
         }
         tracing::info!(
-            "the changes since the last checkpoint are too large or unknown; writing a full \
-             checkpoint"
+            "the last checkpoint is corrupt, or the changes since are too large or unknown; \
+             writing a full checkpoint"
         );
         // Do not take the remaining space from the log only to give up.
         self.value_directory
@@ -391,7 +396,7 @@ impl Checkpoints {
         let staged = StagedBases::from_state(self.directories(), &self.throttle_control, view)?;
         let mut commit = self.begin_commit()?;
         let live = self.live();
-        if live.position.is_discarded || view.last_applied <= live.position.last_applied {
+        if live.position.is_discarded || !self.is_needed(view, &live.position) {
             // A snapshot took its place in the meantime.
             return Ok(());
         }
@@ -407,7 +412,9 @@ impl Checkpoints {
 
     /// Cleans up after every base and journal of `old` was replaced. Call during the commit.
     fn finish_index_replacement(&self, old: Arc<LiveFiles>) {
-        self.is_index_corrupt.store(false, Ordering::Relaxed);
+        if self.is_index_corrupt.swap(false, Ordering::Relaxed) {
+            tracing::warn!("replaced the corrupt checkpoint files. Check the disk");
+        }
         // Any write still in progress is obsolete, so let it finish quickly.
         self.throttle_control.suspend();
         self.record_written();

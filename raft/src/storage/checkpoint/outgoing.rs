@@ -98,7 +98,17 @@ impl PinnedCheckpoint {
     }
 
     /// Returns the encoded manifest, for [`Checkpoints::begin_receiving`].
+    ///
+    /// # Errors
+    /// Fails while a corrupt base or journal has not been rewritten, or if the state was discarded.
     pub(crate) fn manifest(&self) -> io::Result<Vec<u8>> {
+        if self.is_index_corrupt.load(Ordering::Relaxed) {
+            let reason = "a checkpoint file is corrupt and is being rewritten";
+            return Err(io::Error::other(reason));
+        }
+        if self.live.position.is_discarded {
+            return Err(io::Error::other("this node has discarded its state"));
+        }
         self.live.manifest.to_bytes()
     }
 

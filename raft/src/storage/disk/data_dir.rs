@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/LOCK           locked while a process uses the directory
 //! DIR/identity.json  cluster ID, node ID and name; written on invitation and on joining
-//! DIR/log/           Raft log and vote
+//! DIR/log/           Raft log and vote, and a copy of the identity
 //! DIR/log-newest     marker that names the newest log segment
 //! DIR/state/         checkpoint: sled bases, journals of later changes and value files
 //! DIR/clock          anchor between the wall clock and the cluster clock
@@ -304,12 +304,47 @@ impl DataDir {
     pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
         let path = self.path.join(IDENTITY_FILE);
         let json = identity.to_json();
+        let write = || {
+            marker::write_atomically(&path, json.as_bytes())?;
+            // Only an identity that never changes again is copied, so a copy is never outdated.
+            if identity.pending_members.is_empty() && self.path.join(LOG_DIR).exists() {
+                let copy = format!("{:08x}\n{json}", crc32fast::hash(json.as_bytes()));
+                marker::write_atomically(&self.path.join(IDENTITY_COPY_FILE), copy.as_bytes())?;
+            }
+            Ok(())
+        };
         Ballast::new(&self.path)
-            .retry_if_full(|| marker::write_atomically(&path, json.as_bytes()))
+            .retry_if_full(write)
             .map_err(|source| DataDirError::Io {
                 path: path.display().to_string(),
                 source,
             })
+    }
+
+    /// Rewrites the identity file and its copy if they differ, or the copy is missing. Returns
+    /// whether the identity file was corrupt.
+    pub(crate) async fn repair_identity(
+        self: &Arc<Self>,
+        identity: &Identity,
+    ) -> Result<bool, DataDirError> {
+        let (copy, file) = (
+            read_identity_copy(&self.path),
+            self.path.join(IDENTITY_FILE),
+        );
+        let is_equal = copy.as_deref().map(str::as_bytes) == fs::read(file).ok().as_deref();
+        if is_equal || !identity.pending_members.is_empty() {
+            return Ok(false);
+        }
+        self.write_identity_async(identity).await?;
+        Ok(copy.is_some())
+    }
+
+    /// Durably removes the copy of an earlier identity, before the node gets a new one.
+    pub(crate) fn remove_identity_copy(&self) -> io::Result<()> {
+        match fs::remove_file(self.path.join(IDENTITY_COPY_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| File::open(self.path.join(LOG_DIR))?.sync_all()),
+        }
     }
 
     /// Runs [`DataDir::write_identity`] on a blocking thread.
@@ -406,6 +441,8 @@ pub(crate) const LOCK_FILE: &str = "LOCK";
 pub(crate) const LOG_DIR: &str = "log";
 /// Subdirectory that holds the checkpoint.
 pub(crate) const STATE_DIR: &str = "state";
+/// Subdirectory that receives another member's checkpoint to replace a corrupt one.
+pub(crate) const STATE_COPY_DIR: &str = "state.part";
 /// File that anchors the cluster clock to the wall clock.
 pub(crate) const CLOCK_FILE: &str = "clock";
 
@@ -419,6 +456,9 @@ pub(crate) const SUPERSEDED_FILE: &str = "superseded";
 /// An empty file that permits one bootstrap; see [`request_bootstrap`].
 pub(crate) const BOOTSTRAP_FILE: &str = "bootstrap";
 pub(crate) const IDENTITY_FILE: &str = "identity.json";
+/// The checksum and a copy of [`IDENTITY_FILE`], which has no checksum itself. It is inside the log
+/// directory so that every version, when it replaces the node's data, replaces it too.
+const IDENTITY_COPY_FILE: &str = "log/.identity";
 
 /// Returns whether an entry with this name is created by the file system or desktop environment, as
 /// opposed to being user data.
@@ -546,13 +586,32 @@ pub fn stored_name(dir: &Path) -> Result<Option<String>, DataDirError> {
     Ok(read_identity(dir)?.map(|identity| identity.name))
 }
 
+/// Returns the copy of the identity file, unless it is missing, unreadable or corrupt.
+fn read_identity_copy(dir: &Path) -> Option<String> {
+    let copy = fs::read_to_string(dir.join(IDENTITY_COPY_FILE)).ok()?;
+    let (checksum, json) = copy.split_once('\n')?;
+    (checksum == format!("{:08x}", crc32fast::hash(json.as_bytes()))).then(|| json.to_owned())
+}
+
+/// Reads the identity file. Its copy takes precedence, unless a newer version wrote the file.
+fn read_identity_json(dir: &Path) -> io::Result<String> {
+    let bytes = fs::read(dir.join(IDENTITY_FILE))?;
+    let is_newer = serde_json::from_slice::<serde_json::Value>(&bytes)
+        .is_ok_and(|file| file["format"].as_u64() > Some(LEVEL_LATEST.into()));
+    match read_identity_copy(dir).filter(|_| !is_newer) {
+        Some(copy) => Ok(copy),
+        None => String::from_utf8(bytes)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
+    }
+}
+
 pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError> {
     let path = dir.join(IDENTITY_FILE);
     let damaged = |reason| DataDirError::IdentityCorrupt {
         path: path.display().to_string(),
         reason,
     };
-    match fs::read_to_string(&path) {
+    match read_identity_json(dir) {
         Ok(json) => match Identity::from_json(&json).map_err(damaged)? {
             // Reported separately from corruption, because `--rejoin` would move corrupt data
             // aside.
@@ -705,6 +764,28 @@ mod tests {
         for path in [new, existing] {
             DataDir::open(&path, "n1").unwrap();
             assert_eq!(mode(&path), 0o700);
+        }
+    }
+
+    #[tokio::test]
+    async fn copy_repairs_any_bit_of_the_identity() {
+        let path = TempDir::new().unwrap();
+        let dir = Arc::new(DataDir::open(path.path(), "n1").unwrap().0);
+        dir.subdirectory(LOG_DIR).unwrap();
+        dir.write_identity(&identity()).unwrap();
+        for name in [IDENTITY_FILE, IDENTITY_COPY_FILE] {
+            let file = path.path().join(name);
+            let good = fs::read(&file).unwrap();
+            for bit in 0..good.len() * 8 {
+                let mut bytes = good.clone();
+                bytes[bit / 8] ^= 1 << (bit % 8);
+                fs::write(&file, &bytes).unwrap();
+                let found = read_identity(path.path()).unwrap();
+                assert_eq!(found, Some(identity()), "{name}, bit {bit}");
+            }
+            let was_corrupt = dir.repair_identity(&identity()).await.unwrap();
+            assert_eq!(was_corrupt, name == IDENTITY_FILE);
+            assert_eq!(fs::read(&file).unwrap(), good);
         }
     }
 

@@ -16,6 +16,7 @@
 //! | `state` | in-memory log state and the groups waiting to be written |
 //! | `writer` | the thread that writes the groups |
 //! | `recovery` | validation and replay of the segments at startup |
+//! | `scrub` | validation of the segments while the log is open |
 //!
 //! **Invariants.**
 //! - A record is reported durable only after the fdatasync that covers it has returned (design
@@ -57,6 +58,7 @@ pub(crate) mod in_flight_sync;
 pub(crate) mod metrics;
 mod records;
 mod recovery;
+mod scrub;
 mod segment;
 mod segment_marker;
 mod shared;
@@ -300,6 +302,26 @@ impl LogStore {
     /// Records whether free disk space is low. While it is, segments are smaller.
     pub(crate) fn set_disk_low(&self, is_low: bool) {
         self.shared.lock().is_disk_low = is_low;
+    }
+
+    /// Makes the log continue a checkpoint that ends with the committed entry `last_applied`, which
+    /// must not precede the last purged one. A log without that entry is emptied, because each of
+    /// its entries is either in the checkpoint or can never be committed.
+    ///
+    /// # Errors
+    /// Returns any error from reading or writing the log.
+    pub(crate) async fn continue_from(&self, last_applied: LogId) -> io::Result<()> {
+        let entries = self.read(last_applied.index, last_applied.index + 1, u64::MAX)?;
+        let found = entries.first().map(|entry| entry.log_id);
+        if found.or(self.last_purged_log_id()) == Some(last_applied) {
+            return Ok(());
+        }
+        // One frame holds both records, so a crash cannot leave the log merely shorter.
+        self.update_and_sync(|wal| {
+            wal.truncate(wal.entries.first_index())?;
+            wal.purge(last_applied.into())
+        })
+        .await
     }
 
     /// Enables reporting of each fdatasync to `stages`.

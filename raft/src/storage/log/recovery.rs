@@ -75,15 +75,7 @@ pub(super) fn recover(
         .take_while(|(file, number)| *file == number);
     let first = first.last().map_or(last_segment_number, |(file, _)| *file);
 
-    let mut replay = Replay {
-        hard_state: HardState::default(),
-        entries: EntryIndex::new(cache_bytes_max),
-        last_frame_number: None,
-    };
-    replay.entries.set_written(Position {
-        segment: u32::MAX,
-        offset: u64::MAX,
-    });
+    let mut replay = Replay::new(cache_bytes_max, u64::MAX);
     let mut segments = VecDeque::new();
     let mut obsolete_files = Vec::new();
     let (mut salt, mut torn, mut last_frame_offset) = (0, None, 0);
@@ -176,6 +168,22 @@ pub(super) fn recover(
     })
 }
 
+/// Verifies the frames of `segment` up to its end offset, and returns whether only zeros follow.
+/// The file may be growing.
+///
+/// # Errors
+/// Returns `InvalidData` if a frame is corrupt, `NotFound` if the file is missing, or any file
+/// system error.
+pub(super) fn verify_segment(segment: &Segment) -> io::Result<bool> {
+    let reopened = Segment::open(segment.number, segment.path.to_path_buf());
+    let mut reopened = reopened.map_err(|error| segment.annotate_error(0, &error))?;
+    let scan = Replay::new(0, segment.end).replay_segment(&mut reopened, false)?;
+    if scan.end < segment.end {
+        return Err(segment.corruption_error(scan.end, "a frame is missing"));
+    }
+    Ok(read_tail(&reopened, segment.end)?.is_empty())
+}
+
 /// Rewrites the segment from offset `from` onward, without syncing.
 ///
 /// After a failed fsync, Linux keeps the pages in the cache and marks them clean. They are
@@ -217,6 +225,8 @@ struct Replay {
     entries: EntryIndex,
     /// Sequence number of the last replayed frame.
     last_frame_number: Option<u64>,
+    /// Offset at which the replay of a segment stops.
+    offset_max: u64,
 }
 
 /// The result of scanning one segment.
@@ -233,6 +243,20 @@ struct SegmentScan {
 }
 
 impl Replay {
+    fn new(cache_bytes_max: u64, offset_max: u64) -> Self {
+        let mut entries = EntryIndex::new(cache_bytes_max);
+        entries.set_written(Position {
+            segment: u32::MAX,
+            offset: u64::MAX,
+        });
+        Self {
+            hard_state: HardState::default(),
+            entries,
+            last_frame_number: None,
+            offset_max,
+        }
+    }
+
     /// Replays `segment`. Only the newest segment may end in a torn frame.
     fn replay_segment(
         &mut self,
@@ -273,6 +297,9 @@ impl Replay {
         let mut is_empty = true;
         let mut bytes = Vec::new();
         let torn_end = loop {
+            if end >= self.offset_max {
+                break None;
+            }
             let frame_offset = frame::align_up(end);
             let mut padding = [0; SECTOR_LEN];
             let padding = &mut padding[..usize::try_from(frame_offset - end).unwrap_or(0)];

@@ -244,6 +244,15 @@ impl Wal {
         }
     }
 
+    /// Closes the open group and starts a new one in a new segment.
+    pub(super) fn close_segment(&mut self) -> io::Result<()> {
+        let prior = prior_state(&self.hard_state, &self.entries);
+        let next = first_group(self.open_group.segment + 1, &prior, Vec::new())?;
+        self.closed_groups
+            .push_back(std::mem::replace(&mut self.open_group, next));
+        Ok(())
+    }
+
     /// Closes the open group and starts a new one.
     fn close_group(&mut self) -> io::Result<()> {
         let prior = prior_state(&self.hard_state, &self.entries);

@@ -4,6 +4,7 @@ pub(crate) mod capacity;
 pub(crate) mod clock_sync;
 pub(crate) mod disk_stall;
 pub(crate) mod failure_detector;
+pub(crate) mod file_scrub;
 pub(crate) mod history;
 pub(crate) mod key_expiry;
 pub(crate) mod log_regression;
@@ -244,8 +245,9 @@ impl LogRetention {
 }
 
 /// Requests a checkpoint from openraft once enough commands or bytes have been applied, or the
-/// checkpoint interval has elapsed. While disk space is low, also requests one after the history
-/// has been compacted, because value files are collected only once that is durable.
+/// checkpoint interval has elapsed, or the last one is corrupt. While disk space is low, also
+/// requests one after the history has been compacted, because value files are collected only once
+/// that is durable.
 pub(super) async fn trigger_checkpoints(
     raft: Raft,
     state: StateHandle,
@@ -297,7 +299,8 @@ pub(super) async fn trigger_checkpoints(
         if is_disk_low || schedule.is_next_due(applied, durable.index(), limits) {
             checkpoints.unthrottle();
         }
-        if schedule.should_request(applied, durable.index(), limits)
+        if (schedule.should_request(applied, durable.index(), limits)
+            || checkpoints.is_index_corrupt())
             && raft.trigger().snapshot().await.is_err()
         {
             // Raft has stopped.

@@ -10,7 +10,7 @@ use crate::threads::throttle::{Throttle, ThrottleControl};
 use crate::value_log::ValueDirectory;
 
 /// Maximum delay of the first pass, so that a node that restarts often is still scrubbed.
-const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(600);
+pub(super) const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(600);
 
 /// Quarantines the node as soon as any reader reports a corrupt value file.
 pub(crate) async fn quarantine_on_corruption(directory: Arc<ValueDirectory>, state: StateHandle) {

@@ -7,6 +7,7 @@
 //! [`crate::transport::handshake::registry`]. In-flight requests are limited in bytes per
 //! connection.
 
+mod checkpoint_server;
 mod snapshot_receiver;
 pub(crate) mod snapshot_slot;
 
@@ -32,6 +33,7 @@ use crate::command::Command;
 use crate::command::check::InvalidCommand;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
+use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::reconfiguration::MembershipManager;
@@ -199,7 +201,7 @@ impl RpcServer {
                 Channel::Control | Channel::Bootstrap => service.serve_control(caller).await,
                 Channel::Forward => service.serve_writes(caller).await,
                 Channel::Append => service.serve_replication(caller).await,
-                Channel::Snapshot => service.receive_snapshot(caller).await,
+                Channel::Snapshot => service.serve_snapshots(caller).await,
                 Channel::Admin => service.admin.serve(caller).await,
             }
         };
@@ -343,6 +345,18 @@ impl RpcServer {
         // Raft enforces leader stickiness itself, except when the candidate claims a leadership
         // transfer.
         self.check_unknown_sender(from, vote).await
+    }
+
+    /// Receives or sends a snapshot, depending on the first request.
+    async fn serve_snapshots(self: Arc<Self>, mut caller: InboundConnection) -> io::Result<()> {
+        let first = with_keepalives(&mut caller.writer, caller.reader.next_frame()).await?;
+        let Some(first) = first else { return Ok(()) };
+        match codec::decode("request", &first.body) {
+            Ok(RequestV1::FetchCheckpoint { index_min }) => {
+                self.send_checkpoint(caller, index_min).await
+            }
+            _ => self.receive_snapshot(caller, &first.body).await,
+        }
     }
 
     /// Serves writes forwarded by another node. Many may be in flight, and each response is sent
@@ -582,6 +596,7 @@ impl RpcServer {
                 | RequestV1::Write { .. }
                 | RequestV1::WriteTraced { .. }
                 | RequestV1::Join(_)
+                | RequestV1::FetchCheckpoint { .. }
                 | RequestV1::SnapshotBegin { .. }
                 | RequestV1::SnapshotManifest { .. }
                 | RequestV1::SnapshotChunk { .. }

@@ -50,6 +50,7 @@ impl RpcServer {
     pub(crate) async fn receive_snapshot(
         self: Arc<Self>,
         caller: InboundConnection,
+        begin: &[u8],
     ) -> io::Result<()> {
         let InboundConnection {
             handshake,
@@ -57,7 +58,7 @@ impl RpcServer {
             mut writer,
             ..
         } = caller;
-        let installed = self.receive_and_install(handshake.from, &mut reader, &mut writer);
+        let installed = self.receive_and_install(handshake.from, begin, &mut reader, &mut writer);
         let response = match installed.await {
             Ok(response) => ResponseV1::Snapshot {
                 vote: response.vote.into(),
@@ -78,10 +79,11 @@ impl RpcServer {
     async fn receive_and_install(
         &self,
         from: u64,
+        begin: &[u8],
         reader: &mut Reader,
         writer: &mut PeerWriter,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
-        let (vote, meta) = with_keepalives(writer, self.read_header(from, reader)).await?;
+        let (vote, meta) = with_keepalives(writer, self.read_header(from, begin)).await?;
         let current_vote = self.read_index.current_vote();
         if vote < current_vote {
             // Raft would return the same response after receiving the whole snapshot.
@@ -197,18 +199,13 @@ impl RpcServer {
         respond_and_close(&mut caller.reader, &mut caller.writer, &response).await
     }
 
-    /// Reads and checks `SnapshotBegin`.
-    async fn read_header(
-        &self,
-        from: u64,
-        reader: &mut Reader,
-    ) -> io::Result<(VoteV1, SnapshotMeta)> {
-        let begin = reader.next_frame().await?.ok_or_else(truncated_error)?;
+    /// Decodes and checks `SnapshotBegin`.
+    async fn read_header(&self, from: u64, begin: &[u8]) -> io::Result<(VoteV1, SnapshotMeta)> {
         let RequestV1::SnapshotBegin {
             vote,
             last_log_id,
             membership,
-        } = codec::decode("request", &begin.body)?
+        } = codec::decode("request", begin)?
         else {
             return Err(invalid_data(
                 "a snapshot transfer must start with SnapshotBegin",

@@ -1,5 +1,6 @@
 //! Store startup: establishes the node's identity, loads its data and spawns the background tasks.
 
+mod checkpoint_repair;
 mod cluster_id_check;
 pub(crate) mod storage;
 
@@ -38,7 +39,7 @@ use crate::store::background::capacity::CapacityMonitor;
 use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
 use crate::store::background::{
-    clock_sync, disk_stall, key_expiry, log_regression, scrub, staleness, superseded,
+    clock_sync, disk_stall, file_scrub, key_expiry, log_regression, scrub, staleness, superseded,
 };
 use crate::store::errors::{OpenError, marker_read_error};
 use crate::store::leader_router::LeaderRouter;
@@ -51,7 +52,7 @@ use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::sessions::RenewalBatcher;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::sessions::metrics::SessionMetrics;
-use crate::store::startup::storage::OpenedStorage;
+use crate::store::startup::checkpoint_repair::CheckpointLoader;
 use crate::store::status::StatusReporter;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
@@ -73,7 +74,7 @@ impl Store {
     ///
     /// Returns once Raft is running, which may be before there is a leader. With an empty
     /// directory, the cluster must be formed first, which can take as long as the other nodes need
-    /// to start.
+    /// to start. With a corrupt checkpoint, waits until another member has supplied its own.
     ///
     /// # Errors
     /// Returns an [`OpenError`]. Nothing on disk is changed until the directory is confirmed to
@@ -196,22 +197,30 @@ impl Store {
             removed => removed.map_err(OpenError::Storage)?,
         }
 
+        // This comes before any metric is registered, so that the caller can rejoin and try again.
+        let log = match storage::load_log(data_dir.path(), registry).await {
+            Err(OpenError::Corrupt(error)) => return Err(OpenError::CorruptLog(error)),
+            opened => opened?,
+        };
+        match data_dir.repair_identity(&identity).await {
+            Ok(true) => tracing::warn!("replaced the corrupt identity.json. Check the disk"),
+            Ok(false) => {}
+            // One of the two files is intact, and the next start tries again.
+            Err(error) => tracing::warn!(%error, "failed to rewrite identity.json or its copy"),
+        }
         let state_metrics = StateMetrics::register(registry)?;
         let metrics = Arc::new(ConsensusMetrics::register(registry)?);
         let session_metrics = SessionMetrics::register(registry)?;
         let gauges = RaftGauges::register(registry)?;
         let peer_metrics = PeerMetrics::register(registry)?;
-        let OpenedStorage {
-            log,
-            checkpoints,
-            view,
-        } = storage::open(
-            Arc::clone(&data_dir),
-            options.cache_bytes,
-            registry,
-            &state_metrics,
-        )
-        .await?;
+        let loader = CheckpointLoader {
+            options: &options,
+            identity: &identity,
+            log: &log,
+            registry: &peer_registry,
+            listener: &listener,
+        };
+        let (checkpoints, view) = loader.load(&state_metrics).await?;
         let checkpoints = Arc::new(checkpoints);
         let watches = Watches::new(&view);
         let state = StateHandle::new(view);
@@ -287,7 +296,14 @@ impl Store {
             state.clone(),
         ));
         let clock_anchor_path = data_dir.path().join(CLOCK_FILE);
-        let clock_anchor = ClockAnchor::read(&clock_anchor_path).map_err(marker_read_error)?;
+        let clock_anchor = match ClockAnchor::read(&clock_anchor_path) {
+            // The clock is then estimated as after a restore, and the file is written again.
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                tracing::warn!(%error, "ignoring the corrupt clock file. Check the disk");
+                None
+            }
+            read => read.map_err(OpenError::Storage)?,
+        };
         let clock = Arc::new(Clock::new(clock_anchor));
         let proposer = Proposer::new(
             raft.clone(),
@@ -464,6 +480,12 @@ impl Store {
         tasks.push(tokio::spawn(scrub::quarantine_on_corruption(
             Arc::clone(checkpoints.value_directory()),
             state.clone(),
+        )));
+        tasks.push(tokio::spawn(file_scrub::run(
+            raft.clone(),
+            log.clone(),
+            Arc::clone(&checkpoints),
+            options.scrub_interval,
         )));
         let monitored_log = log.clone();
         let log_failure = move || monitored_log.failure();

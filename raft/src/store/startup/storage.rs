@@ -9,7 +9,7 @@ use prometheus::Registry;
 
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::state::contents::View;
-use crate::storage::checkpoint::Checkpoints;
+use crate::storage::checkpoint::{Checkpoints, verify};
 use crate::storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_DIR};
 use crate::storage::log::{LogOptions, LogStore};
 use crate::store::errors::OpenError;
@@ -49,7 +49,7 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
         Ok(view.last_applied.is_none())
     });
     match is_empty.await? {
-        true => Ok(()),
+        true => data_dir.remove_identity_copy().map_err(OpenError::Storage),
         false => Err(DataDirError::IdentityMissing {
             path: data_dir.path().display().to_string(),
         }
@@ -68,16 +68,34 @@ pub(crate) async fn open(
     registry: &Registry,
     metrics: &StateMetrics,
 ) -> Result<OpenedStorage, OpenError> {
-    let (registry, metrics) = (registry.clone(), metrics.clone());
+    let log = load_log(data_dir.path(), registry).await?;
+    let (checkpoints, view) = open_checkpoint(data_dir.path(), &log, cache_bytes, metrics).await?;
+    Ok(OpenedStorage {
+        log,
+        checkpoints,
+        view,
+    })
+}
+
+/// Opens the log. See [`open`].
+pub(super) async fn load_log(data_dir: &Path, registry: &Registry) -> Result<LogStore, OpenError> {
+    let (log_dir, registry) = (data_dir.join(LOG_DIR), registry.clone());
+    run_blocking(move || open_log(&log_dir, &registry)).await
+}
+
+/// Opens the state, and checks that `log` continues it. See [`open`].
+pub(super) async fn open_checkpoint(
+    data_dir: &Path,
+    log: &LogStore,
+    cache_bytes: u64,
+    metrics: &StateMetrics,
+) -> Result<(Checkpoints, View), OpenError> {
+    let (state_dir, metrics) = (data_dir.join(STATE_DIR), metrics.clone());
+    let purged = log.last_purged_log_id();
     run_blocking(move || {
-        let (log_dir, state_dir) = (
-            data_dir.path().join(LOG_DIR),
-            data_dir.path().join(STATE_DIR),
-        );
-        let log = open_log(&log_dir, &registry)?;
         let (checkpoints, view) = open_state(&state_dir, cache_bytes, &metrics)?;
         // Entries are purged only once a durable checkpoint covers them.
-        let (purged, applied) = (log.last_purged_log_id(), view.last_applied);
+        let applied = view.last_applied;
         if purged > applied {
             let index = |id: Option<crate::types::raft::LogId>| id.map_or(0, |id| id.index);
             let reason = format!(
@@ -89,34 +107,21 @@ pub(crate) async fn open(
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        Ok(OpenedStorage {
-            log,
-            checkpoints,
-            view,
-        })
+        Ok((checkpoints, view))
     })
     .await
 }
 
-/// Returns the latest membership in the checkpoint. Modifies the on-disk state no more than a
-/// normal startup does.
+/// Returns the latest membership in the checkpoint. Modifies nothing.
 ///
 /// # Errors
 /// See [`open`].
-pub(crate) async fn load_membership(
-    data_dir: Arc<DataDir>,
-) -> Result<Arc<StoredMembership>, OpenError> {
-    run_blocking(move || {
-        let metrics = StateMetrics::register(&Registry::new()).map_err(io::Error::other)?;
-        let state_dir = data_dir.path().join(STATE_DIR);
-        let (checkpoints, view) = open_state(&state_dir, INSPECTION_CACHE_BYTES, &metrics)?;
-        checkpoints.close();
-        Ok(Arc::clone(&view.membership))
-    })
-    .await
+pub(crate) async fn load_membership(data_dir: Arc<DataDir>) -> Result<StoredMembership, OpenError> {
+    run_blocking(move || verify::stored_membership(&data_dir.path().join(STATE_DIR))).await
 }
 
-async fn run_blocking<T: Send + 'static>(
+/// Runs `work` on a blocking thread, and reports `InvalidData` as corruption.
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, OpenError> {
     let result = threads::blocking::blocking(work).await;
@@ -133,7 +138,7 @@ fn open_log(dir: &Path, registry: &Registry) -> io::Result<LogStore> {
         .map_err(|error| classify_error(LOG_DIR, dir, error))
 }
 
-fn open_state(
+pub(super) fn open_state(
     dir: &Path,
     cache_bytes: u64,
     metrics: &StateMetrics,
@@ -151,18 +156,15 @@ fn open_state(
     })
 }
 
-/// Adds the path to `error` and classifies it. An error that did not come from the OS counts as
-/// corruption, unless its kind shows that the disk is healthy but inaccessible or temporarily
-/// unavailable. Such errors must not lead an operator to discard data.
+/// Adds the path to `error` and classifies it. An error from the OS never counts as corruption,
+/// even if it was wrapped, because it must not lead anyone to discard data.
 fn classify_error(component: &str, path: &Path, error: io::Error) -> io::Error {
-    use io::ErrorKind::{
-        InvalidData, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull, WouldBlock,
-    };
+    use io::ErrorKind::{InvalidData, InvalidInput, NotFound, Other, UnexpectedEof};
     let kind = match error.kind() {
-        kind if error.raw_os_error().is_some() => kind,
-        kind @ (PermissionDenied | QuotaExceeded | ReadOnlyFilesystem | StorageFull
-        | WouldBlock) => kind,
-        _ => InvalidData,
+        InvalidInput | NotFound | Other | UnexpectedEof if error.raw_os_error().is_none() => {
+            InvalidData
+        }
+        kind => kind,
     };
     io::Error::new(kind, format!("{component} in {}: {error}", path.display()))
 }
@@ -212,9 +214,9 @@ mod tests {
                 "{classified}"
             );
         }
-        assert_ne!(
-            classify_error(LOG_DIR, Path::new("/d/log"), os_error).kind(),
-            io::ErrorKind::InvalidData
-        );
+        for error in [wrapped(os_error.kind()), os_error] {
+            let classified = classify_error(LOG_DIR, Path::new("/d/log"), error);
+            assert_ne!(classified.kind(), io::ErrorKind::InvalidData);
+        }
     }
 }

@@ -40,7 +40,7 @@ pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> 
                     never = run_workload(name, &store, &world) => match never {},
                 }
             }
-            Err(error @ OpenError::Corrupt(_)) => {
+            Err(error @ (OpenError::Corrupt(_) | OpenError::CorruptLog(_))) => {
                 world.report_violation(format!("{name} failed to start: {error}"))
             }
             Err(error) => world.record_event(

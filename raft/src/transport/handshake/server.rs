@@ -170,11 +170,27 @@ pub(crate) async fn serve_handshakes(
     local: &LocalIdentity<'_>,
     registry: &PeerRegistry,
 ) -> std::convert::Infallible {
+    serve_handshakes_with(listener, local, registry, |_| std::future::ready(Ok(()))).await
+}
+
+/// Like [`serve_handshakes`], but passes each accepted connection to `inspect` before closing it.
+pub(crate) async fn serve_handshakes_with<F: Future<Output = io::Result<()>>>(
+    listener: &TcpListener,
+    local: &LocalIdentity<'_>,
+    registry: &PeerRegistry,
+    inspect: impl Fn(InboundConnection) -> F,
+) -> std::convert::Infallible {
+    let inspect = &inspect;
     let mut handshakes = BoundedConnections::new(UNIDENTIFIED_CONNECTIONS_MAX);
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => handshakes.push(accept_handshake(stream, local, registry)),
+                Ok((stream, _)) => handshakes.push(async move {
+                    match accept_handshake(stream, local, registry).await? {
+                        Some(caller) => inspect(caller).await,
+                        None => Ok(()),
+                    }
+                }),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a peer connection");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;

@@ -102,6 +102,55 @@ async fn append(log: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
 }
 
 #[tokio::test]
+async fn log_keeps_only_entries_that_continue_a_checkpoint() {
+    // The log has the entries 0 to 9 of term 1.
+    for (term, index, last_log_id) in [(1, 4, (1, 9)), (2, 4, (2, 4)), (1, 20, (1, 20))] {
+        let dir = TempDir::new().unwrap();
+        let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
+        let entries = (0..10).map(|i| entry(i, 100)).collect();
+        append(&mut log, entries).await.unwrap();
+        log.save_vote(&Vote::new(3, 2)).await.unwrap();
+        log.continue_from(LogId::new_term_index(term, index))
+            .await
+            .unwrap();
+        drop(log);
+        let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
+        assert_eq!(
+            log.get_log_state().await.unwrap().last_log_id,
+            Some(LogId::new_term_index(last_log_id.0, last_log_id.1))
+        );
+        assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 2)));
+    }
+}
+
+#[tokio::test]
+async fn scrub_accepts_a_log_that_is_being_written() {
+    let dir = TempDir::new().unwrap();
+    let options = LogOptions {
+        segment_bytes: 16 << 10,
+        ..LogOptions::default()
+    };
+    let mut log = open_log(dir.path(), &options).unwrap();
+    let scrubbed = log.clone();
+    let (stop, stopped) = std::sync::mpsc::channel::<()>();
+    let scrub = std::thread::spawn(move || {
+        while stopped.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+            assert_eq!(scrubbed.scrub(|| ()).unwrap(), None);
+        }
+    });
+    for index in 0..200 {
+        append(&mut log, vec![entry(index, 1500)]).await.unwrap();
+        if index % 30 == 29 {
+            log.purge(LogId::new_term_index(1, index - 10))
+                .await
+                .unwrap();
+        }
+    }
+    drop(stop);
+    scrub.join().unwrap();
+}
+
+#[tokio::test]
 async fn entries_vote_and_committed_survive_restart() {
     let dir = TempDir::new().unwrap();
     let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();

@@ -104,6 +104,12 @@ pub(crate) enum RequestV1<'a> {
     },
     /// Requests the node's capacity report. Since protocol version 11.
     Capacity,
+    /// Requests a checkpoint that includes log index `index_min`, on the snapshot channel. The
+    /// response is `Failed`, or `CurrentVote` followed by a snapshot transfer to the caller. Since
+    /// protocol version 11.
+    FetchCheckpoint {
+        index_min: u64,
+    },
 }
 
 /// A response from a peer.
@@ -539,6 +545,7 @@ impl RequestV1<'_> {
             | Self::SessionTimeLeft { .. }
             | Self::WriteTraced { .. } => PROTOCOL_VERSION_MIN,
             Self::Capacity => 11,
+            Self::FetchCheckpoint { .. } => 11,
         }
     }
 

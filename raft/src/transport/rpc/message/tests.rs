@@ -132,6 +132,7 @@ fn requests() -> Vec<RequestV1<'static>> {
             bytes: b"some bytes",
         },
         RequestV1::SnapshotEnd,
+        RequestV1::FetchCheckpoint { index_min: 258 },
         RequestV1::Bootstrap(BootstrapRequestV1 {
             cluster_id: None,
             members: members.clone(),
@@ -554,6 +555,7 @@ fn request_name(request: &RequestV1<'_>) -> &'static str {
         RequestV1::SnapshotManifest { .. } => "snapshot manifest",
         RequestV1::SnapshotChunk { .. } => "snapshot chunk",
         RequestV1::SnapshotEnd => "snapshot end",
+        RequestV1::FetchCheckpoint { .. } => "fetch checkpoint",
         RequestV1::Bootstrap(BootstrapRequestV1 {
             cluster_id: None, ..
         }) => "bootstrap, query",

@@ -1,0 +1,198 @@
+//! A node replaces a corrupt checkpoint or log without an operator: from memory while it runs, and
+//! from another member when it starts.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use hearth_testing::checkpoints::CheckpointMonitor;
+use hearth_testing::cluster::READY_TIMEOUT;
+use hearth_testing::data_files::list_files;
+use hearth_testing::workload::put_until_acknowledged;
+use hearth_testing::{Cluster, Options, wait};
+
+const STARTUP_DAMAGE: &str = "the data on disk is corrupt";
+
+/// Starts a cluster whose nodes have a journal and a value file, and have purged their logs.
+async fn start(nodes: usize, scrub_interval: &str) -> Cluster {
+    let flags = vec![
+        "--storage-checkpoint-interval=300ms".to_owned(),
+        "--raft-log-keep-bytes=0".to_owned(),
+        format!("--storage-scrub-interval={scrub_interval}"),
+    ];
+    let options = Options {
+        nodes,
+        flags,
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    write_checkpoint(&mut cluster, "first").await;
+    cluster
+}
+
+async fn write_checkpoint(cluster: &mut Cluster, key: &str) {
+    let running = cluster.running_nodes();
+    let clients: Vec<_> = running.iter().map(|node| node.client.clone()).collect();
+    put_until_acknowledged(&clients[0], key, &key.repeat(1000), READY_TIMEOUT)
+        .await
+        .unwrap();
+    let index = cluster.wait_converged().await.unwrap();
+    let monitor = CheckpointMonitor::start(&clients);
+    monitor.wait_checkpointed(READY_TIMEOUT).await.unwrap();
+    let mut running = cluster.active_indexes();
+    running.retain(|i| cluster.node(*i).is_started());
+    cluster.wait_purged_past(&running, index - 1).await.unwrap();
+}
+
+async fn assert_intact(cluster: &mut Cluster) {
+    cluster.wait_replicas_equal().await.unwrap();
+    for node in cluster.running_nodes() {
+        let value = node.client.get_key("first").await.unwrap();
+        assert_eq!(value, Some("first".repeat(1000)));
+    }
+}
+
+/// Returns the last file of node `i` whose path contains `part`.
+fn file(cluster: &Cluster, i: usize, part: &str) -> PathBuf {
+    let files = list_files(&cluster.node(i).data_dir).unwrap();
+    let mut paths = files.into_keys();
+    let found = paths.rfind(|path| path.to_str().unwrap().contains(part));
+    found.unwrap_or_else(|| panic!("no file matches {part}"))
+}
+
+/// Flips the last bit that is not padding.
+fn flip(path: &Path) {
+    let bytes = fs::read(path).unwrap();
+    let offset = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+    let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&file, &[bytes[offset] ^ 1], offset as u64).unwrap();
+}
+
+fn remove(path: &Path) {
+    fs::remove_file(path).unwrap();
+}
+
+fn count_in_log(cluster: &Cluster, i: usize, text: &str) -> usize {
+    let log = fs::read_to_string(&cluster.node(i).log).unwrap();
+    log.matches(text).count()
+}
+
+async fn wait_for_log(cluster: &Cluster, i: usize, text: &str, count: usize) {
+    let logged = wait::until(READY_TIMEOUT, text, async || {
+        match count_in_log(cluster, i, text) {
+            found if found >= count => Ok(()),
+            found => Err(format!("logged {found} times")),
+        }
+    });
+    logged.await.unwrap();
+}
+
+/// The node is alone and idle, so only the scrub can cause the repair.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrub_rewrites_the_files_that_a_restart_needs() {
+    let mut cluster = start(1, "100ms").await;
+    for (part, damage) in [
+        ("/journal-", flip as fn(&Path)),
+        ("/db", flip),
+        ("/conf", remove),
+        ("/manifest", flip),
+        ("/manifest", remove),
+        (".wal", flip),
+        (".wal", remove),
+        ("/log-newest", flip),
+    ] {
+        let repaired = match part {
+            ".wal" | "/log-newest" => "replaced the corrupt log",
+            _ => "replaced the corrupt checkpoint",
+        };
+        let repairs = count_in_log(&cluster, 0, repaired);
+        damage(&file(&cluster, 0, part));
+        wait_for_log(&cluster, 0, repaired, repairs + 1).await;
+    }
+    cluster.kill(0).unwrap();
+    cluster.restart(0).await.unwrap();
+    assert_intact(&mut cluster).await;
+    assert_eq!(count_in_log(&cluster, 0, STARTUP_DAMAGE), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_rewrites_a_corrupt_journal_that_a_snapshot_needs() {
+    let mut cluster = start(3, "0s").await;
+    cluster.kill(2).unwrap();
+    write_checkpoint(&mut cluster, "second").await;
+    for i in [0, 1] {
+        flip(&file(&cluster, i, "/journal-"));
+    }
+    cluster.restart(2).await.unwrap();
+    assert_intact(&mut cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn starting_node_fetches_a_checkpoint_and_keeps_its_identity() {
+    let mut cluster = start(3, "0s").await;
+    let identity = cluster.node(2).data_dir.join("identity.json");
+    let good_identity = fs::read(&identity).unwrap();
+    for (round, (part, damage)) in [
+        ("/journal-", flip as fn(&Path)),
+        ("/manifest", flip),
+        ("/values-", remove),
+        ("/values-", flip),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        cluster.kill(2).unwrap();
+        if round == 0 {
+            // The copy is ahead of the node's log.
+            write_checkpoint(&mut cluster, "second").await;
+            flip(&identity);
+            flip(&file(&cluster, 2, "/clock"));
+        }
+        // The last file may be one that the manifest does not list yet.
+        let files = list_files(&cluster.node(2).data_dir).unwrap().into_keys();
+        files
+            .filter(|path| path.to_str().unwrap().contains(part))
+            .for_each(|path| damage(&path));
+        cluster.restart(2).await.unwrap();
+        assert_intact(&mut cluster).await;
+        assert_eq!(count_in_log(&cluster, 2, STARTUP_DAMAGE), round + 1);
+    }
+    assert_eq!(fs::read(&identity).unwrap(), good_identity);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_intact_checkpoint_restores_the_quorum() {
+    let mut cluster = start(3, "0s").await;
+    cluster.kill_all().unwrap();
+    let manifests = [1, 2].map(|i| cluster.node(i).data_dir.join("state/manifest"));
+    manifests.iter().for_each(|path| flip(path));
+    let corrupt_bytes = fs::read(&manifests[1]).unwrap();
+    for i in [1, 2] {
+        cluster.spawn(i).unwrap();
+        wait_for_log(&cluster, i, STARTUP_DAMAGE, 1).await;
+    }
+    assert_eq!(fs::read(&manifests[1]).unwrap(), corrupt_bytes);
+    cluster.restart(0).await.unwrap();
+    assert_intact(&mut cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_copy_and_newer_version_are_left_untouched() {
+    let mut cluster = start(1, "0s").await;
+    cluster.kill(0).unwrap();
+    let manifest = cluster.node(0).data_dir.join("state/manifest");
+    let good = fs::read(&manifest).unwrap();
+    for (offset, expected) in [(7, "another version"), (20, "restore a backup")] {
+        let mut bytes = good.clone();
+        bytes[offset] ^= 1;
+        fs::write(&manifest, &bytes).unwrap();
+        cluster.spawn(0).unwrap();
+        assert_eq!(cluster.wait_stopped(0).await.unwrap().code(), Some(1));
+        let log = fs::read_to_string(&cluster.node(0).log).unwrap();
+        assert!(log.lines().last().unwrap().contains(expected), "{log}");
+        assert_eq!(fs::read(&manifest).unwrap(), bytes);
+    }
+    assert_eq!(count_in_log(&cluster, 0, STARTUP_DAMAGE), 1);
+    fs::write(&manifest, good).unwrap();
+    cluster.restart(0).await.unwrap();
+    assert_intact(&mut cluster).await;
+}

@@ -1,0 +1,78 @@
+//! Verifies the files of an open log, and helps to discard corrupt ones.
+
+use std::io;
+
+use crate::storage::log::segment::Segment;
+use crate::storage::log::segment_marker::{self, SegmentMarker};
+use crate::storage::log::{LogStore, recovery};
+use crate::sys::is_media_error;
+
+impl LogStore {
+    /// Verifies the segments and their marker, and calls `pause` after each segment. Returns a
+    /// description of the first file that is corrupt or persistently unreadable. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns file system errors that do not indicate damage.
+    pub(crate) fn scrub(&self, mut pause: impl FnMut()) -> io::Result<Option<String>> {
+        let segments = self.shared.lock().segments.clone();
+        let dir = segments.front().and_then(|segment| segment.path.parent());
+        let marker_path = dir.map(segment_marker::path).unwrap_or_default();
+        let mut verify = || {
+            if SegmentMarker::read(&marker_path)?.is_none() {
+                let reason = format!("{} is missing", marker_path.display());
+                return Err(io::Error::new(io::ErrorKind::NotFound, reason));
+            }
+            segments
+                .iter()
+                .try_for_each(|segment| self.scrub_segment(segment).map(|()| pause()))
+        };
+        match verify().or_else(|_| verify()) {
+            Ok(()) => Ok(None),
+            Err(error) => match error.kind() {
+                io::ErrorKind::InvalidData | io::ErrorKind::NotFound => Ok(Some(error.to_string())),
+                _ if is_media_error(&error) => Ok(Some(error.to_string())),
+                _ => Err(error),
+            },
+        }
+    }
+
+    fn scrub_segment(&self, segment: &Segment) -> io::Result<()> {
+        let verified = recovery::verify_segment(segment);
+        let wal = self.shared.lock();
+        let mut segments = wal.segments.iter();
+        let Some(current) = segments.find(|other| other.number == segment.number) else {
+            // The segment was purged in the meantime.
+            return Ok(());
+        };
+        let is_newest = segments.next().is_none();
+        let may_have_grown = current.end != segment.end || (is_newest && !wal.is_writer_idle);
+        match verified? || may_have_grown {
+            true => Ok(()),
+            false => Err(segment.corruption_error(segment.end, "unexpected data after the log")),
+        }
+    }
+
+    /// Continues the log in a new segment and rewrites the marker. Once the log is purged up to the
+    /// returned index, the earlier segments are obsolete; see [`LogStore::remove_purged_segments`].
+    ///
+    /// # Errors
+    /// Fails if the log has failed.
+    pub(crate) async fn start_new_segment(&self) -> io::Result<u64> {
+        let mut last_index = 0;
+        self.update_and_sync(|wal| {
+            last_index = wal.last_log_id().map_or(0, |id| id.index);
+            wal.close_segment()
+        })
+        .await?;
+        Ok(last_index)
+    }
+
+    /// Removes the segments that were purged while they were still the newest.
+    ///
+    /// # Errors
+    /// Fails if the log has failed.
+    pub(crate) async fn remove_purged_segments(&self) -> io::Result<()> {
+        self.update_and_sync(|wal| wal.hard_state.purged.map_or(Ok(()), |id| wal.purge(id)))
+            .await
+    }
+}

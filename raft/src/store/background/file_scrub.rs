@@ -1,0 +1,63 @@
+//! Finds corruption in the files that only a restart reads, while the node can still replace them
+//! from memory: the manifest, the bases, the journals and the log.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::consensus::state_machine::Raft;
+use crate::storage::checkpoint::Checkpoints;
+use crate::storage::log::LogStore;
+use crate::store::background::scrub::FIRST_PASS_DELAY_MAX;
+use crate::threads::background;
+use crate::threads::throttle::{Throttle, ThrottleControl};
+
+/// Interval between requests for the checkpoint and the purge that discard a corrupt log segment.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Verifies the files, with a pause of `interval` between passes. Zero disables the scrub.
+pub(crate) async fn run(
+    raft: Raft,
+    log: LogStore,
+    checkpoints: Arc<Checkpoints>,
+    interval: Duration,
+) {
+    if interval.is_zero() {
+        return;
+    }
+    tokio::time::sleep(interval.min(FIRST_PASS_DELAY_MAX)).await;
+    loop {
+        if let Err(error) = scrub(&raft, &log, &checkpoints).await {
+            tracing::warn!(%error, "failed to verify the checkpoint and the log");
+        }
+        tokio::time::sleep(interval).await;
+    }
+}
+
+async fn scrub(raft: &Raft, log: &LogStore, checkpoints: &Arc<Checkpoints>) -> io::Result<()> {
+    let files = (log.clone(), Arc::clone(checkpoints));
+    let scrubbed = background::run("scrub", move || {
+        let ((log, checkpoints), throttle_control) = (files, ThrottleControl::default());
+        let mut throttle = Throttle::new(&throttle_control);
+        // `trigger_checkpoints` repairs what this finds.
+        checkpoints.scrub(|| throttle.pause())?;
+        log.scrub(|| throttle.pause())
+    });
+    let Some(error) = scrubbed.await? else {
+        return Ok(());
+    };
+    tracing::error!(error, "the log is corrupt; replacing it with a checkpoint");
+    let last_index = log.start_new_segment().await?;
+    // The entries cannot be rewritten, but they are not needed once a checkpoint includes them.
+    while log.last_purged_log_id().map_or(0, |id| id.index) < last_index {
+        let requested = match checkpoints.last_position().index() < last_index {
+            true => raft.trigger().snapshot().await,
+            false => raft.trigger().purge_log(last_index).await,
+        };
+        requested.map_err(io::Error::other)?;
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    log.remove_purged_segments().await?;
+    tracing::warn!("replaced the corrupt log with a checkpoint. Check the disk");
+    Ok(())
+}

@@ -1,0 +1,319 @@
+//! Replaces a checkpoint that is corrupt at startup with a copy of another member's.
+//!
+//! **Safety.** The node keeps its ID, its vote and its log, and Raft does not run until the repair
+//! is complete. The copy must reach the start of the log, so that the node again has every entry
+//! that it acknowledged. The corrupt files are deleted only when the copy is durable and loads, or
+//! when a leader offers a copy that would not fit beside them.
+//!
+//! **Crashes.** The copy is received into `state.part/`. Until that directory is renamed, every
+//! start finds the corruption again and continues the repair.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use std::{fs, io};
+
+use prometheus::Registry;
+use tokio::time::Instant;
+
+use crate::codec;
+use crate::consensus::snapshot_sender::with_keepalives;
+use crate::consensus::state_machine::metrics::StateMetrics;
+use crate::state::contents::View;
+use crate::storage::checkpoint::incoming::{FileMismatch, PendingSync};
+use crate::storage::checkpoint::{Checkpoints, verify};
+use crate::storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
+use crate::storage::disk::staging_dir::remove_dir_if_exists;
+use crate::storage::log::LogStore;
+use crate::store::errors::OpenError;
+use crate::store::options::StoreOptions;
+use crate::store::startup::storage::{self, INSPECTION_CACHE_BYTES, run_blocking};
+use crate::threads::blocking::blocking;
+use crate::transport::frame::{self, READ_TIMEOUT, invalid_data};
+use crate::transport::handshake::client::Connection;
+use crate::transport::handshake::message::{Channel, HandshakeV1};
+use crate::transport::handshake::registry::PeerRegistry;
+use crate::transport::handshake::server::{InboundConnection, serve_handshakes_with};
+use crate::transport::rpc::message::{RequestV1, ResponseV1};
+use crate::transport::socket::tcp::TcpListener;
+
+/// Delay before asking the members again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// Interval between log messages while no member can supply a checkpoint.
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of election timeouts within which another member, if there is one, connects to this node.
+const DISCOVERY_ELECTION_TIMEOUTS: u32 = 4;
+/// Maximum number of members to ask.
+const MEMBERS_MAX: usize = 256;
+
+/// The peer addresses of the other members, by ID.
+type Addresses = Mutex<BTreeMap<u64, String>>;
+
+/// Opens the checkpoint of a starting node, and repairs it if necessary.
+pub(super) struct CheckpointLoader<'a> {
+    pub(super) options: &'a StoreOptions,
+    pub(super) identity: &'a Identity,
+    pub(super) log: &'a LogStore,
+    pub(super) registry: &'a PeerRegistry,
+    pub(super) listener: &'a TcpListener,
+}
+
+impl CheckpointLoader<'_> {
+    /// Loads the checkpoint. If it is corrupt, waits until a member has supplied another.
+    ///
+    /// # Errors
+    /// Returns [`OpenError::Corrupt`] if the checkpoint is corrupt and there is no other member.
+    pub(super) async fn load(
+        &self,
+        metrics: &StateMetrics,
+    ) -> Result<(Checkpoints, View), OpenError> {
+        let (data_dir, cache_bytes) = (&self.options.data_dir, self.options.cache_bytes);
+        let open = || storage::open_checkpoint(data_dir, self.log, cache_bytes, metrics);
+        let damage = match open().await {
+            Err(OpenError::Corrupt(damage)) => damage,
+            Err(error) => return Err(error),
+            Ok(opened) => {
+                let copy_dir = data_dir.join(STATE_COPY_DIR);
+                run_blocking(move || remove_dir_if_exists(&copy_dir)).await?;
+                return Ok(opened);
+            }
+        };
+        let (state_dir, index_min) = (data_dir.join(STATE_DIR), self.index_min());
+        let needs_copy = run_blocking(move || {
+            Ok(verify::is_corrupt(&state_dir)? || verify::stored_index(&state_dir)? < index_min)
+        });
+        if !needs_copy.await? {
+            return Err(OpenError::Corrupt(damage));
+        }
+        tracing::error!(
+            error = %damage,
+            "the data on disk is corrupt; fetching a checkpoint from another member"
+        );
+        let addresses = Mutex::new(self.known_addresses());
+        let record_caller = |caller| record_caller(caller, &addresses);
+        let own = self.identity.handshake_identity();
+        let is_repaired = tokio::select! {
+            repaired = self.repair(&addresses, &damage) => repaired.map_err(OpenError::Storage)?,
+            never = serve_handshakes_with(self.listener, &own, self.registry, record_caller) => {
+                match never {}
+            }
+        };
+        if !is_repaired {
+            return Err(OpenError::Corrupt(damage));
+        }
+        tracing::warn!("replaced the corrupt checkpoint with another member's. Check the disk");
+        open().await
+    }
+
+    /// Returns the log index that a checkpoint must include for the log to continue it.
+    fn index_min(&self) -> u64 {
+        self.log.last_purged_log_id().map_or(0, |id| id.index)
+    }
+
+    fn known_addresses(&self) -> BTreeMap<u64, String> {
+        let initial = self.identity.initial_members.iter();
+        let addresses = match verify::stored_membership(&self.options.data_dir.join(STATE_DIR)) {
+            Ok(stored) if stored.nodes().next().is_some() => {
+                let members = stored.nodes();
+                members.map(|(id, node)| (*id, node.peer.clone())).collect()
+            }
+            // The manifest may be the corrupt file.
+            _ => initial.map(|(id, node)| (*id, node.peer.clone())).collect(),
+        };
+        let mut addresses: BTreeMap<u64, String> = addresses;
+        addresses.remove(&self.identity.node_id);
+        addresses
+    }
+
+    /// Replaces the checkpoint. Returns `false`, and changes nothing, if there is no other member.
+    async fn repair(&self, addresses: &Addresses, damage: &io::Error) -> io::Result<bool> {
+        let members = || {
+            let addresses = addresses.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut members: Vec<_> = addresses.clone().into_iter().collect();
+            // The last known leader probably has the newest checkpoint.
+            let leader = self.log.current_vote().get().node_id;
+            members.sort_by_key(|(id, _)| *id != leader);
+            members
+        };
+        let discovery = DISCOVERY_ELECTION_TIMEOUTS * self.options.election_timeout_max;
+        let started = Instant::now();
+        while members().is_empty() {
+            if started.elapsed() >= discovery {
+                return Ok(false);
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        let copy_dir = self.options.data_dir.join(STATE_COPY_DIR);
+        let dir = copy_dir.clone();
+        let copy = Arc::new(blocking(move || open_copy(&dir)).await??);
+        let is_complete = || {
+            let index = copy.last_position().last_applied.map(|id| id.index);
+            index >= Some(self.index_min())
+        };
+        let mut last_warning = Instant::now();
+        while !is_complete() {
+            let mut reasons = Vec::new();
+            for (id, address) in members() {
+                match self.fetch(id, &address, &copy).await {
+                    Ok(()) => break,
+                    Err(error) => reasons.push(format!("member {id}: {error}")),
+                }
+            }
+            if !is_complete() && last_warning.elapsed() >= WAIT_LOG_INTERVAL {
+                last_warning = Instant::now();
+                tracing::error!(
+                    error = %damage,
+                    blocked_by = reasons.join("; "),
+                    "waiting for a member that can replace the corrupt checkpoint. Start the other \
+                     nodes. If this node was removed, start it once with --rejoin. If no node has \
+                     intact data, restore a backup"
+                );
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        if let Some(last_applied) = copy.last_position().last_applied {
+            self.log.continue_from(last_applied).await?;
+        }
+        let data_dir = self.options.data_dir.clone();
+        blocking(move || {
+            copy.close();
+            remove_dir_if_exists(&data_dir.join(STATE_DIR))?;
+            fs::rename(copy_dir, data_dir.join(STATE_DIR))?;
+            fs::File::open(data_dir)?.sync_all()
+        })
+        .await??;
+        Ok(true)
+    }
+
+    /// Installs the checkpoint of member `id` in `copy`.
+    async fn fetch(&self, id: u64, address: &str, copy: &Arc<Checkpoints>) -> io::Result<()> {
+        let Identity {
+            cluster_id,
+            node_id,
+            name,
+            ..
+        } = self.identity;
+        let handshake = HandshakeV1::new(Channel::Snapshot, *cluster_id, *node_id, name, id);
+        let connected = self.registry.connect(address, &handshake).await;
+        let mut connection = connected.map_err(io::Error::other)?;
+        let request = RequestV1::FetchCheckpoint {
+            index_min: self.index_min(),
+        };
+        if connection.version < request.min_protocol_version() {
+            return Err(io::Error::other(
+                "its version cannot send a checkpoint. Upgrade it, or use --rejoin",
+            ));
+        }
+        connection.reader.set_read_timeout(READ_TIMEOUT);
+        let encoded = frame::encode("request", 0, &request)?;
+        connection.writer.write_all(&encoded).await?;
+        let vote = match codec::decode("response", &next_body(&mut connection).await?)? {
+            ResponseV1::CurrentVote(vote) => vote,
+            ResponseV1::Failed(reason) => return Err(io::Error::other(reason)),
+            other => return Err(invalid_data(format!("unexpected response: {other:?}"))),
+        };
+        let received = receive(&mut connection, copy).await;
+        let response = match &received {
+            Ok(()) => ResponseV1::Snapshot { vote },
+            Err(error) => match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+                Some(FileMismatch { index }) => ResponseV1::SnapshotFileMismatch {
+                    index: *index as u64,
+                },
+                None => ResponseV1::Failed(error.to_string()),
+            },
+        };
+        if respond(&mut connection, &response).await.is_ok() {
+            // Closing with unread data resets the connection, and the sender could miss the
+            // response.
+            let drained = async { while next_body(&mut connection).await.is_ok() {} };
+            drop(tokio::time::timeout(READ_TIMEOUT, drained).await);
+        }
+        let is_full = matches!(&received, Err(error) if error.kind() == io::ErrorKind::StorageFull);
+        let state_dir = self.options.data_dir.join(STATE_DIR);
+        if is_full && vote.committed && vote.node_id == id && state_dir.exists() {
+            tracing::warn!("deleting the corrupt checkpoint to make space for the leader's");
+            blocking(move || remove_dir_if_exists(&state_dir)).await??;
+        }
+        received
+    }
+}
+
+/// Records the address of a member that connects, which may have joined or moved since the last
+/// readable membership.
+async fn record_caller(mut caller: InboundConnection, addresses: &Addresses) -> io::Result<()> {
+    // On the other channels, the handshake has proved that the caller knows the cluster ID.
+    if caller.handshake.channel == Channel::Bootstrap {
+        return Ok(());
+    }
+    let address = caller.read_node_info().await?.peer;
+    let mut addresses = addresses.lock().unwrap_or_else(PoisonError::into_inner);
+    if !address.is_empty() && addresses.len() < MEMBERS_MAX {
+        addresses.insert(caller.handshake.from, address);
+    }
+    Ok(())
+}
+
+/// Opens the directory that receives the copy, keeping what an earlier start received.
+fn open_copy(dir: &Path) -> io::Result<Checkpoints> {
+    let metrics = StateMetrics::register(&Registry::new()).map_err(io::Error::other)?;
+    let open = || {
+        Checkpoints::create(dir)?;
+        storage::open_state(dir, INSPECTION_CACHE_BYTES, &metrics)
+    };
+    let opened = match open() {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            remove_dir_if_exists(dir)?;
+            open()
+        }
+        opened => opened,
+    };
+    Ok(opened?.0)
+}
+
+/// Receives a [snapshot transfer](crate::consensus::snapshot_sender) and installs it in `copy`.
+async fn receive(connection: &mut Connection, copy: &Arc<Checkpoints>) -> io::Result<()> {
+    let unexpected = || invalid_data("unexpected request during a snapshot transfer");
+    // The manifest repeats everything in `SnapshotBegin` that matters here.
+    next_body(connection).await?;
+    let body = next_body(connection).await?;
+    let RequestV1::SnapshotManifest { bytes } = codec::decode("request", &body)? else {
+        return Err(unexpected());
+    };
+    let (manifest, checkpoints) = (body.slice_ref(bytes), Arc::clone(copy));
+    let begin = blocking(move || checkpoints.begin_receiving(&manifest));
+    let mut incoming = with_keepalives(&mut connection.writer, begin).await??;
+    let offsets = ResponseV1::SnapshotOffsets(incoming.offsets().to_vec());
+    respond(connection, &offsets).await?;
+    let Connection { reader, writer, .. } = connection;
+    with_keepalives(writer, async {
+        loop {
+            let frame = reader.next_frame().await?;
+            let body = frame.ok_or(io::ErrorKind::UnexpectedEof)?.body;
+            let chunk = match codec::decode("request", &body)? {
+                RequestV1::SnapshotChunk { bytes } => body.slice_ref(bytes),
+                RequestV1::SnapshotEnd => break,
+                _ => return Err(unexpected()),
+            };
+            let written = blocking(move || {
+                let syncs = incoming.write(&chunk)?;
+                syncs.into_iter().try_for_each(PendingSync::run)?;
+                io::Result::Ok(incoming)
+            });
+            incoming = written.await??;
+        }
+        let copy = Arc::clone(copy);
+        blocking(move || copy.install(copy.load_received(incoming)?)).await?
+    })
+    .await
+}
+
+async fn next_body(connection: &mut Connection) -> io::Result<bytes::Bytes> {
+    let frame = connection.reader.next_frame().await?;
+    Ok(frame.ok_or(io::ErrorKind::UnexpectedEof)?.body)
+}
+
+async fn respond(connection: &mut Connection, response: &ResponseV1) -> io::Result<()> {
+    let encoded = frame::encode("response", 0, response)?;
+    connection.writer.write_all(&encoded).await
+}
