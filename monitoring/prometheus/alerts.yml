@@ -88,6 +88,23 @@ groups:
           summary: '{{ $labels.node }} has inconsistent data and has taken itself out of service.'
           runbook: docs/runbooks/alerts.md#hearthnodequarantined
 
+      # The counter may be above 0 from the start, which increase() would miss.
+      - alert: HearthStorageRepaired
+        expr: |
+          hearth_storage_repairs_total > 0
+            unless hearth_storage_repairs_total == hearth_storage_repairs_total offset 1h
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.node }} has repaired damaged files. Its disk may be failing.'
+          runbook: docs/runbooks/alerts.md#hearthstoragerepaired
+
+      - alert: HearthValuesLost
+        expr: hearth_storage_lost_values > 0
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.node }} has {{ $value }} corrupt values that no member could supply.'
+          runbook: docs/runbooks/alerts.md#hearthvalueslost
+
       - alert: HearthNotVerified
         expr: time() - (max(hearth_store_verified_timestamp_seconds) > 0) > 86400
         labels: {severity: warning}

@@ -55,6 +55,8 @@ tests:
       - {alertname: HearthReplicationLag, eval_time: 90m}
       - {alertname: HearthStatesDiffer, eval_time: 90m}
       - {alertname: HearthNodeQuarantined, eval_time: 90m}
+      - {alertname: HearthStorageRepaired, eval_time: 90m}
+      - {alertname: HearthValuesLost, eval_time: 90m}
       - {alertname: HearthNotVerified, eval_time: 90m}
       - {alertname: HearthErrors, eval_time: 90m}
       - {alertname: HearthSlow, eval_time: 90m}
@@ -207,6 +209,29 @@ tests:
             exp_annotations:
               summary: n2 has inconsistent data and has taken itself out of service.
               runbook: docs/runbooks/alerts.md#hearthnodequarantined
+
+  - name: a node repairs its checkpoint at startup, and another loses values
+    interval: 1m
+    input_series:
+      - {series: 'hearth_storage_repairs_total{node="n1", kind="checkpoint"}', values: 1x90}
+      - {series: 'hearth_storage_repairs_total{node="n1", kind="value_file"}', values: 0x90}
+      - {series: 'hearth_storage_lost_values{node="n2"}', values: 2x90}
+    alert_rule_test:
+      - alertname: HearthStorageRepaired
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n1, kind: checkpoint}
+            exp_annotations:
+              summary: n1 has repaired damaged files. Its disk may be failing.
+              runbook: docs/runbooks/alerts.md#hearthstoragerepaired
+      - {alertname: HearthStorageRepaired, eval_time: 70m}
+      - alertname: HearthValuesLost
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, node: n2}
+            exp_annotations:
+              summary: n2 has 2 corrupt values that no member could supply.
+              runbook: docs/runbooks/alerts.md#hearthvalueslost
 
   - name: 2 % of requests fail and 25 % of data requests are slow
     interval: 15s

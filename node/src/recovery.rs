@@ -79,6 +79,9 @@ pub struct RecoverOptions {
     /// Keep API tokens. Tokens revoked after this node's last log entry become valid again
     #[arg(long)]
     keep_tokens: bool,
+    /// Leave out the keys whose values this node cannot read, and list them
+    #[arg(long)]
+    omit_damaged: bool,
 }
 
 /// Authorizes a one-time bootstrap, and returns the message for the operator.
@@ -179,15 +182,27 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         data_dir,
         yes,
         keep_tokens,
+        omit_damaged,
     } = options;
     switch_to_owner(&data_dir)?;
     let survivor = SurvivingNode::inspect(&data_dir).await?;
+    for key in &survivor.damaged_keys {
+        let key = key.to_string_lossy();
+        writeln!(io::stderr(), "The value of {key:?} is unreadable.").context("standard error")?;
+    }
+    anyhow::ensure!(
+        omit_damaged || survivor.damaged_keys.is_empty(),
+        "cannot recover {}, because the values above are unreadable. Recover another node, or pass \
+         --omit-damaged to leave those keys out",
+        data_dir.display()
+    );
     if let SurvivingState {
         name,
         cluster_id,
         is_sole_voter: true,
         ..
     } = &survivor.summary
+        && survivor.damaged_keys.is_empty()
     {
         // This also happens if a script runs the command twice. Creating another cluster would lock
         // out nodes that have joined this one.

@@ -83,6 +83,13 @@ pub struct Member {
     pub data_bytes: Option<u64>,
     /// Number of keys.
     pub keys: Option<u64>,
+    /// Number of damaged files that the member has repaired since it started. Absent if none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repairs: Option<u64>,
+    /// Number of keys whose value is corrupt on the member, and could not be fetched from another
+    /// one. Absent if none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_values: Option<u64>,
     /// Hash of the member's state, as 16 hexadecimal digits. Equal on members with the same
     /// `applied_index`.
     pub state_hash: Option<String>,

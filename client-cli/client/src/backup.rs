@@ -56,6 +56,16 @@ pub struct Header {
     pub data_bytes: u64,
     /// The state hash that every node had at this revision, in hexadecimal.
     pub state_hash: String,
+    /// Number of keys that were left out because no member could read their values.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub omitted_keys: u64,
+    /// The first of those keys. The log of the node that wrote the backup has all of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// The reason why a file is not a usable backup.
@@ -182,10 +192,25 @@ impl Client {
     /// # Errors
     /// No endpoint provides a backup.
     pub async fn backup(&self, consistency: Consistency) -> Result<BackupDownload, Error> {
-        let call = Call::get(
-            RequestKind::Read,
-            consistency.add_to_query(Query::new("/v1/backup")).finish(),
-        );
+        self.download_backup(consistency.add_to_query(Query::new("/v1/backup")))
+            .await
+    }
+
+    /// Like [`Client::backup`], but leaves out the keys whose values no member can read. See
+    /// [`Header::omitted`].
+    ///
+    /// # Errors
+    /// No endpoint provides a backup.
+    pub async fn backup_omitting_damaged(
+        &self,
+        consistency: Consistency,
+    ) -> Result<BackupDownload, Error> {
+        let query = Query::new("/v1/backup").with("omit_damaged", "true");
+        self.download_backup(consistency.add_to_query(query)).await
+    }
+
+    async fn download_backup(&self, query: Query) -> Result<BackupDownload, Error> {
+        let call = Call::get(RequestKind::Read, query.finish());
         let deadline = tokio::time::Instant::now() + self.options().request_timeout;
         let mut attempts = FailedAttempts::default();
         let pools = self.endpoint_set().rotation();

@@ -32,8 +32,8 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
         writes.\n\
         The level in the summary is the cluster's feature level. Raise it with `hearth cluster \
         upgrade` after an upgrade.\n\n\
-        Exits with code 1 if there is no quorum, a member is quarantined, the node was removed, \
-        or the endpoints belong to different clusters.\n\
+        Exits with code 1 if there is no quorum, a member is quarantined or has lost values, the \
+        node was removed, or the endpoints belong to different clusters.\n\
         With -o json: the response of GET /v1/cluster."
 )]
 pub struct Status {
@@ -54,7 +54,8 @@ impl Status {
         ensure_same_cluster(client, CLUSTER_ID_TIMEOUT).await?;
         let is_available =
             cluster.removed.is_none() && cluster.reachable_voter_count() >= cluster.quorum;
-        if is_available && !cluster.members.iter().any(is_quarantined) {
+        let is_damaged = |member: &Member| is_quarantined(member) || member.lost_values.is_some();
+        if is_available && !cluster.members.iter().any(is_damaged) {
             Ok(())
         } else {
             Err(Failure::Reported)
@@ -76,6 +77,22 @@ impl Status {
             let name = escape_control_chars(&member.name);
             let heading = output.paint(Colour::Red, &format!("{name} IS QUARANTINED: "));
             output.line(&(heading + "its data is damaged. Run `hearth health` for the cause"))?;
+        }
+        for member in &cluster.members {
+            let name = escape_control_chars(&member.name);
+            let plural = |count| if count == 1 { "" } else { "s" };
+            if let Some(count) = member.repairs {
+                let files = format!("{count} damaged file{}", plural(count));
+                output.line(&format!("{name} has repaired {files}. Check its disk"))?;
+            }
+            if let Some(count) = member.lost_values {
+                let heading = format!(
+                    "{name} HAS {count} LOST VALUE{}: ",
+                    plural(count).to_uppercase()
+                );
+                let remedy = "no member supplied a copy. Its log names the keys";
+                output.line(&(output.paint(Colour::Red, &heading) + remedy))?;
+            }
         }
         output.line("")?;
         if let Some(reason) = &cluster.removed {

@@ -220,6 +220,7 @@ impl From<WriteError> for Problem {
     fn from(error: WriteError) -> Self {
         let (code, limit) = match &error {
             WriteError::NoLeader { .. } | WriteError::Removed(_) => (Code::NoLeader, None),
+            WriteError::Unreadable(_) => (Code::ReadFailed, None),
             WriteError::Overloaded => (Code::Overloaded, Some(Limit::Proposals)),
             WriteError::Rejected(rejection) => return (*rejection).into(),
             WriteError::LowDiskSpace { .. } => (Code::StorageFull, Some(Limit::DiskFree)),

@@ -38,7 +38,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::codec::{self, CodecError, FORMAT_V1};
 use crate::command::context::WriteContext;
-use crate::command::key::Key;
+use crate::command::key::KeyRange;
 use crate::command::op::{Idempotency, IdempotencyKey, Op};
 use crate::command::wire::OpV1;
 
@@ -160,17 +160,18 @@ impl Command {
         self.0[HEADER_BYTES..] == HASH_CHECK_RECORD
     }
 
-    /// Returns the keys whose values applying a transaction is likely to read. Cheap for other
-    /// operations. Empty if the command is corrupt.
-    pub(crate) fn keys_read(&self) -> Vec<Key> {
-        let mut keys = Vec::new();
+    /// Returns the ranges whose values may affect the state after this command, whichever branches
+    /// it takes. Cheap unless it is a transaction. Empty if the command is corrupt.
+    pub(crate) fn deciding_ranges(&self) -> Vec<KeyRange> {
+        let mut ranges = Vec::new();
         if let Some(op) = self.0.get(HEADER_BYTES + self.envelope_bytes()..)
             && op.starts_with(&TXN_RECORD_PREFIX)
             && let Ok(OpV1::Txn(txn)) = codec::decode("command", op)
         {
-            txn.collect_keys_read(&mut keys);
+            let is_reply_cached = matches!(self.idempotency(), Ok(Some(_)));
+            txn.collect_deciding_ranges(is_reply_cached, &mut ranges);
         }
-        keys
+        ranges
     }
 
     /// Returns a copy with the leader's clock set, in milliseconds since the Unix epoch.
@@ -460,14 +461,15 @@ mod tests {
     }
 
     #[test]
-    fn only_transactions_read_keys() {
+    fn returned_values_decide_only_a_cached_reply() {
         for op in ops() {
-            let expected: &[&str] = match op {
-                Op::Txn(_) => &["b", "a"],
-                _ => &[],
+            let ranges = match op {
+                Op::Txn(_) => vec![KeyRange::single("b"), KeyRange::single("a")],
+                _ => Vec::new(),
             };
-            assert_eq!(Command::encode(&op).unwrap().keys_read(), expected);
-            assert_eq!(idempotent(&op).keys_read(), expected);
+            let compared = &ranges[..ranges.len().min(1)];
+            assert_eq!(Command::encode(&op).unwrap().deciding_ranges(), compared);
+            assert_eq!(idempotent(&op).deciding_ranges(), ranges);
         }
     }
 

@@ -108,35 +108,34 @@ impl TxnV1<'_> {
         }
     }
 
-    /// Appends the keys whose values the transaction is likely to read. A range is represented by
-    /// its first key, because most ranges have no other.
-    pub(super) fn collect_keys_read(&self, keys: &mut Vec<Key>) {
+    /// Appends the ranges whose values are compared or kept, and those whose values are returned if
+    /// `is_reply_cached`.
+    pub(super) fn collect_deciding_ranges(&self, is_reply_cached: bool, out: &mut Vec<KeyRange>) {
         for condition in &self.conditions {
             match condition {
-                ConditionV1::Value { key, .. } => keys.push(Key::from(*key)),
+                ConditionV1::Value { key, .. } => out.push(KeyRange::single(key)),
                 ConditionV1::Compare { key, comparison } => {
                     if let Operand::Value(_) = comparison.operand {
-                        keys.push(Key::from(*key));
+                        let (start, end) = (Key::from(*key), comparison.end.clone());
+                        out.push(KeyRange { start, end });
                     }
                 }
                 ConditionV1::Expect { .. } | ConditionV1::Version { .. } => {}
             }
         }
-        // A compare-and-swap reads its key only after a conflict. That is rare, and the conflicting
-        // value is recent enough to be in memory.
-        let or_else = self.or_else.iter();
-        let or_else = or_else.filter(|op| !matches!(op, TxnOpV1::Range(_)));
-        for op in self.then.iter().chain(or_else) {
+        for op in self.then.iter().chain(&self.or_else) {
             match op {
-                TxnOpV1::Get { key }
-                | TxnOpV1::Set {
+                TxnOpV1::Txn(txn) => txn.collect_deciding_ranges(is_reply_cached, out),
+                TxnOpV1::Set {
                     key, value: None, ..
-                }
+                } => out.push(KeyRange::single(key)),
+                _ if !is_reply_cached => {}
+                TxnOpV1::Get { key }
                 | TxnOpV1::Set {
                     key,
                     return_previous: true,
                     ..
-                } => keys.push(Key::from(*key)),
+                } => out.push(KeyRange::single(key)),
                 TxnOpV1::DeleteRange {
                     range,
                     return_previous: true,
@@ -145,8 +144,7 @@ impl TxnV1<'_> {
                     range,
                     keys_only: false,
                     ..
-                }) => keys.push(range.start.clone()),
-                TxnOpV1::Txn(txn) => txn.collect_keys_read(keys),
+                }) => out.push(range.clone()),
                 _ => {}
             }
         }

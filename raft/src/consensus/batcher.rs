@@ -300,7 +300,7 @@ impl BatchTask {
                 self.shared.metrics.count_applied_proposals(waiting.count());
                 for (caller, write) in batch.callers.iter_mut().zip(written.data) {
                     caller.mark_applied(written.log_id.index);
-                    caller.respond(Ok(write));
+                    caller.respond(write);
                 }
                 return;
             }

@@ -61,7 +61,7 @@ impl ConsensusMetrics {
             ProposeError::Overloaded => "overloaded",
             ProposeError::IdempotencyTableFull { .. } => "answers_full",
             ProposeError::OutcomeUnknown(_) => "unknown",
-            ProposeError::Invalid { .. } => "invalid",
+            ProposeError::Invalid { .. } | ProposeError::Unreadable(_) => "invalid",
         };
         self.proposals.with_label_values(&[label]).inc();
     }

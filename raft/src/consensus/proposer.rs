@@ -19,10 +19,12 @@ use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
 use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::state::record::read_values;
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::telemetry::stages::{StageTracker, TracedWrite};
 use crate::types::member_change::cluster_feature_level;
 use crate::types::write_outcome::{ProposeError, ProposeResult};
+use crate::value_log::ValueDirectory;
 
 /// Limits on the writes that a leader accepts.
 #[derive(Debug, Clone)]
@@ -39,9 +41,10 @@ pub(crate) struct ProposalLimits {
 pub(crate) struct Proposer {
     raft: Raft,
     state: StateHandle,
+    values: Arc<ValueDirectory>,
     limits: ProposalLimits,
     idempotency_quota: IdempotencyQuota,
-    batcher: ProposalBatcher,
+    batcher: Arc<ProposalBatcher>,
     clock: Arc<Clock>,
     metrics: Arc<ConsensusMetrics>,
     capacity: Arc<ClusterCapacity>,
@@ -58,6 +61,7 @@ impl Proposer {
     pub(crate) fn new(
         raft: Raft,
         state: StateHandle,
+        values: Arc<ValueDirectory>,
         limits: ProposalLimits,
         metrics: Arc<ConsensusMetrics>,
         capacity: Arc<ClusterCapacity>,
@@ -76,9 +80,10 @@ impl Proposer {
         Arc::new(Self {
             raft,
             state,
+            values,
             idempotency_quota: IdempotencyQuota::new(limits.idempotency),
             limits,
-            batcher,
+            batcher: Arc::new(batcher),
             clock,
             metrics,
             capacity,
@@ -137,12 +142,33 @@ impl Proposer {
             .validate(&command)
             .and_then(|()| self.check_capacity(&command))
         {
-            Ok(()) => self.batcher.propose(Proposal { command, caller }),
+            Ok(()) => self.propose_if_readable(Proposal { command, caller }),
             Err(error) => {
                 self.metrics.count_failed_proposal(&error);
                 caller.respond(Err(error));
             }
         }
+    }
+
+    /// Proposes a command once the stored values that decide it have been read. If one of them were
+    /// lost, no member could apply the entry, or any later one.
+    fn propose_if_readable(&self, mut proposal: Proposal) {
+        let records = self.state.deciding_values(&proposal.command);
+        if records.iter().all(|record| record.try_read().is_some()) {
+            return self.batcher.propose(proposal);
+        }
+        let (values, metrics) = (Arc::clone(&self.values), Arc::clone(&self.metrics));
+        let batcher = Arc::downgrade(&self.batcher);
+        tokio::spawn(async move {
+            let read = read_values(&values, &records);
+            let error = match tokio::time::timeout_at(proposal.caller.deadline, read).await {
+                Ok(Ok(_)) => return batcher.upgrade().map_or((), |it| it.propose(proposal)),
+                Ok(Err(error)) => ProposeError::Unreadable(error.to_string()),
+                Err(_) => ProposeError::Unreadable("the disk did not respond in time".to_owned()),
+            };
+            metrics.count_failed_proposal(&error);
+            proposal.caller.respond(Err(error));
+        });
     }
 
     /// Rejects a command that some member could not apply, because the entry would halt that member

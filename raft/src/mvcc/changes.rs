@@ -6,17 +6,17 @@ use std::sync::Arc;
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 use crate::state::event::{Change, Event, EventId};
 use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1};
-use crate::state::record::{PinnedRecord, Record, ValueV1};
+use crate::state::record::{PinnedRecord, Record, RecordV1, ValueV1};
 use crate::value_log::ValueLog;
-use crate::value_log::reader::{FrameReader, report_corruption};
+use crate::value_log::reader::{FrameReader, corruption_error};
 
 /// Maximum number of changes that one call scans for events, which takes a few milliseconds.
 const SCANNED_CHANGES_MAX: usize = 16 * 1024;
 
 /// Reads the changes after the compacted revision of the state that owns the log.
 ///
-/// Every method returns `InvalidData`, naming the file, if a change is corrupt, which also
-/// quarantines the node. Other errors are transient.
+/// Every method returns `InvalidData`, naming the file, if a change is corrupt. Other errors come
+/// from the file system.
 pub(crate) struct ChangeReader<'a> {
     log: &'a ValueLog,
     frames: FrameReader<'a>,
@@ -52,7 +52,8 @@ impl<'a> ChangeReader<'a> {
     }
 
     /// Returns the next events in `range` after `after`: at most `events_max`, and possibly none.
-    /// The log ends with `revision`.
+    /// Stops after `revision`, which the log must include, or before an unreadable change. Fails only
+    /// if that is the first.
     pub(crate) fn events(
         &mut self,
         range: &KeyRange,
@@ -60,9 +61,27 @@ impl<'a> ChangeReader<'a> {
         revision: u64,
         events_max: usize,
     ) -> io::Result<EventBatch> {
+        let (events, scanned) = (Vec::new(), after);
+        let mut batch = EventBatch { events, scanned };
+        match self.scan(range, revision, events_max, &mut batch) {
+            Err(error) if batch.scanned == after => Err(error),
+            // The next call meets the error again.
+            _ => Ok(batch),
+        }
+    }
+
+    /// Continues `batch` with the events in `range`.
+    fn scan(
+        &mut self,
+        range: &KeyRange,
+        revision: u64,
+        events_max: usize,
+        batch: &mut EventBatch,
+    ) -> io::Result<()> {
+        let after = batch.scanned;
         let (next_revision, next_position) = after.next_event();
         let mut address = self.log.seek(next_revision, next_position);
-        let (mut events, mut budget) = (Vec::new(), SCANNED_CHANGES_MAX);
+        let mut budget = SCANNED_CHANGES_MAX;
         while address < self.log.end() {
             let (change, next) = read_change(&mut self.frames, address)?;
             address = next;
@@ -70,39 +89,33 @@ impl<'a> ChangeReader<'a> {
             if id <= after {
                 continue;
             }
-            if events.len() >= events_max || budget == 0 {
-                let scanned = id.before_event();
-                return Ok(EventBatch { events, scanned });
+            if change.revision > revision {
+                break;
+            }
+            batch.scanned = id.before_event();
+            if batch.events.len() >= events_max || budget == 0 {
+                return Ok(());
             }
             budget -= 1;
-            if !is_watched(range, change.key) {
-                continue;
+            if is_watched(range, change.key) {
+                let previous = match change.previous {
+                    PreviousV1::At(address) => match read_change(&mut self.lookups, address)?.0 {
+                        ChangeV1 {
+                            outcome: OutcomeV1::Put(record),
+                            ..
+                        } => PreviousV1::Record(record),
+                        _ => return Err(broken_chain(self.log, address)),
+                    },
+                    previous => previous,
+                };
+                let change = ChangeV1 { previous, ..change };
+                let event = to_event(change, self.log, &mut self.last_content_type);
+                batch.events.push(event);
             }
-            let (key, content_type) = (Key::from(change.key), &mut self.last_content_type);
-            let previous = match change.previous {
-                PreviousV1::Absent => None,
-                PreviousV1::Record(record) => Some(record.to_record(&key, content_type)),
-                PreviousV1::At(address) => {
-                    match read_change(&mut self.lookups, address)?.0.outcome {
-                        OutcomeV1::Put(record) => Some(record.to_record(&key, content_type)),
-                        OutcomeV1::Removed(_) => return Err(broken_chain(self.log, address)),
-                    }
-                }
-            };
-            let pin = |record| PinnedRecord::new(record, self.log);
-            let change = match change.outcome {
-                OutcomeV1::Put(record) => Change::Put(pin(record.to_record(&key, content_type))),
-                OutcomeV1::Removed(removal) => removal.into(),
-            };
-            events.push(Event {
-                id,
-                key,
-                change,
-                previous: previous.map(pin),
-            });
+            batch.scanned = id;
         }
-        let scanned = after.max(EventId::end_of(revision));
-        Ok(EventBatch { events, scanned })
+        batch.scanned = after.max(EventId::end_of(revision));
+        Ok(())
     }
 
     /// Returns the address of the first change after `revision`.
@@ -151,6 +164,25 @@ impl<'a> ChangeReader<'a> {
     }
 }
 
+/// Converts a change whose previous record is not [`PreviousV1::At`].
+pub(super) fn to_event(change: ChangeV1<'_>, log: &ValueLog, content_type: &mut Arc<str>) -> Event {
+    let key = Key::from(change.key);
+    let mut pin =
+        |record: RecordV1<'_>| PinnedRecord::new(&key, record.to_record(&key, content_type), log);
+    Event {
+        id: EventId::within_revision(change.revision, change.position),
+        change: match change.outcome {
+            OutcomeV1::Put(record) => Change::Put(pin(record)),
+            OutcomeV1::Removed(removal) => removal.into(),
+        },
+        previous: match change.previous {
+            PreviousV1::Record(record) => Some(pin(record)),
+            PreviousV1::Absent | PreviousV1::At(_) => None,
+        },
+        key,
+    }
+}
+
 /// Reads the change at `address`. Also returns the address of the next change.
 fn read_change<'a>(
     frames: &'a mut FrameReader<'_>,
@@ -168,7 +200,7 @@ fn read_change<'a>(
 }
 
 fn broken_chain(log: &ValueLog, address: u64) -> io::Error {
-    report_corruption(
+    corruption_error(
         log,
         address,
         "the change is not an earlier version of its key",

@@ -9,10 +9,13 @@
 //! ([`changes`]). Each record also points to the latest earlier version whose number is a perfect
 //! square, so a key with *n* versions needs at most about 3√*n* steps.
 //!
+//! A change that is damaged on this node is read from another member ([`replica`]).
+//!
 //! Everything here may block on disk I/O, except a page at the current revision.
 
 pub(crate) mod changes;
 pub(crate) mod range;
+pub(crate) mod replica;
 
 #[cfg(test)]
 mod tests;

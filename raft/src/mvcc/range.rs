@@ -11,6 +11,7 @@ use std::ops::Bound;
 use crate::command::key::{Key, KeyRange};
 use crate::command::query::RangeQuery;
 use crate::mvcc::changes::ChangeReader;
+use crate::mvcc::replica::fetch_record;
 use crate::state::contents::State;
 use crate::state::query::Selection;
 use crate::state::record::{PinnedRecord, Record};
@@ -161,7 +162,10 @@ pub(crate) fn read_page(state: &State, request: &RangeRequest) -> io::Result<Ran
         let record = record_of(key, source)?;
         bytes += key.len() + record.content_type.len();
         bytes += usize::from(request.count_values) * record.value_bytes();
-        records.push((key.clone(), PinnedRecord::new(record, &state.history.log)));
+        records.push((
+            key.clone(),
+            PinnedRecord::new(key, record, &state.history.log),
+        ));
     }
     Ok(RangePage {
         revision,
@@ -189,7 +193,10 @@ pub(crate) fn read_query(
             selection.offer(key, &record_of(key, source)?);
         }
     }
-    let pin = |(key, record)| (key, PinnedRecord::new(record, &state.history.log));
+    let pin = |(key, record)| {
+        let pinned = PinnedRecord::new(&key, record, &state.history.log);
+        (key, pinned)
+    };
     Ok(RangePage {
         revision,
         has_more: selection.has_more(),
@@ -208,11 +215,24 @@ fn record_reader(
     move |key, source| match source {
         Source::Current(record) => Ok(record.clone()),
         Source::History(address) => {
-            let boundary = match boundary {
-                Some(boundary) => boundary,
-                None => *boundary.insert(reader.address_after(revision)?),
-            };
-            reader.record_at(key, revision, boundary, address)
+            // The boundary only enables shortcuts.
+            let find_boundary = || reader.address_after(revision).unwrap_or(u64::MAX);
+            let boundary = *boundary.get_or_insert_with(find_boundary);
+            let read = reader.record_at(key, revision, boundary, address);
+            read.or_else(|error| fetch_record(&state.history.log, key, revision, error))
+        }
+    }
+}
+
+/// Returns the record that `key` had at the retained `revision`, without asking other members.
+pub(super) fn local_record(state: &State, key: &Key, revision: u64) -> io::Result<Option<Record>> {
+    match keys_at(state, &KeyRange::single(key), revision, false, None).next() {
+        None => Ok(None),
+        Some((_, Source::Current(record))) => Ok(Some(record.clone())),
+        Some((_, Source::History(address))) => {
+            let mut reader = ChangeReader::new(&state.history.log);
+            let boundary = reader.address_after(revision).unwrap_or(u64::MAX);
+            reader.record_at(key, revision, boundary, address).map(Some)
         }
     }
 }

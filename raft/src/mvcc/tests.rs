@@ -18,7 +18,7 @@ use crate::state::event::{Change, Event, EventId};
 use crate::state::history::{History, Removal};
 use crate::state::locks::lock_entry_key;
 use crate::state::record::PinnedRecord;
-use crate::state::tests::disk::{Disk, overwrite};
+use crate::state::tests::disk::{Disk, has_suspect_file, overwrite};
 use crate::state::tests::{apply_next, events_of, put, state_after, try_apply, txn_of};
 use crate::testing::seed::seed;
 
@@ -448,9 +448,9 @@ fn read_of_old_version_skips_most_later_ones() {
     for version in [1, 2, 961, 1000, 1022] {
         assert_eq!(read(version).unwrap(), version);
     }
-    assert_eq!(disk.directory.corrupt_file(), None);
+    assert!(!has_suspect_file(&state.history.log));
     read(10_000).unwrap_err();
-    assert!(disk.directory.corrupt_file().is_some());
+    assert!(has_suspect_file(&state.history.log));
 }
 
 #[test]

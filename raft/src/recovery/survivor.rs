@@ -9,10 +9,11 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use prometheus::Registry;
 
-use crate::command::key::INTERNAL_KEY_PREFIX;
+use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::consensus::state_machine::apply_entry;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::recovery::error::RecoveryError;
@@ -20,6 +21,7 @@ use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
 use crate::state::contents::State;
 use crate::state::history::Changes;
 use crate::state::record::{Metadata, Record};
+use crate::state::value_reads::ReadMode;
 use crate::storage::disk::data_dir::{DataDir, Identity, QUARANTINE_FILE, read_identity};
 use crate::storage::disk::staging_dir;
 use crate::storage::quarantine;
@@ -28,7 +30,8 @@ use crate::store::startup::storage;
 use crate::store::startup::storage::{INSPECTION_CACHE_BYTES, OpenedStorage};
 use crate::types::id_codec::LogIdV1;
 use crate::types::member::Member;
-use crate::types::raft::LogId;
+use crate::types::raft::{Entry, LogId};
+use crate::value_log::ValueRef;
 use crate::value_log::builder::ValueImporter;
 
 /// A summary of a stopped node's data.
@@ -62,6 +65,9 @@ pub struct SurvivingState {
 pub struct SurvivingNode {
     /// A summary of the node's data.
     pub summary: SurvivingState,
+    /// The keys whose values are unreadable, and which [`SurvivingNode::recover`] leaves out. Also
+    /// those that were unreadable when a transaction in the log needed them.
+    pub damaged_keys: BTreeSet<Key>,
     dir: Arc<DataDir>,
     identity: Identity,
     state: State,
@@ -110,16 +116,15 @@ impl SurvivingNode {
         let committed = log.read_committed().await.map_err(OpenError::Storage)?;
         let mut state = State::from_checkpointed(&view);
         let end = log_state.last_log_id.map_or(0, |id| id.index + 1);
-        let mut changes = Changes::default();
+        let mut substitutes = BTreeSet::new();
         while state.applied_index() + 1 < end {
             let start = state.applied_index() + 1;
             let entries = log.limited_get_log_entries(start, end).await;
             for entry in entries.map_err(OpenError::Storage)? {
-                apply_entry(&mut state, entry, &mut changes).map_err(OpenError::Corrupt)?;
+                replay(&mut state, entry, &mut substitutes).map_err(OpenError::Corrupt)?;
             }
-            // There are no watchers, so discard the events.
-            changes = Changes::default();
         }
+        let damaged_keys = omit_damaged_keys(&mut state, substitutes);
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let membership = state.membership.membership();
         let names = membership
@@ -139,6 +144,7 @@ impl SurvivingNode {
         };
         Ok(Self {
             summary,
+            damaged_keys,
             dir,
             identity,
             state,
@@ -172,12 +178,56 @@ impl SurvivingNode {
     }
 }
 
+/// Applies `entry`. Zeros stand in for a deciding value that is unreadable, because skipping the
+/// command would change all later revisions. Adds the key and the digest of each to `substitutes`.
+fn replay(
+    state: &mut State,
+    entry: Entry,
+    substitutes: &mut BTreeSet<(Key, u64)>,
+) -> io::Result<()> {
+    // There are no watchers and no clients, so the events and the returned values are not needed.
+    let mut changes = Changes::default();
+    changes.reads.mode = ReadMode::Deferred;
+    if let EntryPayload::Normal(batch) = &entry.payload {
+        let ranges = batch.commands().map(|command| command.deciding_ranges());
+        for record in ranges.flat_map(|ranges| state.deciding_values(&ranges)) {
+            if let (Some(key), Some(value)) = (record.stored_key(), record.stored_value())
+                && record.read_blocking().is_err()
+            {
+                let zeros = vec![0; record.value_bytes()];
+                substitutes.insert((key.clone(), ValueRef::new(0, &zeros).digest));
+                changes.reads.prefetched.insert(value.address, zeros.into());
+                changes.reads.trusts_digests = true;
+            }
+        }
+    }
+    apply_entry(state, entry, &mut changes).map(drop)
+}
+
+/// Removes every trace of unreadable values and of their `substitutes`, and returns their keys.
+fn omit_damaged_keys(state: &mut State, substitutes: BTreeSet<(Key, u64)>) -> BTreeSet<Key> {
+    let is_damaged = |(key, record): &(&Key, &Record)| {
+        record.stored_value().is_some_and(|value| {
+            substitutes.contains(&((*key).clone(), value.digest))
+                || state.pin_record(key, record).read_uncached().is_err()
+        })
+    };
+    let damaged = state.keys.iter().filter(is_damaged);
+    let damaged: Vec<Key> = damaged.map(|(key, _)| key.clone()).collect();
+    state.omit(&damaged);
+    if !substitutes.is_empty() {
+        state.remove_cached_responses();
+    }
+    let substituted = substitutes.into_iter().map(|(key, _)| key);
+    substituted.chain(damaged).collect()
+}
+
 /// Copies the live values of `state` to `importer`, and points its records at the copies. The
 /// history is left behind.
 fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<()> {
     let keys: Vec<_> = state.keys.keys().cloned().collect();
     for key in keys {
-        let Some(old) = state.get(&key).map(|record| state.pin(record)) else {
+        let Some(old) = state.pin(&key) else {
             continue;
         };
         let value = old.read_uncached()?;
@@ -225,7 +275,11 @@ mod tests {
     async fn refuses_quarantined_node() {
         let dir = TempDir::new().unwrap();
         create_node(dir.path()).await;
-        let cause = quarantine::QuarantineCause::CorruptFile { number: 7 };
+        let cause = quarantine::QuarantineCause::Diverged(quarantine::Divergence {
+            index: 7,
+            local_hash: 1,
+            majority_hash: 2,
+        });
         quarantine::write_marker(&dir.path().join(QUARANTINE_FILE), cause).unwrap();
         let error = SurvivingNode::inspect(dir.path()).await.err().unwrap();
         assert!(

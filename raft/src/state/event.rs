@@ -63,6 +63,11 @@ impl EventId {
         Self { revision, position }
     }
 
+    /// Returns the arguments of [`EventId::within_revision`].
+    pub(crate) fn parts(self) -> (u64, u32) {
+        (self.revision, self.position)
+    }
+
     /// Returns the position before the event that this position follows.
     pub(crate) fn before_event(self) -> Self {
         match self.position {

@@ -13,6 +13,7 @@ use crate::codec;
 use crate::command::key::Key;
 use crate::state::event::{Change, Event, EventId, LOCK_PREFIX};
 use crate::state::record::{Metadata, PinnedRecord, Record, RecordV1, ValueV1};
+use crate::state::value_reads::ValueReads;
 use crate::value_log::index::ChangeSummary;
 use crate::value_log::{Deletion, ValueLog, ValueRef};
 
@@ -88,19 +89,19 @@ impl History {
         for deletion in summaries.filter_map(|summary| summary.deletion()) {
             self.add_deletion(deletion);
         }
-        let pin = |record| PinnedRecord::new(record, &self.log);
         let events = (1..).zip(changes.pending.drain(..));
-        changes
-            .events
-            .extend(events.map(|(position, change)| Event {
+        changes.events.extend(events.map(|(position, change)| {
+            let pin = |record| PinnedRecord::new(&change.key, record, &self.log);
+            Event {
                 id: EventId::within_revision(revision, position),
-                key: change.key,
                 change: match change.outcome {
                     Outcome::Put(record) => Change::Put(pin(record)),
                     Outcome::Removed(removal) => removal.into(),
                 },
                 previous: change.previous.map(pin),
-            }));
+                key: change.key,
+            }
+        }));
         changes.bytes.clear();
         changes.bytes.shrink_to(RETAINED_BYTES);
         changes.pending.shrink_to(RETAINED_CHANGES);
@@ -203,6 +204,8 @@ pub(crate) struct Changes {
     bytes: Vec<u8>,
     /// The failure to encode a change or to read a value. A rollback does not clear it.
     pub(super) error: Option<io::Error>,
+    /// The stored values that transactions read.
+    pub(crate) reads: ValueReads,
     /// The committed changes, for watchers. Every ID is within its revision.
     pub(crate) events: Vec<Event>,
     /// Number of commands applied so far that were not part of a bulk request.

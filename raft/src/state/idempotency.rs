@@ -85,6 +85,13 @@ impl State {
         }
     }
 
+    /// Removes all responses.
+    pub(crate) fn remove_cached_responses(&mut self) {
+        while !self.cached_responses.by_revision.is_empty() {
+            self.evict_oldest_response();
+        }
+    }
+
     /// Inserts a response, either new or read from disk, into the table.
     ///
     /// # Errors

@@ -11,11 +11,11 @@
 //!
 //! **Persistence.** This module does no I/O of its own. It records what has changed ([`dirty_set`])
 //! for a checkpoint to write, and appends to the value log in memory. A transaction that compares
-//! or reads a large value gets it from [`crate::value_log`], normally from its cache.
+//! or returns a large value has it read before or after it is applied ([`value_reads`]).
 //!
 //! **Invariants.**
 //! - Applying is deterministic: the state never depends on a clock or randomness, and a failed read
-//!   stops the node instead of changing a result (invariant 3 in `architecture.md`).
+//!   delays a result instead of changing it (invariant 3 in `architecture.md`).
 //! - A view includes every entry whose reply was sent before the view was taken, so an acknowledged
 //!   write is visible to all later reads on this node.
 
@@ -40,6 +40,7 @@ mod txn;
 pub(crate) mod txn_budget;
 mod txn_path;
 mod usage;
+pub(crate) mod value_reads;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -3,24 +3,32 @@
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Deref;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::command::key::INTERNAL_KEY_PREFIX;
+use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::state::hash::splitmix64;
 use crate::value_log::builder::ValueImporter;
+use crate::value_log::replicas::{ReplicaRequestV1, both_failed};
 use crate::value_log::segment::OpenFile;
-use crate::value_log::{Segment, ValueLog, ValueRef};
+use crate::value_log::{Segment, ValueDirectory, ValueLog, ValueRef};
 
 /// Maximum size of a value that is kept in memory. Larger values are only in the value log.
 ///
 /// The state hash covers inline values and the digests of the others, so all members must agree on
 /// this size.
 pub const INLINE_VALUE_BYTES_MAX: usize = 512;
+/// Time after which a value is requested from the other members, although the disk may still
+/// respond.
+const SLOW_READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of values that are read within one [`SLOW_READ_TIMEOUT`].
+const VALUES_PER_READ_MAX: usize = 64;
 /// Size of a [`ValueRef`] in a record: the digest, the length and the address.
 const VALUE_REF_BYTES: usize = 20;
 /// Size of the part of a [`ValueRef`] that is the same on every node.
@@ -266,32 +274,54 @@ impl Deref for Record {
 #[derive(Debug, Clone)]
 pub struct PinnedRecord {
     record: Record,
-    /// The segment with the value. `None` if the value is inline.
+    /// `None` if the value is inline.
+    location: Option<ValueLocation>,
+}
+
+/// The places in which a stored value can be found.
+#[derive(Debug, Clone)]
+struct ValueLocation {
+    /// Identifies the value to other members.
+    key: Key,
+    /// `None` if the record came from another member.
     segment: Option<Arc<Segment>>,
 }
 
 impl PinnedRecord {
-    /// Pins a record that is current in `log` or was replaced after its compacted revision.
-    pub(crate) fn new(record: Record, log: &ValueLog) -> Self {
-        let segment = record
-            .stored_value()
-            .and_then(|value| log.segment_at(value.address).cloned());
-        Self { record, segment }
+    /// Pins a record of `key` that is current in `log` or was replaced after its compacted
+    /// revision.
+    pub(crate) fn new(key: &Key, record: Record, log: &ValueLog) -> Self {
+        let location = record.stored_value().map(|value| {
+            let segment = log.segment_at(value.address);
+            let segment = segment.filter(|_| value.address < log.end()).cloned();
+            let key = key.clone();
+            ValueLocation { key, segment }
+        });
+        Self { record, location }
+    }
+
+    /// Returns the key if the value is stored.
+    pub(crate) fn stored_key(&self) -> Option<&Key> {
+        self.location.as_ref().map(|location| &location.key)
+    }
+
+    fn segment(&self) -> Option<&Segment> {
+        self.location.as_ref()?.segment.as_deref()
     }
 
     /// Returns the value if it is inline, cached or not yet written to disk.
     pub fn try_read(&self) -> Option<Bytes> {
         match self.stored_value() {
             None => self.inline_value().map(Bytes::copy_from_slice),
-            Some(value) => self.segment.as_ref()?.try_read_value(value),
+            Some(value) => self.segment()?.try_read_value(value),
         }
     }
 
-    /// Reads and verifies the value, through the cache. Blocks on disk I/O.
+    /// Reads and verifies this node's copy of the value, through the cache. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, if the value is corrupt, which also quarantines the
-    /// node. Other errors are transient.
+    /// Returns `InvalidData`, naming the file, if the value is corrupt. Other errors come from the
+    /// file system.
     pub(crate) fn read_blocking(&self) -> io::Result<Bytes> {
         self.read_with(Segment::read_value)
     }
@@ -303,17 +333,109 @@ impl PinnedRecord {
         })
     }
 
+    /// Like [`PinnedRecord::read_uncached`], but then turns to the other members of `log`'s node.
+    ///
+    /// # Errors
+    /// See [`read_values`].
+    pub(crate) fn read_or_fetch(&self, log: &ValueLog) -> io::Result<Bytes> {
+        let read = self.try_read().map_or_else(|| self.read_uncached(), Ok);
+        read.or_else(|local| {
+            let Some(request) = self.replica_request() else {
+                return Err(local);
+            };
+            let fetched = log.fetch_blocking(request, local);
+            fetched.map_err(|error| self.unreadable(&error))
+        })
+    }
+
+    /// Requests the value from the other members, and caches it until its file is repaired.
+    async fn fetch(&self, directory: &ValueDirectory) -> io::Result<Bytes> {
+        let request = self.replica_request().ok_or(io::ErrorKind::InvalidInput)?;
+        let bytes = directory.replicas.fetch(request).await?;
+        if let (Some(segment), Some(value)) = (self.segment(), self.stored_value()) {
+            segment.cache(value, &bytes);
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the request for another member's copy of the value, or `None` if it is inline.
+    pub(crate) fn replica_request(&self) -> Option<ReplicaRequestV1> {
+        let ValueRef { bytes, digest, .. } = self.stored_value()?;
+        Some(ReplicaRequestV1::Value {
+            key: self.stored_key()?.clone(),
+            revision: self.revision,
+            bytes,
+            digest,
+        })
+    }
+
+    /// Returns an error that names the key.
+    fn unreadable(&self, cause: &io::Error) -> io::Error {
+        let key = self.stored_key().map(Key::to_string_lossy);
+        let key = key.unwrap_or_default();
+        io::Error::new(
+            cause.kind(),
+            format!("cannot read the value of {key:?}: {cause}"),
+        )
+    }
+
     fn read_with(
         &self,
         read: impl FnOnce(&Segment, ValueRef) -> io::Result<Bytes>,
     ) -> io::Result<Bytes> {
-        match (self.stored_value(), &self.segment) {
+        match (self.stored_value(), self.segment()) {
             (None, _) => Ok(Bytes::copy_from_slice(&self.record.0.slice)),
             (Some(value), Some(segment)) => read(segment, value),
             (Some(ValueRef { address, .. }), None) => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("no value file covers address {address}"),
             )),
+        }
+    }
+}
+
+/// Returns the values of `records`, in order. A value that this node cannot read, or not within
+/// [`SLOW_READ_TIMEOUT`], comes from another member.
+///
+/// # Errors
+/// Names the key. The kind is that of
+/// [`Replicas::fetch`](crate::value_log::replicas::Replicas::fetch).
+pub(crate) async fn read_values(
+    directory: &ValueDirectory,
+    records: &[PinnedRecord],
+) -> io::Result<Vec<Bytes>> {
+    let mut values = Vec::with_capacity(records.len());
+    loop {
+        let in_memory = records[values.len()..].iter();
+        values.extend(in_memory.map_while(PinnedRecord::try_read));
+        let rest = &records[values.len()..];
+        let Some(next) = rest.first() else {
+            return Ok(values);
+        };
+        let chunk = rest[..rest.len().min(VALUES_PER_READ_MAX)].to_vec();
+        let mut local = pin!(directory.reads.run(move || {
+            let mut read = vec![chunk[0].read_blocking()?];
+            // The next round repeats a failed read.
+            read.extend(chunk[1..].iter().map_while(|it| it.read_blocking().ok()));
+            Ok(read)
+        }));
+        let error = match tokio::time::timeout(SLOW_READ_TIMEOUT, &mut local).await {
+            Ok(Ok(read)) => {
+                values.extend(read);
+                continue;
+            }
+            Ok(Err(error)) => Some(error),
+            Err(_) => None,
+        };
+        match (next.fetch(directory).await, error) {
+            (Ok(value), _) => values.push(value),
+            (Err(remote), Some(local)) => {
+                return Err(next.unreadable(&both_failed(&local, &remote)));
+            }
+            (Err(remote), None) => {
+                let read = local.await.map_err(|local| both_failed(&local, &remote));
+                values.extend(read.map_err(|error| next.unreadable(&error))?);
+            }
         }
     }
 }

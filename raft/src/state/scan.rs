@@ -11,10 +11,15 @@ impl State {
         self.keys.get(key.as_ref())
     }
 
-    /// Returns a handle from which the value of `record` can be read after this view is dropped.
-    /// The record must come from this view.
-    pub fn pin(&self, record: &Record) -> PinnedRecord {
-        PinnedRecord::new(record.clone(), &self.history.log)
+    /// Returns the record of `key`, in a form whose value can be read after this view is dropped.
+    pub fn pin(&self, key: impl AsRef<[u8]>) -> Option<PinnedRecord> {
+        let (key, record) = self.keys.get_key_value(key.as_ref())?;
+        Some(self.pin_record(key, record))
+    }
+
+    /// Like [`State::pin`], for a record that comes from this view.
+    pub(crate) fn pin_record(&self, key: &Key, record: &Record) -> PinnedRecord {
+        PinnedRecord::new(key, record.clone(), &self.history.log)
     }
 
     /// Returns the current values that are in the value log.

@@ -16,6 +16,7 @@ use crate::state::query::{Selection, entry_bytes};
 use crate::state::record::Record;
 use crate::state::txn_budget::{Failure, TxnBudget};
 use crate::state::txn_path::Path;
+use crate::state::value_reads::ReadMode;
 
 /// Maximum length of a 64-bit integer in decimal, including the sign.
 const INTEGER_BYTES_MAX: usize = 20;
@@ -32,8 +33,9 @@ impl State {
         mut budget: TxnBudget,
     ) -> Reply {
         let mut path = Path::default();
+        changes.reads.returned.clear();
         let checked = self
-            .extend_path(&mut path, txn, None, &mut budget)
+            .extend_path(changes, &mut path, txn, None, &mut budget)
             .map_err(|failure| (0, failure))
             .and_then(|()| self.check_path(&path));
         let failed = |changes: &mut Changes, (operation, failure): (u32, Failure)| match failure {
@@ -67,13 +69,15 @@ impl State {
         }
     }
 
-    /// Returns the reply to a read-only transaction. Blocks on disk I/O if `budget` allows it.
+    /// Returns the reply to a read-only transaction. Blocks on disk and network I/O if `budget`
+    /// allows it.
     ///
     /// # Errors
     /// Fails if a value cannot be read.
     pub(crate) fn read_txn(&self, txn: &Txn, budget: TxnBudget) -> io::Result<Reply> {
         debug_assert!(txn.is_read_only(), "the changes would be discarded");
         let mut changes = Changes::default();
+        changes.reads.mode = ReadMode::Replicated;
         let reply = self.clone().apply_txn(&mut changes, txn, budget);
         changes.error.map_or(Ok(reply), Err)
     }
@@ -161,7 +165,7 @@ impl State {
                 Some(record) => {
                     budget.return_bytes(record.value_bytes())?;
                     Some(TxnValue {
-                        value: self.read_value(changes, record, budget)?,
+                        value: self.return_value(changes, key, Some(record), budget)?,
                         content_type: record.content_type.to_string(),
                         revision: record.revision,
                         created_revision: record.created_revision,
@@ -212,7 +216,7 @@ impl State {
             None => {
                 let old = old()?;
                 (
-                    self.read_value(changes, old, budget)?,
+                    self.read_value(changes, key, old, budget)?,
                     Arc::clone(&old.content_type),
                 )
             }
@@ -252,7 +256,7 @@ impl State {
 
     fn read_range(
         &self,
-        changes: &Changes,
+        changes: &mut Changes,
         query: &RangeQuery,
         budget: &mut TxnBudget,
     ) -> Result<RangeResult, Failure> {
@@ -283,7 +287,7 @@ impl State {
 
     fn read_entry(
         &self,
-        changes: &Changes,
+        changes: &mut Changes,
         key: &Key,
         record: &Record,
         keys_only: bool,
@@ -292,10 +296,7 @@ impl State {
         budget.return_bytes(entry_bytes(key, record, keys_only))?;
         Ok(KeyValue {
             key: key.clone(),
-            value: match keys_only {
-                true => Bytes::new(),
-                false => self.read_value(changes, record, budget)?,
-            },
+            value: self.return_value(changes, key, (!keys_only).then_some(record), budget)?,
             revision: record.revision,
             created_revision: record.created_revision,
             version: record.version,
@@ -303,20 +304,70 @@ impl State {
         })
     }
 
-    /// Returns the value of `record`, which the transaction itself may have written.
+    /// Returns the next value of the reply: that of `record`, or an empty one if there is none or
+    /// the read is deferred.
+    fn return_value(
+        &self,
+        changes: &mut Changes,
+        key: &Key,
+        record: Option<&Record>,
+        budget: &mut TxnBudget,
+    ) -> Result<Bytes, Failure> {
+        let is_in_log = |record: &&Record| {
+            let stored = record.stored_value();
+            stored.is_some_and(|stored| stored.address < self.history.log.end())
+        };
+        if changes.reads.defers() {
+            let deferred = record.filter(is_in_log);
+            let pinned = deferred.map(|record| self.pin_record(key, record));
+            changes.reads.returned.push(pinned);
+            if let Some(record) = deferred {
+                budget.read_stored_bytes(record.value_bytes())?;
+                return Ok(Bytes::new());
+            }
+        }
+        record.map_or(Ok(Bytes::new()), |record| {
+            self.read_value(changes, key, record, budget)
+        })
+    }
+
+    /// Returns the value of `record`, and counts it towards `budget`.
     fn read_value(
         &self,
         changes: &Changes,
+        key: &Key,
         record: &Record,
         budget: &mut TxnBudget,
     ) -> Result<Bytes, Failure> {
-        if let Some(stored) = record.stored_value() {
+        if record.stored_value().is_some() {
             budget.read_stored_bytes(record.value_bytes())?;
-            if let Some(value) = changes.pending_value(&self.history.log, stored) {
+        }
+        self.value_of(changes, key, record)
+    }
+
+    /// Returns the value of `record`, which the transaction itself may have written.
+    pub(super) fn value_of(
+        &self,
+        changes: &Changes,
+        key: &Key,
+        record: &Record,
+    ) -> Result<Bytes, Failure> {
+        let log = &self.history.log;
+        if let Some(stored) = record.stored_value() {
+            if let Some(value) = changes.pending_value(log, stored) {
                 return Ok(Bytes::copy_from_slice(value));
             }
+            if let Some(value) = changes.reads.prefetched.get(&stored.address) {
+                return Ok(value.clone());
+            }
         }
-        self.pin(record).read_blocking().map_err(Failure::Io)
+        let record = self.pin_record(key, record);
+        let read = record.read_blocking();
+        match changes.reads.mode {
+            ReadMode::Replicated => read.or_else(|_| record.read_or_fetch(log)),
+            ReadMode::Local | ReadMode::Deferred => read,
+        }
+        .map_err(Failure::Io)
     }
 
     pub(super) fn add_to_counter(

@@ -1,11 +1,12 @@
 //! Evaluates the conditions of a transaction. All of them, including those of nested transactions,
 //! see the state before the transaction, so its path is known before anything changes.
 
-use crate::command::key::KeyRange;
+use crate::command::key::{Key, KeyRange};
 use crate::command::op::{Condition, PREFIX_KEYS_MAX, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, Operator};
 use crate::command::reply::{TxnReply, TxnResult};
 use crate::state::contents::State;
+use crate::state::history::Changes;
 use crate::state::record::Record;
 use crate::state::txn_budget::{Failure, TxnBudget};
 
@@ -53,6 +54,7 @@ impl State {
     /// transaction.
     pub(super) fn extend_path<'a>(
         &self,
+        changes: &Changes,
         path: &mut Path<'a>,
         txn: &'a Txn,
         outer_index: Option<u32>,
@@ -60,13 +62,15 @@ impl State {
     ) -> Result<(), Failure> {
         let mut succeeded = true;
         for condition in &txn.conditions {
-            succeeded = succeeded && self.condition_holds(condition, budget)?;
+            succeeded = succeeded && self.condition_holds(changes, condition, budget)?;
         }
         path.outcomes.push(succeeded);
         for (index, op) in (0..).zip(txn.branch(succeeded)) {
             let index = outer_index.unwrap_or(index);
             match op {
-                TxnOp::Txn(nested) => self.extend_path(path, nested, Some(index), budget)?,
+                TxnOp::Txn(nested) => {
+                    self.extend_path(changes, path, nested, Some(index), budget)?
+                }
                 _ => path.ops.push((index, op)),
             }
         }
@@ -77,7 +81,7 @@ impl State {
     /// decided without disk I/O.
     pub(super) fn expected_ops<'a>(&self, txn: &'a Txn) -> Vec<&'a TxnOp> {
         let (mut path, mut budget) = (Path::default(), TxnBudget::in_memory(PREFIX_KEYS_MAX, 0));
-        match self.extend_path(&mut path, txn, None, &mut budget) {
+        match self.extend_path(&Changes::default(), &mut path, txn, None, &mut budget) {
             Ok(()) => path.ops.into_iter().map(|(_, op)| op).collect(),
             Err(_) => txn.all_ops(),
         }
@@ -85,6 +89,7 @@ impl State {
 
     fn condition_holds(
         &self,
+        changes: &Changes,
         Condition { key, predicate }: &Condition,
         budget: &mut TxnBudget,
     ) -> Result<bool, Failure> {
@@ -93,7 +98,9 @@ impl State {
                 self.precondition_holds(precondition, self.get(key).map(|record| record.revision))
             }
             Predicate::Value(value) => match self.get(key) {
-                Some(record) => self.compare_value(record, Operator::Equal, value, budget)?,
+                Some(record) => {
+                    self.compare_value(changes, (key, record), Operator::Equal, value, budget)?
+                }
                 None => false,
             },
             Predicate::Version(version) => {
@@ -102,25 +109,26 @@ impl State {
             Predicate::Compare(comparison) => {
                 let (start, end) = (key.clone(), comparison.end.clone());
                 let mut is_empty = true;
-                for (_, record) in self.client_keys(&KeyRange { start, end }) {
+                for entry in self.client_keys(&KeyRange { start, end }) {
                     budget.visit_key()?;
-                    if !self.compare(Some(record), comparison, budget)? {
+                    if !self.compare(changes, Some(entry), comparison, budget)? {
                         return Ok(false);
                     }
                     is_empty = false;
                 }
-                !is_empty || self.compare(None, comparison, budget)?
+                !is_empty || self.compare(changes, None, comparison, budget)?
             }
         })
     }
 
     fn compare(
         &self,
-        record: Option<&Record>,
+        changes: &Changes,
+        entry: Option<(&Key, &Record)>,
         comparison: &Comparison,
         budget: &mut TxnBudget,
     ) -> Result<bool, Failure> {
-        let operator = comparison.operator;
+        let (operator, record) = (comparison.operator, entry.map(|(_, record)| record));
         let (field, operand) = match &comparison.operand {
             Operand::Version(operand) => (record.map(|record| record.version), operand),
             Operand::CreatedRevision(operand) => {
@@ -129,8 +137,8 @@ impl State {
             Operand::Revision(operand) => (record.map(|record| record.revision), operand),
             Operand::Session(operand) => (record.and_then(|record| record.session()), operand),
             Operand::Value(operand) => {
-                let compare = |record| self.compare_value(record, operator, operand, budget);
-                return record.map_or(Ok(false), compare);
+                let compare = |entry| self.compare_value(changes, entry, operator, operand, budget);
+                return entry.map_or(Ok(false), compare);
             }
         };
         Ok(operator.accepts(field.unwrap_or(0).cast_signed().cmp(operand)))
@@ -138,7 +146,8 @@ impl State {
 
     fn compare_value(
         &self,
-        record: &Record,
+        changes: &Changes,
+        (key, record): (&Key, &Record),
         operator: Operator,
         operand: &[u8],
         budget: &mut TxnBudget,
@@ -152,10 +161,11 @@ impl State {
         }
         // An equal digest proves nothing. It is not cryptographic, so a client could construct a
         // collision.
-        if !needs_order && !stored.matches(operand) {
-            return Ok(operator == Operator::NotEqual);
+        let matches = stored.matches(operand);
+        if !needs_order && (!matches || changes.reads.trusts_digests) {
+            return Ok(matches == (operator == Operator::Equal));
         }
-        let value = self.pin(record).read_blocking().map_err(Failure::Io)?;
+        let value = self.value_of(changes, key, record)?;
         Ok(operator.accepts(value[..].cmp(operand)))
     }
 }

@@ -1,6 +1,6 @@
 //! Quarantine: isolates a node whose state is known to be wrong.
 //!
-//! A node whose state differs from the majority's, or that has a corrupt value file, is
+//! A node whose state differs from the majority's is
 //! *quarantined*: it serves no reads, proposes nothing, sends no snapshots and avoids leadership.
 //! Its log is still trusted, so it keeps voting and replicating, and still counts towards the
 //! quorum. If no other node can become leader, it leads just long enough to replicate its log and
@@ -15,9 +15,7 @@ use std::{fmt, io};
 
 use tokio::sync::watch;
 
-use crate::storage::disk::data_dir::STATE_DIR;
 use crate::storage::disk::marker;
-use crate::value_log::directory::file_name;
 
 const MAGIC: &[u8; 8] = b"HEARTHQ\x02";
 
@@ -52,23 +50,12 @@ impl fmt::Display for Divergence {
 pub enum QuarantineCause {
     /// The state differs from the majority's.
     Diverged(Divergence),
-    /// A value file failed verification.
-    CorruptFile {
-        /// The number in the file's name.
-        number: u64,
-    },
 }
 
 impl fmt::Display for QuarantineCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Diverged(divergence) => divergence.fmt(f),
-            Self::CorruptFile { number } => write!(
-                f,
-                "the value file {STATE_DIR}/{} in data_dir is corrupt; check the disk, then \
-                 replace this node, or restore a backup if it is the only one",
-                file_name(*number)
-            ),
         }
     }
 }
@@ -126,15 +113,19 @@ impl Quarantine {
 /// # Errors
 /// See [`marker::read`].
 pub(crate) fn read_marker(path: &Path) -> io::Result<Option<QuarantineCause>> {
-    Ok(marker::read(path, MAGIC)?.map(|fields| match fields {
-        // Value files are numbered from 1.
-        [0, index, local_hash, majority_hash] => QuarantineCause::Diverged(Divergence {
-            index,
-            local_hash,
-            majority_hash,
-        }),
-        [number, ..] => QuarantineCause::CorruptFile { number },
-    }))
+    let Some([file, index, local_hash, majority_hash]) = marker::read(path, MAGIC)? else {
+        return Ok(None);
+    };
+    // Release 0.2.0 also quarantined a node for a corrupt value file, which is now repaired instead.
+    if file != 0 {
+        std::fs::remove_file(path)?;
+        return Ok(None);
+    }
+    Ok(Some(QuarantineCause::Diverged(Divergence {
+        index,
+        local_hash,
+        majority_hash,
+    })))
 }
 
 /// Durably writes a quarantine marker for `cause` to `path`. Blocks on disk I/O.
@@ -142,10 +133,8 @@ pub(crate) fn read_marker(path: &Path) -> io::Result<Option<QuarantineCause>> {
 /// # Errors
 /// See [`marker::write`].
 pub(crate) fn write_marker(path: &Path, cause: QuarantineCause) -> io::Result<()> {
-    let fields = match cause {
-        QuarantineCause::Diverged(found) => [0, found.index, found.local_hash, found.majority_hash],
-        QuarantineCause::CorruptFile { number } => [number, 0, 0, 0],
-    };
+    let QuarantineCause::Diverged(found) = cause;
+    let fields = [0, found.index, found.local_hash, found.majority_hash];
     marker::write(path, MAGIC, fields)
 }
 
@@ -160,7 +149,11 @@ mod tests {
             local_hash: 1,
             majority_hash: 2,
         });
-        let second = QuarantineCause::CorruptFile { number: 9 };
+        let second = QuarantineCause::Diverged(Divergence {
+            index: 9,
+            local_hash: 3,
+            majority_hash: 4,
+        });
         let quarantine = Quarantine::new();
         assert_eq!(quarantine.cause(), None);
         quarantine.enter(first);
@@ -180,5 +173,7 @@ mod tests {
             write_marker(&path, cause).unwrap();
             assert_eq!(read_marker(&path).unwrap(), Some(cause));
         }
+        marker::write(&path, MAGIC, [9, 0, 0, 0]).unwrap();
+        assert_eq!((read_marker(&path).unwrap(), path.exists()), (None, false));
     }
 }

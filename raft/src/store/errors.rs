@@ -9,6 +9,9 @@ use crate::storage::disk::data_dir::DataDirError;
 use crate::storage::quarantine::QuarantineCause;
 use crate::transport::handshake::message::HandshakeRejection;
 
+const UNREADABLE_REMEDY: &str =
+    "Retry when all members are running. If a value stays unreadable, overwrite or delete its key";
+
 /// An error from opening a store. Each message is a single line that names the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -134,6 +137,9 @@ pub enum WriteError {
         /// The last failure that this node observed.
         reason: String,
     },
+    /// No member could read a value that the write depends on. The write was not applied.
+    #[error("{0}. {UNREADABLE_REMEDY}")]
+    Unreadable(String),
     /// The command exceeds a limit, or some member does not support its operation. The message
     /// starts with the field name. The write was not applied.
     #[error("{0}")]
@@ -189,8 +195,8 @@ pub enum ReadError {
         /// The current revision.
         newest: u64,
     },
-    /// Reading a value file failed for a reason that may pass.
-    #[error("failed to read a value file: {0}. Retry, or send the request to another node")]
+    /// Neither this node nor another member could read a value or a part of the history.
+    #[error("{0}. {UNREADABLE_REMEDY}")]
     Io(String),
     /// This node's data is known to be wrong.
     #[error("this node is out of service: {0}")]

@@ -29,7 +29,7 @@ use crate::types::member_change_error::ChangeError;
 use crate::types::write_outcome::{ProposeError, ProposeResult};
 
 /// Timeout for a member's status report.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Polling interval while waiting for a member to become unreachable.
 const REACHABILITY_POLL_INTERVAL: Duration = Duration::from_millis(50);

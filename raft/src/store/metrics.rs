@@ -10,8 +10,45 @@ use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 use crate::consensus::state_machine::metrics::HistoryGauges;
 use crate::storage::disk::metrics::DiskGauges;
 use crate::storage::log::metrics::LogGauges;
-use crate::telemetry::metrics::{counter, gauge, peer_gauge_vec};
+use crate::store::status::RepairReport;
+use crate::telemetry::metrics::{counter, counter_vec, gauge, peer_gauge_vec};
 use crate::types::raft::{LogId, TypeConfig};
+
+/// Metrics for damage to this node's files.
+#[derive(Clone)]
+pub(crate) struct RepairMetrics {
+    pub(crate) value_files: IntCounter,
+    pub(crate) checkpoints: IntCounter,
+    pub(crate) lost_values: IntGauge,
+}
+
+impl RepairMetrics {
+    pub(crate) fn report(&self) -> RepairReport {
+        RepairReport {
+            repairs: self.value_files.get() + self.checkpoints.get(),
+            lost_values: self.lost_values.get().unsigned_abs(),
+        }
+    }
+
+    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let repairs = counter_vec(
+            registry,
+            "hearth_storage_repairs_total",
+            "Number of damaged value files and checkpoints that this node has replaced.",
+            "kind",
+        )?;
+        Ok(Self {
+            value_files: repairs.with_label_values(&["value_file"]),
+            checkpoints: repairs.with_label_values(&["checkpoint"]),
+            lost_values: gauge(
+                registry,
+                "hearth_storage_lost_values",
+                "Number of keys whose value is corrupt on this node and could not be fetched from \
+                 another member.",
+            )?,
+        })
+    }
+}
 
 /// Prometheus values are floats, which represent integers exactly only up to 53 bits.
 pub(crate) const STATE_HASH_MASK: u64 = (1 << 52) - 1;

@@ -11,11 +11,12 @@
 //! | `api` | additional public methods |
 //! | `leader_router` | sends requests to the leader |
 //! | `read_barrier` | linearizable reads |
+//! | `replicas` | exchanges values and history with the other members |
 //! | `rpc_server` | handles requests from peers |
 //! | `sessions` | session renewal and expiry |
 //! | `verification` | compares the replicas' states |
 //! | `leadership_transfer` | transfers leadership to another voter |
-//! | `background` | checkpoints, compaction, scrubbing, key expiry and failure detection |
+//! | `background` | checkpoints, compaction, scrub and repair, key expiry and failure detection |
 
 pub(crate) mod api;
 pub(crate) mod background;
@@ -25,6 +26,7 @@ pub(crate) mod leadership_transfer;
 mod metrics;
 pub(crate) mod options;
 mod read_barrier;
+mod replicas;
 mod rpc_server;
 mod sessions;
 pub(crate) mod startup;
@@ -60,7 +62,7 @@ use crate::storage::log::in_flight_sync::StallDetector;
 use crate::store::errors::{CloseError, OpenError, ReadError, WriteError};
 use crate::store::leader_router::{LeaderRouter, Leadership};
 use crate::store::leadership_transfer::LeadershipTransfer;
-use crate::store::metrics::RaftGauges;
+use crate::store::metrics::{RaftGauges, RepairMetrics};
 use crate::store::options::StoreOptions;
 use crate::store::read_barrier::{FRESHNESS_REFRESH_AGE, ReadBarrier};
 use crate::store::sessions::RenewalBatcher;
@@ -93,7 +95,6 @@ pub struct Store {
     state: StateHandle,
     watches: Arc<Watches>,
     checkpoints: Arc<Checkpoints>,
-    value_reads: BlockingPool,
     scans: BlockingPool,
     router: Arc<LeaderRouter>,
     membership: Arc<MembershipManager>,
@@ -110,6 +111,7 @@ pub struct Store {
     verifier: Arc<Verifier>,
     log: LogStore,
     gauges: RaftGauges,
+    repair_metrics: RepairMetrics,
     caught_up: watch::Receiver<bool>,
     failure: watch::Receiver<Option<String>>,
     tasks: Vec<JoinHandle<()>>,
@@ -317,6 +319,7 @@ impl Store {
                 Err(ProposeError::Invalid { field, reason }) => {
                     Some(WriteError::Invalid(format!("{field}: {reason}")))
                 }
+                Err(ProposeError::Unreadable(reason)) => Some(WriteError::Unreadable(reason)),
                 Err(ProposeError::Overloaded) => Some(WriteError::Overloaded),
                 Err(ProposeError::StorageFull { data_bytes_max }) => Some(WriteError::Rejected(
                     Rejection::QuotaExceeded(data_bytes_max),
@@ -459,10 +462,12 @@ impl Store {
         let membership = metrics.membership_config.membership().clone();
         let voters: Vec<u64> = membership.voter_ids().collect();
         let reports = membership.nodes().map(|(id, member)| async {
-            let report = if *id == self.identity.node_id {
-                Ok(self.reporter.report().into())
+            let (report, repairs) = if *id == self.identity.node_id {
+                let repairs = self.repair_metrics.report();
+                (Ok(self.reporter.report().into()), Some(repairs))
             } else {
-                self.router.fetch_report(*id, member).await
+                let repairs = replicas::fetch_report(&self.router.peers, *id, member);
+                tokio::join!(self.router.fetch_report(*id, member), repairs)
             };
             let last_contact = metrics
                 .heartbeat
@@ -481,6 +486,7 @@ impl Store {
                 is_voter: voter,
                 feature_level_max: level_max,
                 report,
+                repairs,
                 last_contact,
             }
         });

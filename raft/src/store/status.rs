@@ -42,8 +42,19 @@ pub struct MemberStatus {
     pub feature_level_max: Option<u16>,
     /// The member's own report, or the error from requesting it.
     pub report: Result<MemberReport, String>,
+    /// The damage to the member's files, or `None` if it did not report that.
+    pub repairs: Option<RepairReport>,
     /// Time since the member last responded to the leader. Available only on the leader.
     pub last_contact: Option<Duration>,
+}
+
+/// The damage that a member has found in its files. Frozen since peer protocol version 11.
+#[derive(Debug, Clone, Copy, serde::Serialize, serde::Deserialize)]
+pub struct RepairReport {
+    /// Number of damaged value files and checkpoints that it has replaced since it started.
+    pub repairs: u64,
+    /// Number of keys whose value is corrupt there, and could not be fetched from another member.
+    pub lost_values: u64,
 }
 
 /// A member's report of its own status.

@@ -2,7 +2,7 @@
 
 use crate::command::batch::CommandBatch;
 use crate::types::member::Member;
-use crate::types::write_outcome::CommittedWrite;
+use crate::types::write_outcome::ProposeResult;
 
 /// Hearth's type configuration for openraft.
 ///
@@ -14,7 +14,7 @@ pub struct TypeConfig;
 impl openraft::RaftTypeConfig for TypeConfig {
     type D = CommandBatch;
     /// One result per command, in order. Empty for a blank or membership entry.
-    type R = Vec<CommittedWrite>;
+    type R = Vec<ProposeResult>;
     type NodeId = u64;
     type Node = Member;
     type Term = u64;

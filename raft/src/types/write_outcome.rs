@@ -18,7 +18,7 @@ pub struct CommittedWrite {
 
 /// Reason why a leader did not apply a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ProposeError {
+pub enum ProposeError {
     /// Not proposed: this node is not the leader. Contains the leader's ID, if known.
     NotLeader(Option<u64>),
     /// Not proposed: the data quota has been reached.
@@ -44,6 +44,8 @@ pub(crate) enum ProposeError {
         /// Milliseconds until the oldest cached response expires.
         expires_in_ms: u64,
     },
+    /// Not proposed: no member could read a value that decides the command.
+    Unreadable(String),
     /// Not proposed: the members cannot apply the command, or it exceeds a limit.
     Invalid {
         /// Path of the invalid field, such as `then[3].key`.
@@ -61,4 +63,4 @@ impl From<InvalidCommand> for ProposeError {
 
 /// Result of proposing a command. Every error except `OutcomeUnknown` means that it was not
 /// proposed.
-pub(crate) type ProposeResult = Result<CommittedWrite, ProposeError>;
+pub type ProposeResult = Result<CommittedWrite, ProposeError>;

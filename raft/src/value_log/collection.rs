@@ -91,10 +91,8 @@ impl ValueLog {
         rewrites
     }
 
-    /// Returns the stored values that changes after `revision` replaced.
-    fn values_replaced_after(&self, revision: u64) -> impl Iterator<Item = ValueRef> {
-        let segments = self.segments.iter();
-        segments.flat_map(move |segment| segment.values_replaced_after(revision))
+    pub(super) fn values_replaced_after(&self, revision: u64) -> impl Iterator<Item = ValueRef> {
+        self.replaced_values(revision).map(|(_, value)| value)
     }
 
     /// Confirms that the inputs of `rewrite` can be deleted: with its `output` in their place, the
@@ -194,6 +192,14 @@ fn select(
 }
 
 impl Rewrite {
+    /// Returns a rewrite of `segment` alone, for a caller that writes the output itself.
+    pub(crate) fn of(segment: &Arc<Segment>) -> Self {
+        Self {
+            inputs: vec![Arc::clone(segment)],
+            ..Self::default()
+        }
+    }
+
     fn add(&mut self, segment: &Arc<Segment>, file_bytes: u64, live_bytes: u64) {
         self.inputs.push(Arc::clone(segment));
         self.file_bytes += file_bytes;
@@ -222,7 +228,8 @@ impl Rewrite {
     /// if there are no live values. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns `InvalidData` if a value is corrupt, and any file system error.
+    /// Returns `InvalidData` if a value is corrupt, and any file system error. A later attempt
+    /// succeeds once the file is repaired, or the value is known to be lost.
     pub(crate) fn copy_live_values(
         &mut self,
         directory: &Arc<ValueDirectory>,
@@ -231,12 +238,18 @@ impl Rewrite {
         // A value that was replaced after the plan's view was taken is listed twice.
         values.sort_unstable();
         values.dedup();
-        let mut output = None;
+        let (mut output, mut has_lost_values) = (None, false);
         let (mut values, mut open_file) = (values.into_iter().peekable(), OpenFile::default());
         for input in &self.inputs {
             let end = input.end();
             while let Some(value) = values.next_if(|value| value.address < end) {
-                let bytes = input.read_value_uncached(value, &mut open_file)?;
+                let bytes = match input.file().is_some_and(|file| file.is_lost(value.address)) {
+                    true => {
+                        has_lost_values = true;
+                        input.read_unverified(value, &mut open_file)?
+                    }
+                    false => input.read_value_uncached(value, &mut open_file)?,
+                };
                 output
                     .get_or_insert_with(|| SegmentBuilder::new(directory, input.start()))
                     .add(value.address, &bytes)?;
@@ -247,6 +260,11 @@ impl Rewrite {
         if output.is_some() {
             let discard = |_: &io::Error| output.iter().for_each(|segment| segment.mark_obsolete());
             directory.sync().inspect_err(discard)?;
+        }
+        if let Some(file) = output.as_ref().and_then(|segment| segment.file())
+            && has_lost_values
+        {
+            file.mark_suspect();
         }
         let freed_bytes = self.file_bytes.saturating_sub(self.live_bytes);
         let collected_bytes = &directory.counters.collected_bytes;

@@ -9,11 +9,16 @@ use std::{fmt, io};
 use bytes::Bytes;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
-use tokio::sync::watch;
+use tokio::sync::Notify;
+
+use crate::threads::blocking::BlockingPool;
+use crate::value_log::replicas::Replicas;
 
 use crate::sys::free_disk_bytes;
 
 const FILE_PREFIX: &str = "values-";
+/// Maximum number of concurrent reads of values.
+const READS_MAX: usize = 16;
 /// A value must fit in one shard. With four, the smallest allowed cache holds the largest value.
 const CACHE_SHARDS: usize = 4;
 /// Memory that a cached value needs in addition to its bytes.
@@ -31,8 +36,11 @@ pub(crate) struct ValueDirectory {
     /// Verified values that were read from files.
     pub(super) cache: Cache<CacheKey, Bytes, ValueWeighter>,
     pub(crate) counters: ValueCounters,
-    /// The number of the first file that was found corrupt.
-    pub(super) corrupt_file: watch::Sender<Option<u64>>,
+    /// The threads on which async tasks read values.
+    pub(crate) reads: BlockingPool,
+    pub(crate) replicas: Replicas,
+    /// Notified when a file becomes suspect.
+    pub(crate) suspicion: Notify,
     /// Read-locked during every change to the directory.
     is_closed: RwLock<bool>,
 }
@@ -89,7 +97,9 @@ impl ValueDirectory {
             next_number: AtomicU64::new(last_number + 1),
             cache: Cache::with_options(options, ValueWeighter, hasher, lifecycle),
             counters: ValueCounters::default(),
-            corrupt_file: watch::Sender::new(None),
+            reads: BlockingPool::new(READS_MAX),
+            replicas: Replicas::default(),
+            suspicion: Notify::new(),
             is_closed: RwLock::new(false),
         }))
     }
@@ -119,19 +129,6 @@ impl ValueDirectory {
     /// Returns the memory that the cache uses, in bytes.
     pub(crate) fn cache_bytes(&self) -> u64 {
         self.cache.weight()
-    }
-
-    /// Returns the number of a corrupt file, if one was found.
-    pub(crate) fn corrupt_file(&self) -> Option<u64> {
-        *self.corrupt_file.borrow()
-    }
-
-    /// Waits until a corrupt file is found, and returns its number.
-    pub(crate) async fn wait_for_corruption(&self) -> u64 {
-        let mut corrupt_file = self.corrupt_file.subscribe();
-        // The sender lives in `self`.
-        let found = corrupt_file.wait_for(Option::is_some).await;
-        found.ok().and_then(|number| *number).unwrap_or_default()
     }
 
     /// Makes the names of new files durable.

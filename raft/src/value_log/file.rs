@@ -9,18 +9,19 @@
 //! The manifest records the size and hash of the whole file ([`ValueFileV1`]). A file is opened for
 //! each read, so the number of files does not affect the number of descriptors.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec;
-use crate::sys::{is_disk_full_error, is_media_error};
+use crate::sys::is_disk_full_error;
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::index::SegmentIndex;
 
@@ -54,6 +55,10 @@ pub(crate) struct ValueFile {
     /// Set once the file is complete and synced.
     descriptor: OnceLock<ValueFileV1>,
     pub(super) is_obsolete: AtomicBool,
+    /// Whether a read has failed since the file was last verified.
+    is_suspect: AtomicBool,
+    /// The addresses of the corrupt values that no member could supply.
+    lost_values: Mutex<BTreeSet<u64>>,
 }
 
 impl ValueFile {
@@ -64,35 +69,50 @@ impl ValueFile {
             path: directory.path(number),
             descriptor: OnceLock::new(),
             is_obsolete: AtomicBool::new(false),
+            is_suspect: AtomicBool::new(false),
+            lost_values: Mutex::default(),
         })
     }
 
-    /// Checks the size of a finished file and reads its index.
+    /// Checks the format of a finished file and reads its index.
     pub(super) fn open(
         directory: &Arc<ValueDirectory>,
         descriptor: &ValueFileV1,
     ) -> io::Result<(Arc<Self>, SegmentIndex)> {
         let this = Self::new(directory, descriptor.number);
         this.descriptor.get_or_init(|| *descriptor);
-        // A received file that is invalid says nothing about this node's own data, so this does not
-        // report corruption.
-        let file = File::open(&this.path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => this.corruption_error("the file is missing"),
-            _ => this.with_path(&error),
-        })?;
+        let index = this.read_index();
+        let mut magic = [0; MAGIC.len()];
+        this.read_at(&this.open_for_reading()?, &mut magic, 0)?;
+        if magic != *MAGIC {
+            // The manifest's hash tells a newer format from a flipped bit.
+            if this.verify(|| ()).is_ok() {
+                let (path, [.., found], [.., known]) = (this.path.display(), magic, MAGIC);
+                let message = format!(
+                    "{path} has format {found}, but this release supports only format {known}. A \
+                     newer Hearth wrote it. Start the node with that release"
+                );
+                return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+            }
+            drop(this.report_damage(this.corruption_error("its header is invalid")));
+        }
+        Ok((this, index?))
+    }
+
+    /// Checks the size of a finished file and reads its index.
+    pub(super) fn read_index(&self) -> io::Result<SegmentIndex> {
+        let (file, descriptor) = (self.open_for_reading()?, self.descriptor());
         let bytes = file.metadata()?.len();
         let index_bytes = bytes.checked_sub(descriptor.index_offset);
         let index_bytes = index_bytes.and_then(|bytes| usize::try_from(bytes).ok());
         let Some(index_bytes) = index_bytes.filter(|_| bytes == descriptor.bytes) else {
             let expected = descriptor.bytes;
-            return Err(this.corruption_error(format!("has {bytes} bytes, expected {expected}")));
+            return Err(self.corruption_error(format!("has {bytes} bytes, expected {expected}")));
         };
         let mut frame = vec![0; index_bytes];
-        file.read_exact_at(&mut frame, descriptor.index_offset)
-            .map_err(|error| this.with_path(&error))?;
-        let index = codec::decode_frame(&frame, 0)
-            .ok_or_else(|| this.corruption_error("the checksum of its index does not match"))?;
-        Ok((this, index))
+        self.read_at(&file, &mut frame, descriptor.index_offset)?;
+        codec::decode_frame(&frame, 0)
+            .ok_or_else(|| self.corruption_error("the checksum of its index does not match"))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -128,8 +148,8 @@ impl ValueFile {
     /// Verifies the whole of a finished file against its hash. Calls `pause` after each read.
     ///
     /// # Errors
-    /// Returns `InvalidData`, and reports corruption, if the file has changed.
-    pub(crate) fn scrub(&self, mut pause: impl FnMut()) -> io::Result<()> {
+    /// Returns `InvalidData` if the file has changed. Other errors come from the file system.
+    pub(crate) fn verify(&self, mut pause: impl FnMut()) -> io::Result<()> {
         let (file, expected) = (self.open_for_reading()?, self.descriptor());
         let (mut chunk, mut hasher, mut offset) = (vec![0; SCRUB_CHUNK_BYTES], Xxh3::new(), 0);
         while offset < expected.bytes {
@@ -139,27 +159,47 @@ impl ValueFile {
             offset += chunk.len() as u64;
             pause();
         }
-        if hasher.digest() != expected.hash {
-            return Err(self.report_corruption("the checksum does not match the manifest"));
+        if (hasher.digest(), file.metadata()?.len()) != (expected.hash, expected.bytes) {
+            return Err(self.corruption_error("the checksum does not match the manifest"));
         }
         let scrubbed_bytes = &self.directory.counters.scrubbed_bytes;
         scrubbed_bytes.fetch_add(expected.bytes, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Records that the file is corrupt, which quarantines the node, and returns the error for the
-    /// caller.
-    pub(crate) fn report_corruption(&self, reason: impl fmt::Display) -> io::Error {
-        let error = self.corruption_error(reason);
-        self.directory.corrupt_file.send_if_modified(|first| {
-            let is_first = first.is_none();
-            if is_first {
-                tracing::error!(%error, "a value file is corrupt");
-                *first = Some(self.number);
-            }
-            is_first
-        });
+    /// Marks the file as suspect because a read failed with `error`, which it returns.
+    pub(crate) fn report_damage(&self, error: io::Error) -> io::Error {
+        if !self.is_suspect() {
+            tracing::warn!(%error, "failed to read a value file; it will be verified");
+            self.mark_suspect();
+        }
         error
+    }
+
+    /// Requests that the file be verified and, if necessary, repaired.
+    pub(crate) fn mark_suspect(&self) {
+        self.is_suspect.store(true, Ordering::SeqCst);
+        self.directory.suspicion.notify_one();
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.is_suspect.load(Ordering::SeqCst)
+    }
+
+    /// Records that the file was verified, and that only the values at these addresses are corrupt.
+    pub(crate) fn clear_suspicion(&self, lost_values: BTreeSet<u64>) {
+        *self.lost_values() = lost_values;
+        self.is_suspect.store(false, Ordering::SeqCst);
+    }
+
+    /// Returns the addresses of the corrupt values that no member could supply.
+    pub(crate) fn lost_values(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        let lost_values = self.lost_values.lock();
+        lost_values.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_lost(&self, address: u64) -> bool {
+        self.lost_values().contains(&address)
     }
 
     pub(super) fn corruption_error(&self, reason: impl fmt::Display) -> io::Error {
@@ -167,12 +207,11 @@ impl ValueFile {
         io::Error::new(io::ErrorKind::InvalidData, message)
     }
 
-    /// Separates lost data from transient failures, such as a lack of file descriptors.
+    /// Separates corruption from failures that may pass, such as `EIO`.
     fn classify_read_error(&self, error: &io::Error) -> io::Error {
         match error.kind() {
-            io::ErrorKind::NotFound => self.report_corruption("the file is missing"),
-            io::ErrorKind::UnexpectedEof => self.report_corruption("the file is truncated"),
-            _ if is_media_error(error) => self.report_corruption(error),
+            io::ErrorKind::NotFound => self.corruption_error("the file is missing"),
+            io::ErrorKind::UnexpectedEof => self.corruption_error("the file is truncated"),
             _ => self.with_path(error),
         }
     }

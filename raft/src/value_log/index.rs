@@ -42,7 +42,7 @@ impl ValueRef {
 }
 
 /// The description of a segment's contents.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct SegmentIndex {
     /// The first address.
     pub(super) start: u64,

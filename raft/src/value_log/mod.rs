@@ -14,6 +14,10 @@
 //! values of old segments into a file that maps their original addresses to new offsets. It
 //! therefore never touches the index, and does not race with writes.
 //!
+//! **Damage.** A read that fails twice marks its file as *suspect*, and the caller turns to the
+//! other members ([`replicas`]). A background task verifies suspect files and replaces the damaged
+//! ones ([`repair`]).
+//!
 //! **Invariants.**
 //! - Segments are ordered by address and disjoint.
 //! - A file never changes once it is finished, and is finished before a manifest lists it.
@@ -29,16 +33,22 @@ pub(crate) mod directory;
 pub(crate) mod file;
 pub(crate) mod index;
 pub(crate) mod reader;
+mod repair;
+pub(crate) mod replicas;
 pub(crate) mod segment;
 pub(crate) mod writer;
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 pub(crate) use crate::value_log::directory::{ValueDirectory, parse_file_number};
 pub(crate) use crate::value_log::file::{ValueFile, ValueFileV1};
 use crate::value_log::index::{ChangeSummary, Mark};
 pub(crate) use crate::value_log::index::{Deletion, ValueRef};
+use crate::value_log::replicas::ReplicaRequestV1;
 pub(crate) use crate::value_log::segment::Segment;
 
 /// Size at which a segment is sealed. It is the unit of garbage collection.
@@ -61,7 +71,7 @@ impl ValueLog {
     ///
     /// # Errors
     /// Returns `InvalidData`, naming the file, if a file is missing, has the wrong size, or has a
-    /// corrupt index. Other errors come from the file system.
+    /// corrupt index, and `Unsupported` if a newer release wrote it. Other errors come from the file system.
     pub(crate) fn open(
         directory: &Arc<ValueDirectory>,
         files: &[ValueFileV1],
@@ -125,6 +135,35 @@ impl ValueLog {
             .segments
             .partition_point(|segment| segment.start() <= address);
         self.segments.get(next.checked_sub(1)?)
+    }
+
+    /// Returns the addresses for which [`ValueLog::segment_at`] returns `segment`.
+    pub(crate) fn addresses_of(&self, segment: &Segment) -> Range<u64> {
+        let next = self.segments.iter().find(|s| s.start() > segment.start());
+        segment.start()..next.map_or(self.end, |next| next.start())
+    }
+
+    /// Returns the stored values that changes after `revision` replaced, each with the revision of
+    /// that change.
+    pub(crate) fn replaced_values(&self, revision: u64) -> impl Iterator<Item = (u64, ValueRef)> {
+        let segments = self.segments.iter();
+        segments.flat_map(move |segment| segment.values_replaced_after(revision))
+    }
+
+    /// Sends `request` to the other members, because a read failed with `local`. Blocks.
+    ///
+    /// # Errors
+    /// Returns an error of the same kind as [`replicas::Replicas::fetch`], with both causes.
+    pub(crate) fn fetch_blocking(
+        &self,
+        request: ReplicaRequestV1,
+        local: io::Error,
+    ) -> io::Result<Bytes> {
+        let Some(file) = self.segments.iter().find_map(|segment| segment.file()) else {
+            return Err(local);
+        };
+        let fetched = file.directory.replicas.fetch_blocking(request);
+        fetched.map_err(|remote| replicas::both_failed(&local, &remote))
     }
 
     /// Returns the first address of the segment that receives the next append.
@@ -228,8 +267,7 @@ impl ValueLog {
         let is_cold = |segment: &Arc<Segment>| segment.last_revision() <= compacted_revision;
         let mut garbage: Vec<_> = self.segments.iter().map(is_cold).collect();
         if garbage.contains(&true) {
-            let replaced = self.segments.iter();
-            let replaced = replaced.flat_map(|it| it.values_replaced_after(compacted_revision));
+            let replaced = self.values_replaced_after(compacted_revision);
             for value in current_values.chain(replaced) {
                 let next = (self.segments).partition_point(|it| it.start() <= value.address);
                 if let Some(index) = next.checked_sub(1) {

@@ -31,19 +31,39 @@ impl<'a> FrameReader<'a> {
         }
     }
 
-    /// Verifies and decodes the frame at `address`. Also returns the address after the frame.
+    /// Verifies and decodes the frame at `address`, with one retry. Also returns the address after
+    /// the frame.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, and reports corruption if the frame is damaged or
-    /// lost. Other errors are transient.
+    /// Returns `InvalidData`, naming the file, if the frame is corrupt. Other errors come from the
+    /// file system. Either marks the file as suspect.
     pub(crate) fn read<'b, T: Deserialize<'b>>(&'b mut self, address: u64) -> io::Result<(T, u64)> {
         let log = self.log;
-        let invalid = || report_corruption(log, address, "the change's checksum does not match");
+        let report = |error| match log.segment_at(address) {
+            Some(segment) => segment.report_damage(address, error),
+            None => error,
+        };
+        let frame_bytes = self.load(address).or_else(|_| {
+            *self = Self::new(log);
+            self.load(address)
+        });
+        let frame_bytes = frame_bytes.map_err(report)?;
+        let frame = self.bytes_at(address, frame_bytes)?;
+        let invalid = || corruption_error(log, address, "the change's checksum does not match");
+        let record = codec::decode_frame(frame, address).ok_or_else(|| report(invalid()))?;
+        Ok((record, address + frame_bytes as u64))
+    }
+
+    /// Reads the frame at `address` into the window, and returns its size.
+    fn load(&mut self, address: u64) -> io::Result<usize> {
+        let log = self.log;
+        let invalid = || corruption_error(log, address, "the change's length is invalid");
         let header = self.bytes_at(address, FRAME_HEADER_BYTES)?;
         let frame_bytes = codec::frame_bytes(header).ok_or_else(invalid)?;
-        let frame = self.bytes_at(address, frame_bytes)?;
-        let record = codec::decode_frame(frame, address).ok_or_else(invalid)?;
-        Ok((record, address + frame_bytes as u64))
+        match self.bytes_at(address, frame_bytes)?.len() == frame_bytes {
+            true => Ok(frame_bytes),
+            false => Err(invalid()),
+        }
     }
 
     /// Returns `bytes` bytes from `address` on, or fewer if the segment ends before.
@@ -54,7 +74,7 @@ impl<'a> FrameReader<'a> {
             return Ok(&self.window[offset..offset + bytes]);
         }
         let Some(segment) = self.log.segment_at(address) else {
-            return Err(report_corruption(
+            return Err(corruption_error(
                 self.log,
                 address,
                 "the segment is missing",
@@ -72,10 +92,10 @@ impl<'a> FrameReader<'a> {
     }
 }
 
-/// Reports that the bytes at `address` are invalid, and returns the error for the caller.
-pub(crate) fn report_corruption(log: &ValueLog, address: u64, reason: &str) -> io::Error {
+/// Returns the error for invalid bytes at `address`.
+pub(crate) fn corruption_error(log: &ValueLog, address: u64, reason: &str) -> io::Error {
     match log.segment_at(address) {
-        Some(segment) => segment.report_corruption(address, reason),
+        Some(segment) => segment.corruption_error(address, reason),
         None => io::Error::new(
             io::ErrorKind::InvalidData,
             format!("value log address {address}: {reason}"),

@@ -129,7 +129,7 @@ impl Segment {
     }
 
     /// Returns whether the segment has all addresses of `value`.
-    pub(super) fn holds(&self, value: ValueRef) -> bool {
+    pub(crate) fn holds(&self, value: ValueRef) -> bool {
         let run = self.contents().index.run_at(value.address);
         run.is_some_and(|(run, _)| value.address + u64::from(value.bytes) <= run.end)
     }
@@ -147,8 +147,12 @@ impl Segment {
         self.file.get()
     }
 
-    pub(super) fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.file().is_some_and(|file| file.is_finished())
+    }
+
+    pub(super) fn index(&self) -> SegmentIndex {
+        self.contents().index.clone()
     }
 
     /// Returns the number of bytes that are only in memory.
@@ -172,11 +176,11 @@ impl Segment {
         })
     }
 
-    /// Returns the stored values that changes after `revision` replaced.
-    pub(super) fn values_replaced_after(&self, revision: u64) -> Vec<ValueRef> {
+    /// Returns the stored values that changes after `revision` replaced, and when.
+    pub(super) fn values_replaced_after(&self, revision: u64) -> Vec<(u64, ValueRef)> {
         let replaced = &self.contents().index.replaced_values;
         let first = replaced.partition_point(|(replaced_at, _)| *replaced_at <= revision);
-        replaced[first..].iter().map(|(_, value)| *value).collect()
+        replaced[first..].to_vec()
     }
 
     /// Frees the list of replaced values if a durable checkpoint has compacted all of its entries.
@@ -287,7 +291,7 @@ impl Segment {
         let (Some(handle), Some(offset), Some(available)) =
             (self.file(), offset, written.checked_sub(address))
         else {
-            return Err(self.report_corruption(address, "no data at this address"));
+            return Err(self.corruption_error(address, "no data at this address"));
         };
         let file = match &mut open_file.0 {
             Some((number, file)) if *number == handle.number => file,
@@ -300,11 +304,19 @@ impl Segment {
         handle.read_at(file, buffer, offset)
     }
 
-    /// Reports that the bytes at `address` are invalid, and returns the error for the caller.
-    pub(super) fn report_corruption(&self, address: u64, reason: &str) -> io::Error {
+    /// Marks the file as suspect because reading `address` failed with `error`, which it returns.
+    pub(super) fn report_damage(&self, address: u64, error: io::Error) -> io::Error {
+        match self.file() {
+            Some(file) if !file.is_lost(address) => file.report_damage(error),
+            _ => error,
+        }
+    }
+
+    /// Returns the error for invalid bytes at `address`.
+    pub(super) fn corruption_error(&self, address: u64, reason: &str) -> io::Error {
         let offset = self.contents().index.offset_of(address).unwrap_or(0);
         match self.file() {
-            Some(file) => file.report_corruption(format!("offset {offset}: {reason}")),
+            Some(file) => file.corruption_error(format!("offset {offset}: {reason}")),
             None => io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("value log address {address}: {reason}"),
@@ -339,6 +351,12 @@ impl Segment {
             return Ok(bytes);
         }
         let bytes = self.read_value_uncached(value, &mut OpenFile::default())?;
+        self.cache(value, &bytes);
+        Ok(bytes)
+    }
+
+    /// Adds the verified `bytes` of `value` to the cache.
+    pub(crate) fn cache(&self, value: ValueRef, bytes: &Bytes) {
         if let Some(file) = self.file() {
             let ValueDirectory {
                 cache, counters, ..
@@ -346,26 +364,34 @@ impl Segment {
             counters.cache_misses.fetch_add(1, Ordering::Relaxed);
             cache.insert((file.number, value.address), bytes.clone());
         }
-        Ok(bytes)
     }
 
-    /// Reads and verifies a value. Blocks on disk I/O.
+    /// Reads and verifies a value, with one retry. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, and reports corruption if the value is damaged or
-    /// lost. Other errors are transient.
+    /// Returns `InvalidData`, naming the file, if the value is corrupt. Other errors come from the
+    /// file system. Either marks the file as suspect.
     pub(crate) fn read_value_uncached(
+        &self,
+        value: ValueRef,
+        open_file: &mut OpenFile,
+    ) -> io::Result<Bytes> {
+        let read = |open_file: &mut OpenFile| match self.read_unverified(value, open_file)? {
+            bytes if value.matches(&bytes) => Ok(bytes),
+            _ => Err(self.corruption_error(value.address, "the value's checksum does not match")),
+        };
+        read(open_file)
+            .or_else(|_| read(&mut OpenFile::default()))
+            .map_err(|error| self.report_damage(value.address, error))
+    }
+
+    pub(super) fn read_unverified(
         &self,
         value: ValueRef,
         open_file: &mut OpenFile,
     ) -> io::Result<Bytes> {
         let mut bytes = Vec::with_capacity(value.bytes as usize);
         self.read(value.address, value.bytes as usize, &mut bytes, open_file)?;
-        if !value.matches(&bytes) {
-            return Err(
-                self.report_corruption(value.address, "the value's checksum does not match")
-            );
-        }
         Ok(bytes.into())
     }
 }

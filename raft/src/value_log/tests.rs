@@ -13,7 +13,9 @@ use crate::command::op::Op;
 use crate::mvcc::changes::ChangeReader;
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
-use crate::state::tests::disk::{CACHE_BYTES, Disk, descriptors, overwrite, plan};
+use crate::state::tests::disk::{
+    CACHE_BYTES, Disk, descriptors, has_suspect_file, overwrite, plan,
+};
 use crate::state::tests::{apply_next, dump_state, put, state_after, value_of};
 use crate::testing::golden;
 use crate::testing::seed::seed;
@@ -38,7 +40,10 @@ fn small_file(disk: &Disk) -> ValueLog {
 
 /// Reads all changes and values of [`small_file`].
 fn read_small_file(log: &ValueLog) -> io::Result<(Vec<Event>, Vec<Bytes>)> {
-    let batch = ChangeReader::new(log).events(&KeyRange::all(), EventId::end_of(0), 4, 9)?;
+    let read = |after| ChangeReader::new(log).events(&KeyRange::all(), after, 4, 9);
+    let batch = read(EventId::end_of(0))?;
+    // A batch ends before a corrupt change.
+    read(batch.scanned)?;
     let values = batch.events.iter().filter_map(|event| match &event.change {
         Change::Put(record) => Some(record.read_uncached()),
         Change::Deleted | Change::Expired => None,
@@ -88,7 +93,7 @@ fn detects_every_bit_flip() {
     let (original, files) = (fs::read(&path).unwrap(), descriptors(&log));
     let expected = read_small_file(&log).unwrap();
     assert_eq!(expected.1, [&b"1"[..], &STORED_VALUE, b"2"]);
-    log.files()[0].scrub(|| ()).unwrap();
+    log.files()[0].verify(|| ()).unwrap();
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
     for bit in 0..8 * original.len() {
         let (mut bytes, offset) = (original.clone(), bit as u64 / 8);
@@ -105,10 +110,9 @@ fn detects_every_bit_flip() {
             assert_eq!(read_small_file(&log).unwrap(), expected);
         } else {
             assert_corrupt(&read_small_file(&log).unwrap_err());
-            assert_eq!(directory.corrupt_file(), Some(1));
         }
-        assert_corrupt(&log.files()[0].scrub(|| ()).unwrap_err());
-        assert_eq!(directory.corrupt_file(), Some(1));
+        assert!(has_suspect_file(&log));
+        assert_corrupt(&log.files()[0].verify(|| ()).unwrap_err());
     }
 }
 
@@ -121,12 +125,10 @@ fn detects_every_change_of_size() {
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.set_len(files[0].bytes + 1).unwrap();
     assert_corrupt(&open().unwrap_err());
-    // The invalid file may be part of a snapshot, which must not quarantine its receiver.
-    assert_eq!(disk.directory.corrupt_file(), None);
     for bytes in (0..files[0].bytes).rev() {
         file.set_len(bytes).unwrap();
         assert_corrupt(&open().unwrap_err());
-        assert_corrupt(&log.files()[0].scrub(|| ()).unwrap_err());
+        assert_corrupt(&log.files()[0].verify(|| ()).unwrap_err());
         match bytes >= files[0].index_offset {
             true => assert_eq!(read_small_file(&log).unwrap(), expected),
             false => assert_corrupt(&read_small_file(&log).unwrap_err()),
@@ -135,6 +137,47 @@ fn detects_every_change_of_size() {
     fs::remove_file(&path).unwrap();
     assert_corrupt(&open().unwrap_err());
     assert_corrupt(&read_small_file(&log).unwrap_err());
+}
+
+#[test]
+fn newer_format_is_not_corruption() {
+    let disk = Disk::new();
+    let (log, path) = (small_file(&disk), disk.directory.path(1));
+    let (mut file, mut bytes) = (descriptors(&log)[0], fs::read(&path).unwrap());
+    bytes[7] = 2;
+    *bytes.last_mut().unwrap() ^= 1;
+    file.hash = xxhash_rust::xxh3::xxh3_64(&bytes);
+    fs::write(&path, bytes).unwrap();
+    let error = ValueLog::open(&disk.directory, &[file], log.end(), 0).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::Unsupported);
+    assert!(error.to_string().contains("newer Hearth"), "{error}");
+}
+
+#[test]
+fn copy_restores_patched_values_and_the_index() {
+    let disk = Disk::new();
+    let value = vec![7; 3 * BLOCK_BYTES];
+    let ops = [put("gone", b""), Op::Delete { key: "gone".into() }];
+    let mut state = state_after(ops.into_iter().chain([put("k", &value)]));
+    disk.persist(&mut state);
+    let (log, path) = (&state.history.log, disk.directory.path(1));
+    let (original, files) = (fs::read(&path).unwrap(), descriptors(log));
+    let (_, deletions) = ValueLog::open(&disk.directory, &files, log.end(), 0).unwrap();
+    let address = state.get("k").unwrap().stored_value().unwrap().address;
+    let patches = [(address, Bytes::from(value))].into();
+    let copy = |may_discard| {
+        let copy = log.segments()[0].copy_with_patches(&patches, may_discard, || deletions.clone());
+        copy.map(|copy| fs::read(copy.file().unwrap().path()).unwrap())
+    };
+    let mut damaged = original.clone();
+    for offset in [0, 500, 2 * BLOCK_BYTES, original.len() - 1] {
+        damaged[offset] ^= 1;
+    }
+    fs::write(&path, damaged).unwrap();
+    assert!(copy(false).unwrap() == original);
+    fs::write(&path, &original[..BLOCK_BYTES]).unwrap();
+    assert_corrupt(&copy(false).unwrap_err());
+    assert!(copy(true).unwrap() == original);
 }
 
 #[test]
@@ -324,16 +367,20 @@ fn collection_does_not_copy_a_corrupt_value() {
     overwrite(&state.history.log, value.address, &[9]);
     let copied = plan(&state, revision, false)[0].copy_live_values(&disk.directory);
     assert_corrupt(&copied.unwrap_err());
-    assert_eq!(
-        (disk.directory.corrupt_file(), disk.file_count()),
-        (Some(1), 2)
-    );
+    assert!(has_suspect_file(&state.history.log) && disk.file_count() == 2);
+
+    // Once it is known to be lost, it does not keep the garbage around it.
+    state.history.log.files()[0].clear_suspicion([value.address].into());
+    assert_eq!(disk.collect(&mut state, revision, false), 1);
+    assert!(has_suspect_file(&state.history.log));
+    assert_eq!(value_of(&state, "a"), vec![1; 9000]);
+    state.pin("b").unwrap().read_uncached().unwrap_err();
 }
 
 #[test]
 fn obsolete_file_is_deleted_after_its_last_pin() {
     let (mut state, disk) = (state_after([put("k", &STORED_VALUE)]), Disk::new());
-    let (view, record) = (state.clone(), state.pin(state.get("k").unwrap()));
+    let (view, record) = (state.clone(), state.pin("k").unwrap());
     apply_next(&mut state, put("k", b""));
     let revision = compact_all(&disk, &mut state);
     assert_eq!(disk.collect(&mut state, revision, false), 1);
@@ -388,14 +435,14 @@ fn imported_values_round_trip() {
 fn cache_stays_within_its_limit() {
     let mut state = state_after((0..200).map(|key| put(&key.to_string(), &[key; 2000])));
     let disk = Disk::new();
-    let first = state.pin(state.get("0").unwrap());
+    let first = state.pin("0").unwrap();
     assert!(first.try_read().is_some(), "the value is still buffered");
     disk.persist(&mut state);
     first.read_uncached().unwrap();
     assert_eq!((first.try_read(), disk.directory.cache_bytes()), (None, 0));
     assert_eq!(Some(first.read_blocking().unwrap()), first.try_read());
     for key in (0..200).chain(0..200) {
-        let record = state.pin(state.get(key.to_string()).unwrap());
+        let record = state.pin(key.to_string()).unwrap();
         assert_eq!(record.read_blocking().unwrap(), vec![key; 2000]);
         assert!((1..=CACHE_BYTES).contains(&disk.directory.cache_bytes()));
     }
@@ -431,7 +478,7 @@ async fn values_stay_readable_while_they_are_written_in_the_background() {
     state.history = disk.reopen(&state.history.log, state.history.log.end(), 0);
     assert_eq!(dump_state(&state), expected);
     for file in state.history.log.files() {
-        file.scrub(|| ()).unwrap();
+        file.verify(|| ()).unwrap();
     }
 }
 

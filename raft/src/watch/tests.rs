@@ -11,7 +11,7 @@ use super::*;
 use crate::command::op::Op;
 use crate::state::event::Change;
 use crate::state::locks::lock_prefix;
-use crate::state::tests::disk::{Disk, overwrite};
+use crate::state::tests::disk::{Disk, has_suspect_file, overwrite};
 use crate::state::tests::{events_of, txn_of, txn_put};
 use crate::testing::seed::seed;
 use crate::watch::watcher::{WatchOutcome, Watcher};
@@ -380,7 +380,7 @@ async fn corrupt_history_stops_watcher() {
     let mut reader = node.reader(KeyRange::all(), "0");
     assert_eq!(reader.read(9).await, Some(WatchOutcome::Stopped));
     assert_eq!((reader.position(), reader.received.len()), ("0".into(), 0));
-    assert_eq!(disk.directory.corrupt_file(), Some(1));
+    assert!(has_suspect_file(&node.state.history.log));
 }
 
 #[tokio::test]

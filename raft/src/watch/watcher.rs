@@ -9,7 +9,8 @@ use std::task::{Context, Poll, ready};
 use tokio::task::JoinHandle;
 
 use crate::command::key::{Key, KeyRange};
-use crate::mvcc::changes::{ChangeReader, EventBatch};
+use crate::mvcc::changes::EventBatch;
+use crate::mvcc::replica::read_events;
 use crate::state::event::{Event, EventId};
 use crate::watch::{WatchRegistry, WatcherState, Watches};
 
@@ -190,7 +191,7 @@ impl Watcher {
     ) -> JoinHandle<io::Result<EventBatch>> {
         let (log, revision) = (registry.log.clone(), registry.revision);
         let (range, after) = (self.range.clone(), self.scanned);
-        let read = move || ChangeReader::new(&log).events(&range, after, revision, events_max);
+        let read = move || read_events(&log, &range, after, revision, events_max);
         let pool = self.watches.disk_reads.clone();
         tokio::spawn(async move { pool.run(read).await })
     }

@@ -370,7 +370,7 @@ async fn check_new_cluster(dir: &Path, cluster: &NewCluster, value: &[u8]) {
     let view = store.linearizable_view().await.unwrap();
     assert_eq!(view.compacted_revision(), cluster.revision - 1);
     assert!(view.revision() >= cluster.revision && view.applied_index() >= cluster.revision);
-    let record = view.pin(view.get("large").unwrap());
+    let record = view.pin("large").unwrap();
     assert_eq!(record.version, 2);
     assert_eq!(store.read_value(&record).await.unwrap(), value);
     close(store).await;

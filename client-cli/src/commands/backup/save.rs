@@ -10,7 +10,7 @@ use hearth_s3::Location;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::s3_object;
-use super::summary::print_header;
+use super::summary::{omitted_lines, print_header};
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -34,6 +34,9 @@ pub struct Save {
     /// Replace an existing file or object
     #[arg(long)]
     pub force: bool,
+    /// Leave out the keys whose values no member can read, and list them
+    #[arg(long)]
+    pub omit_damaged: bool,
     /// Read consistency options.
     #[command(flatten)]
     pub read_args: ConsistencyArgs,
@@ -45,10 +48,10 @@ impl Save {
         if self.file.as_os_str() == "-" {
             // The consumer can detect an incomplete backup by its missing trailer and by the exit
             // code.
-            self.stream_backup(client, async |chunk| {
-                require_stdout_write(output.bytes(chunk))
-            })
-            .await?;
+            let write = async |chunk: &[u8]| require_stdout_write(output.bytes(chunk));
+            for line in omitted_lines(&self.stream_backup(client, write).await?) {
+                output.note(&line);
+            }
             return require_stdout_write(output.flush());
         }
         let (header, bytes) = match s3_object(&self.file)? {
@@ -122,7 +125,11 @@ impl Save {
         client: &Client,
         mut write: impl AsyncFnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<Header, Failure> {
-        let mut download = client.backup(self.read_args.consistency()).await?;
+        let consistency = self.read_args.consistency();
+        let mut download = match self.omit_damaged {
+            true => client.backup_omitting_damaged(consistency).await?,
+            false => client.backup(consistency).await?,
+        };
         let (mut verifier, progress) = (
             BackupVerifier::default(),
             ProgressBar::new(0).with_style(progress_style()),
@@ -130,7 +137,10 @@ impl Save {
         loop {
             let chunk = download.next_chunk().await;
             let chunk = chunk.map_err(|reason| {
-                Failure::Failed(format!("the backup download was interrupted: {reason}"))
+                Failure::Failed(format!(
+                    "the backup download was interrupted: {reason}. If the node's log reports an \
+                     unreadable value, pass --omit-damaged"
+                ))
             })?;
             let Some(chunk) = chunk else { break };
             verifier.update(&chunk);

@@ -29,5 +29,19 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
     ];
     fields.iter().try_for_each(|(name, value)| {
         output.line(&format!("{name}: {}", escape_control_chars(value)))
-    })
+    })?;
+    omitted_lines(header)
+        .iter()
+        .try_for_each(|line| output.line(line))
+}
+
+/// Returns one line for each omitted key that the header names, and one for the others.
+pub(super) fn omitted_lines(header: &Header) -> Vec<String> {
+    let named = header.omitted.iter().map(|key| escape_control_chars(key));
+    let mut lines: Vec<_> = named.map(|key| format!("omitted: {key}")).collect();
+    if let more @ 1.. = header.omitted_keys.saturating_sub(lines.len() as u64) {
+        let node = escape_control_chars(&header.node);
+        lines.push(format!("omitted: {more} more, named in the log of {node}"));
+    }
+    lines
 }

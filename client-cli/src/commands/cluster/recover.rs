@@ -22,6 +22,9 @@ pub struct Recover {
     /// Keep API tokens. Tokens revoked after this data was written become valid again
     #[arg(long)]
     pub keep_tokens: bool,
+    /// Leave out the keys whose values this node cannot read, and list them
+    #[arg(long)]
+    pub omit_damaged: bool,
 }
 
 impl Recover {
@@ -31,6 +34,7 @@ impl Recover {
         let switches = [
             self.yes.then(|| "--yes".into()),
             self.keep_tokens.then(|| "--keep-tokens".into()),
+            self.omit_damaged.then(|| "--omit-damaged".into()),
         ];
         exec_hearthd(flags.into_iter().chain(switches.into_iter().flatten()))
     }

@@ -75,7 +75,7 @@ pub struct ApiClient {
 }
 
 impl ApiClient {
-    fn admin(node: &Node) -> Self {
+    pub fn admin(node: &Node) -> Self {
         let client = Client::with_timeout(node.http, WAIT_TIMEOUT)
             .unwrap()
             .with_token(node.client.token());

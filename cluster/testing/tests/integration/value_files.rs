@@ -1,19 +1,19 @@
-//! Large values: their size limit, corruption of their files, and garbage collection.
+//! Large values: their size limit, damage to their files and its repair, and garbage collection.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::data_files::{copy_directory, value_files};
-use hearth_testing::http::Outcome;
+use hearth_testing::data_files::value_files;
 use hearth_testing::workload::VALUE_BYTES_MAX;
-use hearth_testing::{Cluster, Options};
-use hyper::Method;
-use serde_json::json;
+use hearth_testing::{Cluster, Node, Options};
+use serde_json::{Value, json};
 
 use crate::fixture::{
-    ThreeNodes, next_event, start_single_node, value_file_bytes, wait_quarantine_marker,
+    ApiClient, ThreeNodes, assert_error, next_event, start_single_node, value_file_bytes,
     wait_reclaimed, wait_until,
 };
 
@@ -38,139 +38,260 @@ async fn largest_value_is_replicated_and_watched() {
     assert_eq!(event["version"], 2);
 }
 
-/// A node whose only value has a flipped bit on disk.
-struct CorruptNode {
-    cluster: Cluster,
-    file_name: String,
+/// Returns a stored value that is easy to find in a file.
+fn value_of(key: &str) -> String {
+    format!("<{key}>{}", "v".repeat(3000))
 }
 
-impl CorruptNode {
-    fn value() -> String {
-        "v".repeat(3000)
-    }
+/// Returns the value file of `node` that contains `text`, and the offset of the text.
+fn find(node: &Node, text: &str) -> Option<(PathBuf, u64)> {
+    let mut files = value_files(&node.data_dir).unwrap().into_keys();
+    files.find_map(|path| {
+        // The file may have been replaced meanwhile.
+        let bytes = fs::read(&path).ok()?;
+        let mut windows = bytes.windows(text.len());
+        let offset = windows.position(|window| window == text.as_bytes())?;
+        Some((path, offset as u64))
+    })
+}
 
-    /// Returns the stopped node, and saves a copy of its data directory.
-    async fn prepare() -> Self {
-        let mut cluster = Cluster::start(Options {
-            nodes: 1,
-            ..Options::default()
-        })
-        .await
-        .unwrap();
-        let outcome = cluster.node(0).client.put_key("k", &Self::value()).await;
-        assert_eq!(outcome, Outcome::Acknowledged);
-        // A graceful shutdown writes a checkpoint, so the value is not replayed from the log.
-        assert!(cluster.terminate(0).await.unwrap().success());
-        let data_dir = &cluster.node(0).data_dir;
-        let files = value_files(data_dir).unwrap().into_iter();
-        let (path, _) = files.max_by_key(|(_, bytes)| *bytes).unwrap();
-        let mut bytes = fs::read(&path).unwrap();
-        let start = bytes.windows(16).position(|window| window == [b'v'; 16]);
-        bytes[start.unwrap() + 1500] ^= 1;
-        fs::write(&path, bytes).unwrap();
-        copy_directory(data_dir, &cluster.directory().join("copy")).unwrap();
-        let file_name = path.file_name().unwrap().to_str().unwrap().to_owned();
-        Self { cluster, file_name }
-    }
+/// Changes the first byte of `text` in the value files of `node`.
+fn damage(node: &Node, text: &str) {
+    let (path, offset) = find(node, text).unwrap();
+    let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+    file.write_all_at(b"#", offset).unwrap();
+}
 
-    /// Kills the node and undoes its quarantine.
-    fn reset(&mut self) {
-        self.cluster.kill(0).unwrap();
-        self.cluster.wipe_data_dir(0).unwrap();
-        fs::remove_file(&self.cluster.node(0).log).unwrap();
-        let copy = self.cluster.directory().join("copy");
-        copy_directory(&copy, &self.cluster.node(0).data_dir).unwrap();
+/// Starts a cluster that does not scrub, sets each of `keys` in turn, and stops all nodes. They write
+/// a checkpoint, so the values are neither replayed nor cached when they start again.
+async fn stopped_cluster_with(nodes: usize, keys: &[&str]) -> Cluster {
+    let options = Options {
+        nodes,
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let admin = ApiClient::admin(cluster.node(0));
+    for key in keys {
+        let line = format!("PUT /v1/kv/{key}");
+        admin.send_ok(&line, value_of(key)).await;
     }
-
-    async fn is_quarantined(&self) -> bool {
-        let reply = self.cluster.node(0).client.get("readyz").await;
-        reply.is_ok_and(|reply| reply.status == 503 && reply.text().contains(&self.file_name))
+    for i in 0..nodes {
+        ApiClient::admin(cluster.node(i)).revision().await;
     }
-
-    async fn wait_quarantined(&self, cause: &str) {
-        let description = format!("a quarantine that names {} after {cause}", self.file_name);
-        wait_until(&description, async || self.is_quarantined().await).await;
+    for i in 0..nodes {
+        assert!(cluster.terminate(i).await.unwrap().success());
+        cluster.add_flag(i, SCRUB_OFF_FLAG);
+        cluster.add_flag(i, "--request-timeout=15s");
     }
+    cluster
+}
 
-    /// A node that cannot apply a command may also stop, because it must not skip the command.
-    async fn wait_quarantined_or_stopped(&mut self) {
-        wait_until("a quarantine or an exit", async || {
-            self.cluster.exit_status(0).is_some() || self.is_quarantined().await
+fn hearth(cluster: &Cluster, arguments: &[&str]) -> (bool, String) {
+    let command = hearth_testing::cli::command(&cluster.endpoints(), arguments);
+    let output = command.unwrap().output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat());
+    (output.status.success(), text.unwrap())
+}
+
+fn get_txn(key: &str) -> Value {
+    json!({ "then": [{ "op": "put", "key": "x", "text": "" }, { "op": "get", "key": key }] })
+}
+
+fn compare_txn(key: &str) -> Value {
+    let put = json!({ "op": "put", "key": "equal", "text": key });
+    json!({ "if": [{ "key": key, "text": value_of(key) }], "then": [put] })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_read_is_served_from_the_last_copy() {
+    let keys = ["get", "returned", "cached", "compared", "past", "backup"];
+    let mut cluster = stopped_cluster_with(3, &[&keys[..], &["past"]].concat()).await;
+    // Each node has the only intact copy of two values.
+    for (number, key) in keys.iter().enumerate() {
+        for i in (0..3).filter(|i| *i != number % 3) {
+            damage(cluster.node(i), &format!("<{key}>"));
+        }
+    }
+    // This is the key in the first change, which a watch reads.
+    damage(cluster.node(0), "get");
+    cluster.restart_all().await.unwrap();
+    let admins = [0, 1, 2].map(|i| ApiClient::admin(cluster.node(i)));
+    let encoded = |key| BASE64_STANDARD.encode(value_of(key));
+
+    let returned = admins[0].send_ok("POST /v1/txn", get_txn("returned")).await;
+    assert!(returned["results"][1]["value"] == encoded("returned"));
+    let headers = [("idempotency-key", "a")];
+    let cached = admins[0].send("POST /v1/txn", &headers, get_txn("cached"));
+    assert!(cached.await.json().unwrap()["results"][1]["value"] == encoded("cached"));
+    let compared = admins[0].send_ok("POST /v1/txn", compare_txn("compared"));
+    assert_eq!(compared.await["succeeded"], true);
+    for admin in &admins {
+        assert!(admin.client.get_key("get").await.unwrap() == Some(value_of("get")));
+        assert!(
+            admin
+                .send("GET /v1/kv/past?revision=6", &[], "")
+                .await
+                .text()
+                == value_of("past")
+        );
+        assert!(
+            admin
+                .send("GET /v1/backup", &[], "")
+                .await
+                .text()
+                .contains(&value_of("backup"))
+        );
+        let mut events = admin.client.watch("", "0").await.unwrap();
+        for key in keys {
+            assert!(next_event(&mut events).await.data["value"] == encoded(key));
+        }
+    }
+    for (node, admin) in cluster.nodes().iter().zip(&admins) {
+        wait_until("the node has repaired its values", async || {
+            admin.metric("hearth_storage_repairs_total").await > 0
+                && keys.iter().all(|key| find(node, &value_of(key)).is_some())
         })
         .await;
-        let log = fs::read_to_string(&self.cluster.node(0).log).unwrap();
-        assert!(log.contains(&self.file_name), "{log}");
     }
+    assert!(hearth(&cluster, &["cluster", "verify"]).0);
+    let (is_healthy, status) = hearth(&cluster, &["status"]);
+    assert!(is_healthy && status.contains("n2 has repaired"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn corrupt_value_is_never_served() {
-    let mut node = CorruptNode::prepare().await;
-    node.cluster.add_flag(0, SCRUB_OFF_FLAG);
-    let client = node.cluster.node(0).client.clone();
-    let get = json!({ "then": [{ "op": "get", "key": "k" }] }).to_string();
-    let compare = |text: String| {
-        let put = json!({ "op": "put", "key": "equal", "text": "" });
-        json!({ "if": [{ "key": "k", "text": text }], "then": [put] }).to_string()
-    };
-    let compare_written = compare(CorruptNode::value());
-    for (method, path, body) in [
-        (Method::GET, "v1/kv/k", ""),
-        (Method::GET, "v1/kv?values=true", ""),
-        (Method::GET, "v1/watch?after=0", ""),
-        (Method::POST, "v1/txn", get.as_str()),
-        (Method::POST, "v1/txn", compare_written.as_str()),
-        (Method::GET, "v1/backup", ""),
+async fn lost_value_costs_only_its_key() {
+    let mut cluster = stopped_cluster_with(1, &["intact", "lost", "deleted"]).await;
+    damage(cluster.node(0), "<lost>");
+    damage(cluster.node(0), "<deleted>");
+    cluster.add_flag(0, "--storage-checkpoint-interval=500ms");
+    cluster.restart(0).await.unwrap();
+    let admin = ApiClient::admin(cluster.node(0));
+    let cached = [("idempotency-key", "a")];
+    for (line, headers, body, status, code) in [
+        ("GET /v1/kv/lost", &[][..], json!(""), 503, "read_failed"),
+        ("POST /v1/txn", &[], compare_txn("lost"), 503, "read_failed"),
+        ("POST /v1/txn", &cached, get_txn("lost"), 503, "read_failed"),
+        ("POST /v1/txn", &[], get_txn("lost"), 504, "outcome_unknown"),
     ] {
-        node.cluster.restart(0).await.unwrap();
-        // A response that has already begun can only be aborted.
-        if let Ok(reply) = client.request(method, path, &[], body.to_owned()).await {
-            let text = reply.text();
-            let patterns = ["vvvvvv".to_owned(), BASE64_STANDARD.encode("vvvvvv")];
-            let has_value = patterns.iter().any(|pattern| text.contains(pattern));
-            let is_stream = path.starts_with("v1/watch");
-            assert!(
-                !has_value && (reply.status >= 500 || is_stream),
-                "{path}: {text}"
-            );
-        }
-        match path {
-            "v1/txn" => node.wait_quarantined_or_stopped().await,
-            _ => node.wait_quarantined(path).await,
-        }
-        node.reset();
+        let body = if body.is_object() {
+            body.to_string()
+        } else {
+            String::new()
+        };
+        let reply = admin.send(line, headers, body).await;
+        assert_error(&reply, status, code);
+        assert!(reply.text().contains("lost"), "{}", reply.text());
     }
+    assert!(admin.client.get_key("intact").await.unwrap() == Some(value_of("intact")));
+    let wait_lost = async |count| {
+        let is_counted = async || admin.metric("hearth_storage_lost_values").await == count;
+        wait_until("the lost values are counted", is_counted).await;
+    };
+    wait_lost(2).await;
+    let (is_healthy, status) = hearth(&cluster, &["status"]);
+    assert!(!is_healthy && status.contains("n1 HAS 2 LOST"), "{status}");
 
-    // The value on disk was never written, so it must not satisfy a condition.
-    node.cluster.restart(0).await.unwrap();
-    let mut corrupt_value = CorruptNode::value();
-    corrupt_value.replace_range(1500..1501, "w");
-    let reply = client.request(Method::POST, "v1/txn", &[], compare(corrupt_value));
-    let response = reply.await.unwrap().json().unwrap();
-    assert_eq!(response["succeeded"], false, "{response}");
+    let backup = cluster.directory().join("backup");
+    let save = ["backup", "save", backup.to_str().unwrap(), "--omit-damaged"];
+    assert!(!hearth(&cluster, &save[..3]).0);
+    let (is_saved, summary) = hearth(&cluster, &save);
+    assert!(
+        is_saved && summary.ends_with("omitted: deleted\nomitted: lost\n"),
+        "{summary}"
+    );
+    let restored = cluster.directory().join("restored");
+    let restore = ["backup", "restore", save[2], "--name=n1", "--data-dir"];
+    let (is_restored, text) = hearth(
+        &cluster,
+        &[&restore[..], &[restored.to_str().unwrap()]].concat(),
+    );
+    assert!(is_restored, "{text}");
+
+    admin.send_ok("PUT /v1/kv/lost", "new").await;
+    admin.send_ok("DELETE /v1/kv/deleted", "").await;
+    assert_eq!(admin.client.get_key("lost").await.unwrap().unwrap(), "new");
+    wait_lost(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scrub_finds_corruption_without_a_read() {
-    let mut node = CorruptNode::prepare().await;
-    let scrub_flag = "--storage-scrub-interval=1s";
-    node.cluster.add_flag(0, scrub_flag);
-    node.cluster.spawn(0).unwrap();
-    node.wait_quarantined("a scrub").await;
-    for (command, expected) in [("status", "n1 IS QUARANTINED"), ("health", "is unhealthy")] {
-        let hearth = hearth_testing::cli::command(&node.cluster.endpoints(), &[command]);
-        let output = hearth.unwrap().output().unwrap();
-        let stdout = String::from_utf8_lossy(&output.stdout);
-        assert!(stdout.contains(expected), "{command}: {output:?}");
-        assert_eq!(output.status.code(), Some(1), "{command}: {stdout}");
+async fn replay_fetches_values_from_members_that_are_starting_too() {
+    let keys = ["k0", "k1", "k2"];
+    let mut cluster = stopped_cluster_with(3, &keys).await;
+    cluster.restart_all().await.unwrap();
+    let admin = ApiClient::admin(cluster.node(0));
+    for key in keys {
+        admin.send_ok("POST /v1/txn", compare_txn(key)).await;
     }
+    // This makes the commit index durable.
+    admin.send_ok("PUT /v1/kv/last", "").await;
+    for (i, key) in keys.iter().enumerate() {
+        cluster.kill(i).unwrap();
+        damage(cluster.node(i), &format!("<{key}>"));
+    }
+    cluster.restart_all().await.unwrap();
+    for node in cluster.nodes() {
+        let equal = ApiClient::admin(node).client.get_key("equal").await;
+        assert_eq!(equal.unwrap().unwrap(), "k2");
+    }
+}
 
-    wait_quarantine_marker(node.cluster.node(0)).await;
-    node.cluster.kill(0).unwrap();
-    node.cluster.remove_flag(0, scrub_flag);
-    node.cluster.add_flag(0, SCRUB_OFF_FLAG);
-    node.cluster.spawn(0).unwrap();
-    node.wait_quarantined("a restart").await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_takes_a_snapshot_if_a_deciding_value_is_gone() {
+    let mut cluster = stopped_cluster_with(3, &["k"]).await;
+    damage(cluster.node(2), "<k>");
+    cluster.spawn(0).unwrap();
+    cluster.restart(1).await.unwrap();
+    let admin = ApiClient::admin(cluster.node(1));
+    admin.send_ok("POST /v1/txn", compare_txn("k")).await;
+    admin.send_ok("PUT /v1/kv/k", "new").await;
+    admin.send_ok("PUT /v1/kv/last", "").await;
+    admin.client.compact().await.unwrap();
+    cluster.spawn(2).unwrap();
+    wait_until("the follower is current", async || {
+        let value = cluster.node(2).client.get_key_local("k").await;
+        value.is_ok_and(|value| value.as_deref() == Some("new"))
+    })
+    .await;
+    let installs = cluster
+        .node(2)
+        .client
+        .metric("hearth_raft_snapshot_installs_total");
+    assert_eq!(installs.await.unwrap(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_omits_lost_values_only_on_request() {
+    let mut cluster = stopped_cluster_with(1, &["intact", "lost"]).await;
+    cluster.restart(0).await.unwrap();
+    let admin = ApiClient::admin(cluster.node(0));
+    admin.send_ok("POST /v1/txn", compare_txn("lost")).await;
+    cluster.kill(0).unwrap();
+    damage(cluster.node(0), "<lost>");
+    let data_dir = cluster.node(0).data_dir.to_str().unwrap();
+    let recover = [
+        "cluster",
+        "recover",
+        "--yes",
+        "--data-dir",
+        data_dir,
+        "--omit-damaged",
+    ];
+    for (arguments, succeeds) in [(&recover[..5], false), (&recover, true)] {
+        let (has_succeeded, text) = hearth(&cluster, arguments);
+        assert!(
+            has_succeeded == succeeds && text.contains("\"lost\" is unreadable"),
+            "{text}"
+        );
+    }
+    cluster.restart(0).await.unwrap();
+    let admin = ApiClient::admin(cluster.node(0));
+    for (key, value) in [
+        ("intact", Some(value_of("intact"))),
+        ("equal", Some("lost".into())),
+        ("lost", None),
+    ] {
+        assert!(admin.client.get_key(key).await.unwrap() == value, "{key}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -19,6 +19,7 @@ use crate::http::openapi::errors;
 use crate::http::problem::Problem;
 use crate::http::request::caller::Caller;
 use crate::http::request::consistency::{Consistency, ReadQuery, read_view};
+use crate::http::request::parameters::Parameters;
 
 errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 
@@ -29,7 +30,11 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 /// a new cluster from it. The last line is a checksum. A response without it is incomplete.
 #[utoipa::path(
     get, path = "/v1/backup", tag = "cluster", operation_id = "backup",
-    params(ReadQuery),
+    params(
+        ReadQuery,
+        ("omit_damaged" = Option<bool>, Query, description = "Leave out the keys whose values no \
+            member can read, instead of aborting. The backup's second line lists them"),
+    ),
     responses(
         (status = 200, description = "The backup file. `head -2` shows a summary of its contents",
             body = inline(Binary), content_type = "application/octet-stream"),
@@ -37,12 +42,16 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
     ),
 )]
 pub(crate) async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    let consistency = Consistency::from_query(&uri)?;
+    let [consistency, max_staleness] = Consistency::PARAMETERS;
+    let parameters = Parameters::parse(&uri, &[consistency, max_staleness, "omit_damaged"])?;
+    let consistency = Consistency::from_parameters(&parameters)?;
+    let omits_damaged = parameters.flag("omit_damaged")?;
     let store = caller.store().await?;
     let permit = store.admit_backup()?;
     let (view, mut headers) = read_view(&caller, consistency).await?;
     let (writer, chunks) = ChunkWriter::new();
-    let write_task = Some(Box::pin(store.backup(view).write(writer)) as BoxFuture<'static, _>);
+    let backup = store.backup(view).omitting_damaged(omits_damaged);
+    let write_task = Some(Box::pin(backup.write(writer)) as BoxFuture<'static, _>);
     headers.insert(
         CONTENT_TYPE,
         HeaderValue::from_static("application/octet-stream"),

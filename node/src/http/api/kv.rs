@@ -145,7 +145,7 @@ pub(crate) async fn get(
     let (record, mut headers) = match revision {
         None => {
             let (view, headers) = read_view(&caller, consistency).await?;
-            (view.get(&*key).map(|record| view.pin(record)), headers)
+            (view.pin(&*key), headers)
         }
         Some(revision) => Box::pin(past_record(&caller, consistency, &key, revision)).await?,
     };

@@ -71,8 +71,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let checkpoint = self.checkpoints.pin();
         let meta = checkpoint.meta();
         // Only a leader is asked for a snapshot, and a quarantined leader transfers leadership.
-        let is_quarantined = self.handle.quarantine().cause().is_some()
-            || self.checkpoints.value_directory().corrupt_file().is_some();
+        let is_quarantined = self.handle.quarantine().cause().is_some();
         let snapshot = match is_quarantined || self.checkpoints.last_position().is_discarded {
             true => SnapshotData::OnDisk,
             false => SnapshotData::Outgoing(checkpoint),

@@ -13,6 +13,7 @@
 
 mod adapter;
 pub(crate) mod metrics;
+mod values;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,27 +25,24 @@ use openraft::EntryPayload;
 use openraft::storage::EntryResponder;
 use tokio::sync::watch;
 
+use crate::command::Command;
 use crate::command::reply::Reply;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::state::contents::{State, View};
 use crate::state::history::Changes;
 use crate::state::record::PinnedRecord;
+use crate::state::value_reads::ReadMode;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::hash_check::HashChecks;
-use crate::storage::quarantine::{Quarantine, QuarantineCause};
+use crate::storage::quarantine::Quarantine;
 use crate::telemetry::stages::StageTracker;
 use crate::threads::background;
-use crate::threads::blocking::blocking;
 use crate::types::raft::{Entry, TypeConfig};
 use crate::types::write_outcome::CommittedWrite;
 use crate::value_log::ValueLog;
 use crate::value_log::writer::BackgroundWriter;
 use crate::watch::Watches;
-
-/// Maximum size of the values that are prefetched for one batch. Others are read while it is
-/// applied.
-const PREFETCH_BYTES_MAX: usize = 16 << 20;
 
 /// A shared handle to the live state. Provides the latest view and a way to wait for a newer one.
 #[derive(Clone)]
@@ -73,6 +71,8 @@ struct Shared {
     clock_ms: AtomicU64,
     next_expiry_ms: AtomicU64,
     is_discarded: AtomicBool,
+    /// See [`StateHandle::blocked_index`].
+    blocked_index: AtomicU64,
     raft_started: AtomicBool,
     /// Whether applying an entry failed, which may have left it partially applied.
     has_failed: AtomicBool,
@@ -93,6 +93,7 @@ impl StateHandle {
             cached_response_bytes: AtomicU64::new(view.cached_responses.memory_bytes()),
             clock_ms: AtomicU64::new(view.clock_ms),
             next_expiry_ms: AtomicU64::new(view.next_expiry_ms()),
+            blocked_index: AtomicU64::new(0),
             is_discarded: AtomicBool::new(view.is_discarded),
             view: ArcSwapOption::new(Some(view)),
             view_requested: AtomicBool::new(false),
@@ -172,6 +173,12 @@ impl StateHandle {
         self.0.next_expiry_ms.load(Ordering::Relaxed)
     }
 
+    /// Returns the log index of the entry that cannot be applied because no member has a value that
+    /// decides it, if there is one.
+    pub(crate) fn blocked_index(&self) -> Option<u64> {
+        Some(self.0.blocked_index.load(Ordering::Relaxed)).filter(|index| *index > 0)
+    }
+
     /// Returns whether the state is a [placeholder](State::placeholder).
     pub(crate) fn is_discarded(&self) -> bool {
         self.0.is_discarded.load(Ordering::Relaxed)
@@ -209,6 +216,14 @@ impl StateHandle {
     /// anything. This blocks the apply loop, so use it only to read a few values.
     pub(crate) fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.0.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the records whose stored values may decide `command`, as of the last applied entry.
+    pub(crate) fn deciding_values(&self, command: &Command) -> Vec<PinnedRecord> {
+        match &command.deciding_ranges()[..] {
+            [] => Vec::new(),
+            ranges => self.with_state(|state| state.deciding_values(ranges)),
+        }
     }
 
     /// Calls `update` on the live state. It may change only what is local to this node, such as the
@@ -367,12 +382,14 @@ impl StateMachine {
         stages: Option<Arc<StageTracker>>,
     ) -> Self {
         metrics.observe(&handle.view());
+        let mut changes = Changes::default();
+        changes.reads.mode = ReadMode::Deferred;
         Self {
             handle,
             value_writer: BackgroundWriter::new(Arc::clone(checkpoints.value_directory())),
             checkpoints,
             watches,
-            changes: Changes::default(),
+            changes,
             metrics,
             stages,
         }
@@ -383,18 +400,12 @@ impl StateMachine {
         &mut self,
         batch: &mut Vec<EntryResponder<TypeConfig>>,
     ) -> io::Result<()> {
-        let cold_records = self.handle.with_state(|state| cold_records(state, batch));
-        if !cold_records.is_empty() {
-            // Applying repeats a failed read and reports its error.
-            let prefetch = move || {
-                cold_records
-                    .iter()
-                    .for_each(|cold| drop(cold.read_blocking()))
-            };
-            blocking(prefetch).await.map_err(io::Error::other)?;
-        }
+        let deciding = values::deciding_values(&self.handle, batch);
+        let directory = self.checkpoints.value_directory();
+        self.changes.reads.prefetched = values::prefetch(&self.handle, directory, deciding).await?;
         let (data_bytes, revision) = (self.handle.data_bytes(), self.handle.revision());
         let log = self.apply_batch(batch)?;
+        self.changes.reads.prefetched.clear();
         let is_shrinking =
             self.handle.data_bytes() < data_bytes || self.handle.revision() == revision;
         self.value_writer.write(&log, is_shrinking).await
@@ -435,7 +446,8 @@ impl StateMachine {
                 }
                 // A placeholder has no outcomes, so the callers are told that they are unknown.
                 let responder = responder.filter(|_| !state.is_discarded);
-                replies.extend(responder.map(|responder| (responder, outcomes)));
+                let deferred = std::mem::take(&mut self.changes.reads.deferred);
+                replies.extend(responder.map(|responder| (responder, outcomes, deferred)));
             }
             shared
                 .ordinary_writes
@@ -450,8 +462,10 @@ impl StateMachine {
             let wakeups = self.watches.record(&state, &mut self.changes.events);
             (state.history.log.unfinished_tail(), wakeups)
         };
-        for (responder, outcomes) in replies {
-            responder.send(outcomes);
+        for (responder, outcomes, deferred) in replies {
+            let directory = self.checkpoints.value_directory();
+            let results = outcomes.into_iter().map(Ok).collect();
+            values::complete_replies(directory, results, deferred, |it| responder.send(it));
         }
         wakeups.wake();
         Ok(log)
@@ -460,12 +474,7 @@ impl StateMachine {
     /// Records that an entry could not be applied, and returns the error that stops the node.
     fn fail(&self, error: io::Error) -> io::Error {
         self.handle.0.has_failed.store(true, Ordering::Relaxed);
-        let Some(number) = self.checkpoints.value_directory().corrupt_file() else {
-            return error;
-        };
-        let cause = QuarantineCause::CorruptFile { number };
-        self.handle.quarantine().enter(cause);
-        io::Error::new(error.kind(), format!("cannot apply a transaction: {cause}"))
+        error
     }
 }
 
@@ -475,30 +484,6 @@ fn entry_size(entry: &Entry) -> (usize, usize) {
         EntryPayload::Normal(batch) => (batch.len(), batch.bytes().len()),
         EntryPayload::Blank | EntryPayload::Membership(_) => (1, 0),
     }
-}
-
-/// Returns the records whose values the transactions in `batch` may have to read from disk.
-fn cold_records(state: &State, batch: &[EntryResponder<TypeConfig>]) -> Vec<PinnedRecord> {
-    if state.stored_bytes == 0 {
-        return Vec::new();
-    }
-    let commands = batch.iter().filter_map(|(entry, _)| match &entry.payload {
-        EntryPayload::Normal(batch) => Some(batch.commands()),
-        EntryPayload::Blank | EntryPayload::Membership(_) => None,
-    });
-    let mut bytes = 0;
-    commands
-        .flatten()
-        .flat_map(|command| command.keys_read())
-        .filter_map(|key| state.get(key))
-        .filter(|record| record.stored_value().is_some())
-        .take_while(|record| {
-            bytes += record.value_bytes();
-            bytes <= PREFETCH_BYTES_MAX
-        })
-        .map(|record| state.pin(record))
-        .filter(|record| record.try_read().is_none())
-        .collect()
 }
 
 /// Applies one log entry to `state`, adds its events to `changes`, and returns the outcome of each
@@ -523,6 +508,7 @@ pub(crate) fn apply_entry(
                     let log_index = log_id.index;
                     outcome.reply = Reply::HashCheck { log_index };
                 }
+                changes.reads.finish_command(outcomes.len(), &outcome.reply);
                 outcomes.push(outcome);
             }
         }

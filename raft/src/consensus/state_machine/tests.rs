@@ -8,6 +8,7 @@ use crate::command::Command;
 use crate::command::op::Op;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::state::tests::{apply, put};
+use crate::storage::quarantine::Divergence;
 use crate::storage::quarantine::QuarantineCause;
 use crate::types::raft::{Entry, LogId};
 
@@ -134,7 +135,11 @@ async fn snapshot_is_last_checkpoint() {
     );
     assert_eq!(second.handle.applied_index(), 4);
 
-    let cause = QuarantineCause::CorruptFile { number: 1 };
+    let cause = QuarantineCause::Diverged(Divergence {
+        index: 4,
+        local_hash: 1,
+        majority_hash: 2,
+    });
     second.handle.quarantine().enter(cause);
     let quarantined = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(quarantined.meta, built.meta);

@@ -99,6 +99,7 @@ impl State {
             }
             context.read_bytes_max = context.read_bytes_max.min(CACHED_READ_BYTES_MAX);
         }
+        changes.reads.is_reply_cached = idempotency.is_some();
         let is_import = matches!(op, Op::Import { .. });
         // The branch of a transaction is only estimated until it is applied.
         let may_grow = || matches!(op, Op::Txn(_)) || self.writes_value(&op);

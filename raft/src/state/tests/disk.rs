@@ -75,6 +75,11 @@ pub(crate) fn plan(state: &State, revision: u64, is_disk_low: bool) -> Vec<Rewri
     log.plan_collection(revision, is_disk_low.then_some(u64::MAX), values)
 }
 
+/// Returns whether a file of `log` awaits verification.
+pub(crate) fn has_suspect_file(log: &ValueLog) -> bool {
+    log.files().iter().any(|file| file.is_suspect())
+}
+
 /// Returns the manifest entries for `log`.
 pub(crate) fn descriptors(log: &ValueLog) -> Vec<ValueFileV1> {
     log.files().iter().map(|file| file.descriptor()).collect()

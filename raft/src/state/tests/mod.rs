@@ -79,7 +79,7 @@ pub(crate) fn events_of(state: &mut State, op: &Op) -> Vec<Event> {
 
 /// Returns the current value of `key`, without using the cache.
 pub(crate) fn value_of(state: &State, key: impl AsRef<[u8]>) -> Bytes {
-    state.pin(state.get(key).unwrap()).read_uncached().unwrap()
+    state.pin(key).unwrap().read_uncached().unwrap()
 }
 
 /// Opens the checkpoints in `dir`, creating them if necessary.

@@ -1,6 +1,6 @@
 //! Transactions on values that are only in the value log.
 
-use super::disk::{Disk, overwrite};
+use super::disk::{Disk, has_suspect_file, overwrite};
 use super::*;
 use crate::command::op::{Condition, Predicate};
 use crate::command::reply::{TxnError, TxnResult};
@@ -59,7 +59,7 @@ fn corrupt_value_fails_apply_instead_of_changing_result() {
         assert_eq!(events[0].key, "different");
         let error = try_apply(&mut state, &Command::encode(&op).unwrap()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
-        assert_eq!(disk.directory.corrupt_file(), Some(1));
+        assert!(has_suspect_file(&state.history.log));
     }
 }
 

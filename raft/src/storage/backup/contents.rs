@@ -45,7 +45,9 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
         let value = match record.inline_value() {
             Some(value) => value,
             None => {
-                stored = state.pin(record).read_uncached()?;
+                stored = state
+                    .pin_record(&key.into(), record)
+                    .read_or_fetch(&state.history.log)?;
                 &stored[..]
             }
         };

@@ -29,6 +29,7 @@ use std::fs::{self, File};
 use std::future::Future;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
@@ -47,6 +48,11 @@ const FORMAT: u32 = 2;
 const FORMAT_1: u32 = 1;
 /// Maximum length of each of the first two lines.
 const LINE_BYTES_MAX: u64 = 4096;
+/// The part of the second line that lists omitted keys.
+const OMITTED_LIST_BYTES_MAX: usize = 2048;
+/// The interval and the maximum number of the spaces that precede a delayed header.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVES_MAX: u32 = 1024;
 /// Prefix of the last line, including the preceding newline.
 const CHECKSUM_PREFIX: &str = "\nxxh3 ";
 /// Length of the last line, including both newlines.
@@ -77,6 +83,16 @@ pub struct BackupHeader {
     pub data_bytes: u64,
     /// State hash in hexadecimal. It is the same on every node at the same log index.
     pub state_hash: String,
+    /// Number of keys that were left out because no member could read their values.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub omitted_keys: u64,
+    /// The first of those keys, as many as fit in the header.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// An error reading or writing a backup. Each message is a single line that names the file.
@@ -139,6 +155,7 @@ pub struct Backup {
     /// Metadata of the backup.
     pub header: BackupHeader,
     view: View,
+    omits_damaged: bool,
 }
 
 impl Backup {
@@ -157,8 +174,57 @@ impl Backup {
             answers: view.cached_responses.len() as u64,
             data_bytes: view.data_bytes,
             state_hash: format!("{:016x}", view.hash),
+            omitted_keys: 0,
+            omitted: Vec::new(),
         };
-        Self { header, view }
+        Self {
+            header,
+            view,
+            omits_damaged: false,
+        }
+    }
+
+    /// Makes [`Backup::write`] leave out the keys whose values no member can read, instead of
+    /// failing. It then reads all values twice. The keys are logged and listed in the written header.
+    #[must_use]
+    pub fn omitting_damaged(self, omits_damaged: bool) -> Self {
+        Self {
+            omits_damaged,
+            ..self
+        }
+    }
+
+    /// Returns the header and the state without the keys whose values are unreadable. Meanwhile
+    /// writes spaces, which may precede the header, so that a download does not time out.
+    fn without_damaged_keys(&self, out: &mut impl Write) -> io::Result<(BackupHeader, State)> {
+        let (mut damaged, mut spaces, started) = (Vec::new(), 0, Instant::now());
+        for (key, record) in &self.view.keys {
+            let record = self.view.pin_record(key, record);
+            if let Err(error) = record.read_or_fetch(&self.view.history.log) {
+                tracing::warn!(%error, "omitting a key from a backup");
+                damaged.push(key.clone());
+            }
+            if spaces < KEEPALIVES_MAX && started.elapsed() > KEEPALIVE_INTERVAL * (spaces + 1) {
+                out.write_all(b" ")?;
+                spaces += 1;
+            }
+        }
+        let (mut state, mut listed_bytes) = (State::clone(&self.view), 0);
+        state.omit(&damaged);
+        let names = damaged.iter().map(|key| key.to_string_lossy().into_owned());
+        let listed = names.take_while(|name| {
+            listed_bytes += serde_json::Value::from(name.as_str()).to_string().len() + 1;
+            listed_bytes <= OMITTED_LIST_BYTES_MAX
+        });
+        let header = BackupHeader {
+            keys: state.keys.len() as u64,
+            data_bytes: state.data_bytes,
+            state_hash: format!("{:016x}", state.hash),
+            omitted_keys: damaged.len() as u64,
+            omitted: listed.collect(),
+            ..self.header.clone()
+        };
+        Ok((header, state))
     }
 
     /// Writes the backup to `out` on a low-priority thread. The future resolves once everything is
@@ -208,9 +274,13 @@ impl Backup {
 
     fn write_blocking(&self, out: &mut impl Write) -> io::Result<()> {
         let mut out = ChecksumStream::new(out);
-        let header = serde_json::to_string(&self.header)?;
-        out.write_all(format!("{MAGIC}{FORMAT}\n{header}\n").as_bytes())?;
-        contents::write(&self.view, &mut out)?;
+        out.write_all(format!("{MAGIC}{FORMAT}\n").as_bytes())?;
+        let (header, state) = match self.omits_damaged {
+            true => self.without_damaged_keys(&mut out)?,
+            false => (self.header.clone(), State::clone(&self.view)),
+        };
+        out.write_all(format!("{}\n", serde_json::to_string(&header)?).as_bytes())?;
+        contents::write(&state, &mut out)?;
         let ChecksumStream {
             inner: out, hasher, ..
         } = out;
@@ -475,7 +545,7 @@ mod tests {
         assert_eq!(state.revision(), original.revision());
         let records = |state: &State| -> Vec<_> {
             let describe = |(key, record): (&Key, &Record)| {
-                let value = state.pin(record).read_uncached().unwrap();
+                let value = state.pin_record(key, record).read_uncached().unwrap();
                 (key.clone(), record.revision, record.version, value)
             };
             state.keys.iter().map(describe).collect()

@@ -249,8 +249,8 @@ impl Checkpoints {
         let dir = self.dir.join(DIRECTORY);
         fs::create_dir_all(&dir)?;
         // A follower that fell behind again during a transfer already has most files.
-        if self.value_directory.corrupt_file().is_none() {
-            for file in &self.live().value_files {
+        for file in &self.live().value_files {
+            if !file.is_suspect() {
                 let ValueFileV1 { hash, bytes, .. } = file.descriptor();
                 // Without the link, the file is transferred. Unneeded links are removed below.
                 drop(fs::hard_link(

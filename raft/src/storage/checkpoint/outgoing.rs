@@ -186,8 +186,8 @@ impl OutgoingFiles {
         read.map_err(|error| self.handle_read_error(file, error))
     }
 
-    /// Checks file `index` against its hash, and reports it if it is corrupt: a value file
-    /// quarantines the node, and a base or journal is replaced by the next checkpoint. Blocks on
+    /// Checks file `index` against its hash, and reports it if it is corrupt: a value file is
+    /// repaired, and a base or journal is replaced by the next checkpoint. Blocks on
     /// disk I/O.
     ///
     /// # Errors
@@ -216,7 +216,7 @@ impl OutgoingFiles {
         if matches!(error.kind(), InvalidData | NotFound | UnexpectedEof) || is_media_error(&error)
         {
             if let Some(value_file) = &file.value_file {
-                drop(value_file.report_corruption(&error));
+                return value_file.report_damage(with_path(&file.path, error));
             } else if !self.is_index_corrupt.swap(true, Ordering::Relaxed) {
                 tracing::error!(
                     %error,

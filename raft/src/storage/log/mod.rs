@@ -156,6 +156,11 @@ impl Drop for LogStoreInner {
 }
 
 impl LogStore {
+    /// Forgets how far the log is committed, so that Raft replays nothing until a leader tells it.
+    pub(crate) fn forget_committed(&self) {
+        self.shared.lock().hard_state.committed = None;
+    }
+
     /// Creates an empty log in `dir` unless one already exists. The directory must exist.
     ///
     /// # Errors

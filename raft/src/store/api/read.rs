@@ -9,14 +9,11 @@ use crate::command::query::RangeQuery;
 use crate::command::reply::Reply;
 use crate::mvcc::range::{self, RangePage, RangeRequest};
 use crate::state::contents::View;
-use crate::state::record::PinnedRecord;
+use crate::state::record::{PinnedRecord, read_values};
 use crate::state::txn_budget::TxnBudget;
-use crate::storage::quarantine::QuarantineCause;
 use crate::store::Store;
 use crate::store::errors::ReadError;
 
-/// Maximum number of concurrent reads from value files.
-pub(in crate::store) const VALUE_READS_MAX: usize = 16;
 /// Maximum number of concurrent counts and historical reads. They have their own limit, so that
 /// long scans do not delay reads of values.
 pub(in crate::store) const SCANS_MAX: usize = 4;
@@ -25,17 +22,15 @@ pub(in crate::store) const SCANS_MAX: usize = 4;
 const QUICK_KEYS_MAX: usize = 512;
 
 impl Store {
-    /// Returns the value of `record`. A value that is not in memory is read on a blocking thread.
+    /// Returns the value of `record`. A value that is not in memory is read on a blocking thread, or
+    /// from another member if that fails.
     ///
     /// # Errors
-    /// [`ReadError::Quarantined`] if the value is corrupt; [`ReadError::Io`].
+    /// [`ReadError::Io`] if no member can read it.
     pub async fn read_value(&self, record: &PinnedRecord) -> Result<Bytes, ReadError> {
-        if let Some(value) = record.try_read() {
-            return Ok(value);
-        }
-        let record = record.clone();
-        let read = self.value_reads.run(move || record.read_blocking());
-        read.await.map_err(|error| self.read_error(&error))
+        let directory = self.checkpoints.value_directory();
+        let read = read_values(directory, std::slice::from_ref(record)).await;
+        Ok(read.map_err(read_error)?.pop().unwrap_or_default())
     }
 
     /// Returns the values of `records`, in order. The caller must bound their total size.
@@ -43,17 +38,8 @@ impl Store {
     /// # Errors
     /// See [`Store::read_value`].
     pub async fn read_values(&self, records: Vec<PinnedRecord>) -> Result<Vec<Bytes>, ReadError> {
-        let mut values: Vec<Bytes> = records.iter().map_while(PinnedRecord::try_read).collect();
-        if values.len() == records.len() {
-            return Ok(values);
-        }
-        let read = self.value_reads.run(move || {
-            for record in &records[values.len()..] {
-                values.push(record.read_blocking()?);
-            }
-            Ok(values)
-        });
-        read.await.map_err(|error| self.read_error(&error))
+        let directory = self.checkpoints.value_directory();
+        read_values(directory, &records).await.map_err(read_error)
     }
 
     /// Reads one page of keys from `view`, at its revision or an earlier one. The caller must bound
@@ -117,20 +103,12 @@ impl Store {
             true => read(),
             false => self.scans.run(read).await,
         };
-        result.map_err(|error| self.read_error(&error))
+        result.map_err(read_error)
     }
+}
 
-    /// Converts the error of a read from a value file. Quarantines the node before the caller
-    /// responds, so that the next request is rejected too.
-    fn read_error(&self, error: &io::Error) -> ReadError {
-        let Some(number) = self.checkpoints.value_directory().corrupt_file() else {
-            tracing::warn!(%error, "failed to read a value file");
-            return ReadError::Io(error.kind().to_string());
-        };
-        let cause = QuarantineCause::CorruptFile { number };
-        self.state.quarantine().enter(cause);
-        ReadError::Quarantined(cause)
-    }
+fn read_error(error: io::Error) -> ReadError {
+    ReadError::Io(error.to_string())
 }
 
 /// Checks that `revision` lies between `oldest` and the revision of `view`. Returns whether it is

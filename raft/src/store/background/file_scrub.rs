@@ -8,33 +8,18 @@ use std::time::Duration;
 use crate::consensus::state_machine::Raft;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::log::LogStore;
-use crate::store::background::scrub::FIRST_PASS_DELAY_MAX;
 use crate::threads::background;
 use crate::threads::throttle::{Throttle, ThrottleControl};
 
 /// Interval between requests for the checkpoint and the purge that discard a corrupt log segment.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Verifies the files, with a pause of `interval` between passes. Zero disables the scrub.
-pub(crate) async fn run(
-    raft: Raft,
-    log: LogStore,
-    checkpoints: Arc<Checkpoints>,
-    interval: Duration,
-) {
-    if interval.is_zero() {
-        return;
-    }
-    tokio::time::sleep(interval.min(FIRST_PASS_DELAY_MAX)).await;
-    loop {
-        if let Err(error) = scrub(&raft, &log, &checkpoints).await {
-            tracing::warn!(%error, "failed to verify the checkpoint and the log");
-        }
-        tokio::time::sleep(interval).await;
-    }
-}
-
-async fn scrub(raft: &Raft, log: &LogStore, checkpoints: &Arc<Checkpoints>) -> io::Result<()> {
+/// Verifies the files once, and replaces a corrupt log.
+pub(super) async fn scrub(
+    raft: &Raft,
+    log: &LogStore,
+    checkpoints: &Arc<Checkpoints>,
+) -> io::Result<()> {
     let files = (log.clone(), Arc::clone(checkpoints));
     let scrubbed = background::run("scrub", move || {
         let ((log, checkpoints), throttle_control) = (files, ThrottleControl::default());

@@ -23,6 +23,7 @@ use crate::store::leader_router::Leadership;
 use crate::sys::is_disk_full_error;
 use crate::threads::background::{Priority, run_with_priority};
 use crate::threads::blocking::blocking;
+use crate::value_log::Segment;
 use crate::value_log::collection::Rewrite;
 use crate::watch::Watches;
 
@@ -199,7 +200,7 @@ impl GarbageCollector {
     }
 
     /// Returns the current state, and the revision up to which its history is garbage.
-    fn view(&self) -> (State, u64) {
+    pub(super) fn view(&self) -> (State, u64) {
         let view = self.state.with_state(State::clone);
         // Read this after the view. A snapshot may lack values that an older revision needs.
         let durable_revision = self.checkpoints.last_position().compacted_revision;
@@ -249,11 +250,21 @@ impl GarbageCollector {
                 return Ok(false);
             }
         };
+        self.replace(&rewrite, output)
+    }
+
+    /// Durably replaces the inputs of `rewrite` with `output`. Returns `false`, and deletes `output`,
+    /// if that is not possible now. Blocks on disk I/O.
+    pub(super) fn replace(
+        &self,
+        rewrite: &Rewrite,
+        output: Option<Arc<Segment>>,
+    ) -> io::Result<bool> {
         let file = output.as_ref().and_then(|segment| segment.file());
         let checked = {
             let (view, revision) = self.view();
             let log = &view.history.log;
-            log.check_rewrite(&rewrite, output.as_ref(), revision, view.stored_values())
+            log.check_rewrite(rewrite, output.as_ref(), revision, view.stored_values())
         };
         if let Err(error) = checked {
             tracing::error!(%error, "refusing to delete value files that are in use; report this bug");
@@ -273,7 +284,7 @@ impl GarbageCollector {
             }
         }
         let wakeups = self.state.update_local_state(|state| {
-            state.history.log.apply_rewrite(&rewrite, output);
+            state.history.log.apply_rewrite(rewrite, output);
             self.watches.restart(state)
         });
         wakeups.wake();

@@ -8,6 +8,7 @@ pub(crate) mod file_scrub;
 pub(crate) mod history;
 pub(crate) mod key_expiry;
 pub(crate) mod log_regression;
+pub(crate) mod repair;
 pub(crate) mod scrub;
 pub(crate) mod staleness;
 pub(crate) mod superseded;

@@ -1,45 +1,80 @@
-//! Finds corrupt value files before a read needs them, and quarantines the node if there is one.
+//! Finds damaged files before a read or a restart needs them.
 
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::consensus::state_machine::StateHandle;
-use crate::storage::quarantine::QuarantineCause;
+use tokio::sync::Notify;
+
+use crate::consensus::state_machine::Raft;
+use crate::storage::log::LogStore;
+use crate::store::background::file_scrub;
+use crate::store::background::history::GarbageCollector;
+use crate::store::background::repair::live_values;
 use crate::threads::background;
 use crate::threads::throttle::{Throttle, ThrottleControl};
-use crate::value_log::ValueDirectory;
+use crate::value_log::Segment;
+use crate::value_log::segment::OpenFile;
 
 /// Maximum delay of the first pass, so that a node that restarts often is still scrubbed.
 pub(super) const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(600);
 
-/// Quarantines the node as soon as any reader reports a corrupt value file.
-pub(crate) async fn quarantine_on_corruption(directory: Arc<ValueDirectory>, state: StateHandle) {
-    let number = directory.wait_for_corruption().await;
-    state
-        .quarantine()
-        .enter(QuarantineCause::CorruptFile { number });
-}
-
-/// Verifies every value file, with a pause of `interval` between passes. Zero disables the scrub.
-pub(crate) async fn run(state: StateHandle, interval: Duration) {
+/// Verifies every file, with a pause of `interval` between passes or until `request` is notified.
+/// Zero disables the scrub.
+pub(crate) async fn run(
+    collector: Arc<GarbageCollector>,
+    raft: Raft,
+    log: LogStore,
+    interval: Duration,
+    request: Arc<Notify>,
+) {
     if interval.is_zero() {
         return;
     }
-    tokio::time::sleep(interval.min(FIRST_PASS_DELAY_MAX)).await;
-    while state.quarantine().cause().is_none() {
+    let mut pause = interval.min(FIRST_PASS_DELAY_MAX);
+    loop {
+        drop(tokio::time::timeout(pause, request.notified()).await);
+        pause = interval;
+        if let Err(error) = file_scrub::scrub(&raft, &log, &collector.checkpoints).await {
+            tracing::warn!(%error, "failed to verify the checkpoint and the log");
+        }
         // Weak handles let garbage collection delete files during a long pass.
-        let files = state.with_state(|state| state.history.log.clone()).files();
-        let files: Vec<_> = files.into_iter().map(|f| Arc::downgrade(&f)).collect();
-        for file in files.iter().filter_map(std::sync::Weak::upgrade) {
-            let scrubbed = background::run("scrub", move || {
-                let throttle_control = ThrottleControl::default();
-                let mut throttle = Throttle::new(&throttle_control);
-                file.scrub(|| throttle.pause())
-            });
+        let segments: Vec<_> = collector.state.with_state(|state| {
+            let segments = state.history.log.segments().iter();
+            let finished = segments.filter(|segment| segment.is_finished());
+            finished.map(Arc::downgrade).collect()
+        });
+        for segment in segments.iter().filter_map(Weak::upgrade) {
+            let collector = Arc::clone(&collector);
+            let scrubbed = background::run("scrub", move || scrub(&collector, &segment));
             if let Err(error) = scrubbed.await {
-                tracing::warn!(%error, "failed to verify a value file");
+                tracing::debug!(%error, "a value file failed the scrub");
             }
         }
-        tokio::time::sleep(interval).await;
     }
+}
+
+/// Marks the file of `segment` as suspect unless it is intact. Blocks on disk I/O.
+fn scrub(collector: &GarbageCollector, segment: &Segment) -> io::Result<()> {
+    let throttle_control = ThrottleControl::default();
+    let mut throttle = Throttle::new(&throttle_control);
+    if let Some(file) = segment.file() {
+        let verified = file.verify(|| throttle.pause());
+        verified.map_err(|error| file.report_damage(error))?;
+    }
+    // The hash of a file does not reveal values that were already lost when it was written.
+    let values = {
+        let (view, revision) = collector.view();
+        let segments = view.history.log.segments();
+        match segments.iter().any(|live| std::ptr::eq(&**live, segment)) {
+            true => live_values(&view, revision, segment),
+            false => Vec::new(),
+        }
+    };
+    let open_file = &mut OpenFile::default();
+    for live in values {
+        segment.read_value_uncached(live.value, open_file)?;
+        throttle.pause();
+    }
+    Ok(())
 }

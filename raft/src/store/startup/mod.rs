@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use prometheus::Registry;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::Clock;
@@ -34,17 +34,18 @@ use crate::storage::disk::space::DiskMonitor;
 use crate::storage::disk::staging_dir;
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::storage::quarantine;
-use crate::store::api::read::{SCANS_MAX, VALUE_READS_MAX};
+use crate::store::api::read::SCANS_MAX;
 use crate::store::background::capacity::CapacityMonitor;
 use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
+use crate::store::background::repair::Repairer;
 use crate::store::background::{
-    clock_sync, disk_stall, file_scrub, key_expiry, log_regression, scrub, staleness, superseded,
+    clock_sync, disk_stall, key_expiry, log_regression, scrub, staleness, superseded,
 };
 use crate::store::errors::{OpenError, marker_read_error};
 use crate::store::leader_router::LeaderRouter;
 use crate::store::leadership_transfer::LeadershipTransfer;
-use crate::store::metrics::RaftGauges;
+use crate::store::metrics::{RaftGauges, RepairMetrics};
 use crate::store::options::{self, StoreOptions};
 use crate::store::read_barrier::ReadBarrier;
 use crate::store::rpc_server::RpcServer;
@@ -56,7 +57,7 @@ use crate::store::startup::checkpoint_repair::CheckpointLoader;
 use crate::store::status::StatusReporter;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
-use crate::store::{Store, background, leader_router, rpc_server, verification};
+use crate::store::{Store, background, leader_router, replicas, rpc_server, verification};
 use crate::telemetry::stages::StageTracker;
 use crate::threads::blocking::BlockingPool;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
@@ -212,6 +213,7 @@ impl Store {
         let metrics = Arc::new(ConsensusMetrics::register(registry)?);
         let session_metrics = SessionMetrics::register(registry)?;
         let gauges = RaftGauges::register(registry)?;
+        let repair_metrics = RepairMetrics::register(registry)?;
         let peer_metrics = PeerMetrics::register(registry)?;
         let loader = CheckpointLoader {
             options: &options,
@@ -228,14 +230,6 @@ impl Store {
         if let Some(stages) = &stages {
             log.set_stage_tracker(Arc::clone(stages));
         }
-        let machine = StateMachine::new(
-            state.clone(),
-            Arc::clone(&checkpoints),
-            Arc::clone(&watches),
-            state_metrics,
-            stages.clone(),
-        );
-
         let name = identity.name.clone();
         let peers = Peers::new(
             identity.cluster_id,
@@ -245,25 +239,33 @@ impl Store {
             peer_metrics.clone(),
         );
         let last_term = log.current_vote().get().term;
-        let raft = Raft::new(
-            identity.node_id,
-            config,
-            NetworkFactory(Arc::clone(&peers)),
-            log.clone(),
-            machine,
-        )
-        .await
-        .map_err(|error| match checkpoints.value_directory().corrupt_file() {
-            // Replaying the log needed a value from this file.
-            Some(number) => {
-                let path = checkpoints.value_directory().path(number);
-                OpenError::Corrupt(std::io::Error::other(format!(
-                    "{} is corrupt",
-                    path.display()
-                )))
+        let start_raft = || {
+            let machine = StateMachine::new(
+                state.clone(),
+                Arc::clone(&checkpoints),
+                Arc::clone(&watches),
+                state_metrics.clone(),
+                stages.clone(),
+            );
+            let (config, network) = (Arc::clone(&config), NetworkFactory(Arc::clone(&peers)));
+            Raft::new(identity.node_id, config, network, log.clone(), machine)
+        };
+        let has_suspect_file = || {
+            let log = state.with_state(|state| state.history.log.clone());
+            log.files().iter().any(|file| file.is_suspect())
+        };
+        let raft = match start_raft().await {
+            // Replaying the log needs a value from another member, which may be starting too and need
+            // one from this node. The rest is therefore replayed once requests are served.
+            Err(_) if has_suspect_file() => {
+                log.forget_committed();
+                start_raft().await
             }
-            None => OpenError::Raft(error.to_string()),
-        })?;
+            started => started,
+        };
+        let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
+        let values = Arc::clone(checkpoints.value_directory());
+        let replica_calls = values.replicas.connect();
         let elections = Arc::new(ElectionGate::for_raft(raft.clone()));
         let quarantine_marker = data_dir.path().join(QUARANTINE_FILE);
         if let Some(cause) =
@@ -308,6 +310,7 @@ impl Store {
         let proposer = Proposer::new(
             raft.clone(),
             state.clone(),
+            values,
             limits,
             Arc::clone(&metrics),
             Arc::clone(&capacity),
@@ -435,9 +438,24 @@ impl Store {
         });
         let failure_detector = FailureDetector::new(raft.clone(), Arc::clone(&router), elections);
         tasks.push(tokio::spawn(Arc::clone(&failure_detector).run()));
-        queries.register_store_handler(Box::new(move |_, request| {
-            let failure_detector = Arc::clone(&failure_detector);
-            Box::pin(async move { failure_detector.handle_request(&request).await })
+        tasks.push(tokio::spawn(replicas::deliver(
+            replica_calls,
+            Arc::clone(&router.peers),
+            state.clone(),
+        )));
+        let replica = (state.clone(), BlockingPool::new(replicas::CONCURRENCY_MAX));
+        let repairs = repair_metrics.clone();
+        queries.register_store_handler(Box::new(move |topic, request| {
+            let report = repairs.report();
+            let (failure_detector, (state, reads)) =
+                (Arc::clone(&failure_detector), replica.clone());
+            Box::pin(async move {
+                match &*topic {
+                    replicas::TOPIC => replicas::respond(&state, &reads, &request).await,
+                    replicas::REPORT_TOPIC => replicas::encode_report(report),
+                    _ => failure_detector.handle_request(&request).await,
+                }
+            })
         }));
         let reads = Arc::new(ReadBarrier::new(Arc::clone(&router), state.clone()));
         let (failure_sender, failure) = watch::channel(None);
@@ -460,7 +478,9 @@ impl Store {
             watches: Arc::clone(&watches),
             disk: Arc::clone(&disk),
         });
-        tasks.push(tokio::spawn(collector.run(failure_sender.clone())));
+        tasks.push(tokio::spawn(
+            Arc::clone(&collector).run(failure_sender.clone()),
+        ));
         tasks.push(tokio::spawn(history::compact(
             Arc::clone(&proposer),
             state.clone(),
@@ -473,19 +493,24 @@ impl Store {
             },
             failure_sender.clone(),
         )));
+        tasks.push(tokio::spawn(replicas::replace_blocked_state(
+            Arc::clone(&collector),
+            Arc::clone(&router.peers),
+        )));
+        let scrub_request = Arc::new(Notify::new());
+        let repairer = Arc::new(Repairer {
+            collector: Arc::clone(&collector),
+            metrics: repair_metrics.clone(),
+            scrub_request: Arc::clone(&scrub_request),
+            lost_keys: Mutex::default(),
+        });
+        tasks.push(tokio::spawn(repairer.run(failure_sender.clone())));
         tasks.push(tokio::spawn(scrub::run(
-            state.clone(),
-            options.scrub_interval,
-        )));
-        tasks.push(tokio::spawn(scrub::quarantine_on_corruption(
-            Arc::clone(checkpoints.value_directory()),
-            state.clone(),
-        )));
-        tasks.push(tokio::spawn(file_scrub::run(
+            collector,
             raft.clone(),
             log.clone(),
-            Arc::clone(&checkpoints),
             options.scrub_interval,
+            scrub_request,
         )));
         let monitored_log = log.clone();
         let log_failure = move || monitored_log.failure();
@@ -542,7 +567,6 @@ impl Store {
             state,
             watches,
             checkpoints,
-            value_reads: BlockingPool::new(VALUE_READS_MAX),
             scans: BlockingPool::new(SCANS_MAX),
             router,
             membership,
@@ -558,6 +582,7 @@ impl Store {
             verifier,
             log,
             gauges,
+            repair_metrics,
             caught_up,
             failure,
             tasks,

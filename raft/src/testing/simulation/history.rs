@@ -26,7 +26,7 @@ pub(super) fn label_of(value: &[u8]) -> String {
 
 /// Returns the revision and the label of the value of `key`.
 pub(super) fn read_label(view: &View, key: &str) -> Option<(u64, String)> {
-    let record = view.pin(view.get(key)?);
+    let record = view.pin(key)?;
     Some((record.revision, label_of(&record.read_blocking().unwrap())))
 }
 

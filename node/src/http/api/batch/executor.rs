@@ -306,7 +306,7 @@ impl<'a> BatchExecutor<'a> {
             .caller
             .view_at_least(revision.max(min_revision))
             .await?;
-        let record = view.pin(view.get(key).ok_or_else(not_found)?);
+        let record = view.pin(key).ok_or_else(not_found)?;
         drop(view);
         let value_bytes = record.value_bytes();
         let read_bytes = self.read_bytes.fetch_add(value_bytes, Ordering::Relaxed) + value_bytes;

@@ -127,6 +127,8 @@ fn to_member_json(
         disk_free_bytes: report.map(|report| report.disk_free_bytes),
         data_bytes: report.map(|report| report.data_bytes),
         keys: report.map(|report| report.keys),
+        repairs: status.repairs.map(|it| it.repairs).filter(|n| *n > 0),
+        lost_values: status.repairs.map(|it| it.lost_values).filter(|n| *n > 0),
         state_hash: report.map(|report| format!("{:016x}", report.state_hash)),
         error: status.report.err(),
     }

@@ -95,7 +95,7 @@ fn start_from(on_disk: &BTreeMap<PathBuf, Vec<u8>>, step: &str) -> (TempDir, Che
     let (checkpoints, loaded) =
         reopen(dir.path()).unwrap_or_else(|error| panic!("{step}: {error}"));
     for file in loaded.history.log.files() {
-        file.scrub(|| ())
+        file.verify(|| ())
             .unwrap_or_else(|error| panic!("{step}: {error}"));
     }
     (dir, checkpoints, loaded)

@@ -222,7 +222,7 @@ fn corrupt_file_is_rejected_and_received_again() {
     }
     let snapshot = leader.transfer(&checkpoints);
     assert_eq!(dump_state(snapshot.view()), dump_state(&leader.state));
-    assert_eq!(leader.checkpoints.value_directory().corrupt_file(), None);
+    assert!(!leader.checkpoints.live().value_files[0].is_suspect());
 }
 
 #[test]
@@ -250,8 +250,7 @@ fn sender_reports_its_own_corrupt_files() {
         let error = files.verify(index).unwrap_err().to_string();
         assert!(error.contains(path.to_str().unwrap()), "{error}");
     }
-    let corrupt_file = leader.checkpoints.value_directory().corrupt_file();
-    assert_eq!(corrupt_file, Some(value_file.descriptor().number));
+    assert!(value_file.is_suspect());
     leader.checkpoint(put("a", b"3"));
     assert_eq!(leader.checkpoints.base_and_journal_counts().1, 0);
 }

@@ -23,6 +23,10 @@ use crate::types::payload_codec::{payload_from_parts, payload_parts};
 use crate::types::raft::{Entry, SnapshotMeta, TypeConfig};
 use crate::types::write_outcome::{CommittedWrite, ProposeError};
 
+/// The field with which [`ProposeError::Unreadable`] is sent as [`WriteRejectionV1::Invalid`], which
+/// every protocol version understands.
+const UNREADABLE_FIELD: &str = "stored value";
+
 /// A request to a peer. Slices borrow from the frame.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RequestV1<'a> {
@@ -322,6 +326,10 @@ impl From<ProposeError> for WriteRejectionV1 {
                 cached_responses,
                 expires_in_ms,
             },
+            ProposeError::Unreadable(reason) => Self::Invalid {
+                field: UNREADABLE_FIELD.to_owned(),
+                reason,
+            },
             ProposeError::Invalid { field, reason } => Self::Invalid { field, reason },
         }
     }
@@ -350,6 +358,9 @@ impl From<WriteRejectionV1> for ProposeError {
                 cached_responses,
                 expires_in_ms,
             },
+            WriteRejectionV1::Invalid { field, reason } if field == UNREADABLE_FIELD => {
+                Self::Unreadable(reason)
+            }
             WriteRejectionV1::Invalid { field, reason } => Self::Invalid { field, reason },
         }
     }

@@ -1,0 +1,256 @@
+//! Delivers this node's [requests for data](crate::value_log::replicas) that it cannot read, and
+//! responds to those of the other members.
+//!
+//! A request is a topic on the admin channel, so that a large value never delays a vote. It goes to
+//! all members at once, so that one that is down costs no time.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{self, FuturesUnordered};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::codec;
+use crate::consensus::state_machine::StateHandle;
+use crate::mvcc::replica;
+use crate::state::contents::State;
+use crate::store::background::history::GarbageCollector;
+use crate::store::leader_router::REPORT_TIMEOUT;
+use crate::store::status::RepairReport;
+use crate::threads::blocking::{BlockingPool, blocking};
+use crate::transport::frame;
+use crate::transport::handshake::message::Channel;
+use crate::transport::peers::Peers;
+use crate::transport::rpc::link::CallError;
+use crate::transport::rpc::message::{RequestV1, ResponseV1};
+use crate::types::member::Member;
+use crate::value_log::ValueRef;
+use crate::value_log::replicas::{ReplicaCall, ReplicaRequestV1};
+
+/// The topic of a [`ReplicaRequestV1`]. The response is an `Option<Bytes>`.
+pub(super) const TOPIC: &str = "raft/replica";
+/// The topic whose response is a [`RepairReport`].
+pub(super) const REPORT_TOPIC: &str = "raft/repairs";
+/// The first peer protocol version with these topics.
+const PROTOCOL_VERSION: u16 = 11;
+/// Time for which a member is waited for, if it is slow or behind.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which a request is repeated to a member that is behind or cannot read its copy.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of requests in flight, and of reads on behalf of other members.
+pub(super) const CONCURRENCY_MAX: usize = 16;
+
+/// Delivers `calls` until the future is dropped.
+pub(super) async fn deliver(
+    mut calls: mpsc::Receiver<ReplicaCall>,
+    peers: Arc<Peers>,
+    state: StateHandle,
+) {
+    let (peers, state) = (&*peers, &state);
+    stream::poll_fn(|cx| calls.poll_recv(cx))
+        .for_each_concurrent(CONCURRENCY_MAX, |(request, caller)| async move {
+            // The caller may have stopped waiting.
+            drop(caller.send(fetch(peers, state, &request).await));
+        })
+        .await;
+}
+
+async fn fetch(
+    peers: &Peers,
+    state: &StateHandle,
+    request: &ReplicaRequestV1,
+) -> io::Result<Bytes> {
+    let payload = codec::encode("replica request", request)?;
+    let membership = state.with_state(|state| Arc::clone(&state.membership));
+    let others = membership.nodes().filter(|(id, _)| **id != peers.node_id);
+    let payload = &payload;
+    let mut responses: FuturesUnordered<_> = others
+        .map(|(id, member)| async move { (member, ask(peers, *id, member, payload).await) })
+        .collect();
+    let mut failures = Vec::new();
+    while let Some((member, response)) = responses.next().await {
+        match response {
+            Ok(Some(response)) if is_valid(request, &response) => return Ok(response),
+            Ok(None) => {}
+            Ok(Some(_)) | Err(_) => {
+                let error = response.err().unwrap_or_else(|| "corrupt copy".to_owned());
+                tracing::debug!(member = member.name, error, "failed to fetch a copy");
+                failures.push(member.name.as_str());
+            }
+        }
+    }
+    Err(match &failures[..] {
+        [] => io::Error::new(io::ErrorKind::NotFound, "no other member has a copy"),
+        names => io::Error::other(format!("{} did not supply a copy", names.join(", "))),
+    })
+}
+
+fn is_valid(request: &ReplicaRequestV1, response: &[u8]) -> bool {
+    match *request {
+        ReplicaRequestV1::Value { bytes, digest, .. } => {
+            let received = ValueRef::new(0, response);
+            (received.bytes, received.digest) == (bytes, digest)
+        }
+        ReplicaRequestV1::Record { .. } | ReplicaRequestV1::Changes { .. } => true,
+    }
+}
+
+/// Returns one member's response to the encoded request `payload`.
+async fn ask(
+    peers: &Peers,
+    id: u64,
+    member: &Member,
+    payload: &[u8],
+) -> Result<Option<Bytes>, String> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match call(peers, id, member, TOPIC, payload).await {
+            Ok(ResponseV1::Admin(response)) => {
+                return codec::decode("replica response", &response).map_err(|it| it.to_string());
+            }
+            // A connection to a member that has restarted fails once.
+            Ok(ResponseV1::Failed(_)) | Err(CallError::NoResponse(_))
+                if Instant::now() < deadline =>
+            {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            Ok(other) => return Err(format!("{other:?}")),
+            Err(error) => return Err(error.to_string()),
+        }
+    }
+}
+
+/// Returns a member's report, or `None` if it is unreachable, slow or of an older release.
+pub(super) async fn fetch_report(peers: &Peers, id: u64, member: &Member) -> Option<RepairReport> {
+    let response = call(peers, id, member, REPORT_TOPIC, &[]);
+    match tokio::time::timeout(REPORT_TIMEOUT, response).await {
+        Ok(Ok(ResponseV1::Admin(report))) => codec::decode("repair report", &report).ok(),
+        _ => None,
+    }
+}
+
+/// Returns the response to [`REPORT_TOPIC`].
+pub(super) fn encode_report(report: RepairReport) -> Result<Bytes, String> {
+    let encoded = codec::encode("repair report", &report);
+    encoded.map(Bytes::from).map_err(|error| error.to_string())
+}
+
+async fn call(
+    peers: &Peers,
+    id: u64,
+    member: &Member,
+    topic: &str,
+    payload: &[u8],
+) -> Result<ResponseV1, CallError> {
+    let encode = |id| frame::encode("request", id, &RequestV1::Admin { topic, payload });
+    let link = peers.link(Channel::Admin, id, &member.peer);
+    link.call_frame(PROTOCOL_VERSION, encode, TIMEOUT).await
+}
+
+/// Responds to another member's encoded `request`.
+///
+/// # Errors
+/// Returns a message if a later request may succeed.
+pub(super) async fn respond(
+    state: &StateHandle,
+    reads: &BlockingPool,
+    request: &[u8],
+) -> Result<Bytes, String> {
+    let request = codec::decode("replica request", request).map_err(|error| error.to_string())?;
+    let view = state.with_state(State::clone);
+    let is_trusted = state.quarantine().cause().is_none();
+    let read = reads.run(move || {
+        // Only a value can be verified by the caller.
+        let is_verifiable = matches!(request, ReplicaRequestV1::Value { .. });
+        let response = match !view.is_discarded && (is_trusted || is_verifiable) {
+            true => replica::respond(&view, &request)?,
+            false => None,
+        };
+        Ok(codec::encode("replica response", &response)?.into())
+    });
+    // A disk that hangs must not block the channel.
+    let read = tokio::time::timeout(TIMEOUT, read).await;
+    let read = read.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    read.map_err(|error| error.to_string())
+}
+
+/// Discards this node's state if it cannot apply an entry that another member has applied, because
+/// the deciding value has since been compacted everywhere. The leader then sends a snapshot.
+pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peers: Arc<Peers>) {
+    loop {
+        tokio::time::sleep(TIMEOUT).await;
+        let Some(index) = collector.state.blocked_index() else {
+            continue;
+        };
+        let membership = collector.state.with_state(|it| Arc::clone(&it.membership));
+        let mut is_applied_elsewhere = false;
+        for (id, member) in membership.nodes().filter(|(id, _)| **id != peers.node_id) {
+            let link = peers.link(Channel::Control, *id, &member.peer);
+            let response = link.call(&RequestV1::Capacity, TIMEOUT).await;
+            is_applied_elsewhere |= membership.voter_ids().any(|voter| voter == *id)
+                && matches!(response, Ok(ResponseV1::Capacity(it)) if it.can_lead && it.applied_index >= index);
+        }
+        if !is_applied_elsewhere || collector.state.blocked_index() != Some(index) {
+            continue;
+        }
+        let collector = Arc::clone(&collector);
+        let discard = blocking(move || {
+            collector.checkpoints.discard()?;
+            collector.state.replace(&collector.watches, |old| {
+                State::placeholder(old.last_applied, Arc::clone(&old.membership))
+            })
+        });
+        match discard.await.map_err(io::Error::other).flatten() {
+            Ok(()) => tracing::warn!(
+                index,
+                "discarded a state that cannot advance; awaiting a snapshot"
+            ),
+            Err(error) => tracing::warn!(%error, "failed to discard the state; will retry"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::key::KeyRange;
+    use crate::testing::golden;
+
+    #[test]
+    fn golden_bytes() {
+        let (key, revision) = (|| "k".into(), 258);
+        let value = ReplicaRequestV1::Value {
+            key: key(),
+            revision,
+            bytes: 1,
+            digest: 2,
+        };
+        let record = ReplicaRequestV1::Record {
+            key: key(),
+            revision,
+        };
+        let changes = ReplicaRequestV1::Changes {
+            range: KeyRange::single("k"),
+            after: (1, 2),
+            revision,
+            events_max: 3,
+        };
+        let report = RepairReport {
+            repairs: 1,
+            lost_values: 2,
+        };
+        let written = [
+            ("value", codec::encode("", &value)),
+            ("record", codec::encode("", &record)),
+            ("changes", codec::encode("", &changes)),
+            ("response", codec::encode("", &Some(Bytes::from("v")))),
+            ("report", codec::encode("", &report)),
+        ];
+        let written = written.map(|(name, bytes)| (format!("replica {name}"), bytes.unwrap()));
+        golden::check(golden::PEER, "replica ", &written);
+    }
+}
