@@ -96,7 +96,10 @@ pub(crate) async fn compact(
                 }
             }
         }
-        if revision > compacted_revision
+        // A snapshot must end after its receiver's log, so an idle cluster needs one more entry. A
+        // compaction that changes nothing provides it.
+        let needs_entry = capacity.snapshot_needed_after() == Some(state.applied_index());
+        if (revision > compacted_revision || needs_entry)
             && let Ok(command) = Command::encode(&Op::Compact { revision })
             && let Err(rejection) = proposer.propose(command).await
         {
