@@ -2,7 +2,8 @@
 //! responds to those of the other members.
 //!
 //! A request is a topic on the admin channel, so that a large value never delays a vote. It goes to
-//! all members at once, so that one that is down costs no time.
+//! all members at once, so that one that is down costs no time. That includes this node: it may have
+//! the value of a record that came from another member's history.
 
 use std::io;
 use std::sync::Arc;
@@ -50,11 +51,11 @@ pub(super) async fn deliver(
     peers: Arc<Peers>,
     state: StateHandle,
 ) {
-    let (peers, state) = (&*peers, &state);
+    let (peers, state, reads) = (&*peers, &state, &BlockingPool::new(CONCURRENCY_MAX));
     stream::poll_fn(|cx| calls.poll_recv(cx))
         .for_each_concurrent(CONCURRENCY_MAX, |(request, caller)| async move {
             // The caller may have stopped waiting.
-            drop(caller.send(fetch(peers, state, &request).await));
+            drop(caller.send(fetch(peers, state, reads, &request).await));
         })
         .await;
 }
@@ -62,15 +63,23 @@ pub(super) async fn deliver(
 async fn fetch(
     peers: &Peers,
     state: &StateHandle,
+    reads: &BlockingPool,
     request: &ReplicaRequestV1,
 ) -> io::Result<Bytes> {
     let payload = codec::encode("replica request", request)?;
     let membership = state.with_state(|state| Arc::clone(&state.membership));
-    let others = membership.nodes().filter(|(id, _)| **id != peers.node_id);
-    let payload = &payload;
-    let mut responses: FuturesUnordered<_> = others
-        .map(|(id, member)| async move { (member, ask(peers, *id, member, payload).await) })
-        .collect();
+    let ask = async |id: u64, member: &Member| {
+        let response = match id == peers.node_id {
+            true => respond(state, reads, &payload).await?,
+            false => ask(peers, id, member, &payload).await?,
+        };
+        codec::decode::<Option<Bytes>>("replica response", &response).map_err(|it| it.to_string())
+    };
+    let mut responses = FuturesUnordered::new();
+    for (id, member) in membership.nodes() {
+        let response = ask(*id, member);
+        responses.push(async move { (member, response.await) });
+    }
     let mut failures = Vec::new();
     while let Some((member, response)) = responses.next().await {
         match response {
@@ -100,18 +109,11 @@ fn is_valid(request: &ReplicaRequestV1, response: &[u8]) -> bool {
 }
 
 /// Returns one member's response to the encoded request `payload`.
-async fn ask(
-    peers: &Peers,
-    id: u64,
-    member: &Member,
-    payload: &[u8],
-) -> Result<Option<Bytes>, String> {
+async fn ask(peers: &Peers, id: u64, member: &Member, payload: &[u8]) -> Result<Bytes, String> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match call(peers, id, member, TOPIC, payload).await {
-            Ok(ResponseV1::Admin(response)) => {
-                return codec::decode("replica response", &response).map_err(|it| it.to_string());
-            }
+            Ok(ResponseV1::Admin(response)) => return Ok(response),
             // A connection to a member that has restarted fails once.
             Ok(ResponseV1::Failed(_)) | Err(CallError::NoResponse(_))
                 if Instant::now() < deadline =>
