@@ -694,6 +694,10 @@ impl RpcServer {
                     ));
                 };
                 self.check_leader(from, append.vote()).await?;
+                // The next session is refused, which makes the leader send a snapshot.
+                if self.state.is_discarded() {
+                    return Ok(());
+                }
                 if permit_sender.send(budget.acquire(&frame).await?).is_err() {
                     return Ok(());
                 }
