@@ -10,6 +10,7 @@
 mod ages;
 mod audit;
 mod backup;
+mod bit_rot;
 mod budgets;
 mod catch_up;
 mod check;
