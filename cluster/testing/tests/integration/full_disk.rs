@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
+use hyper::Method;
+use serde_json::{Value, json};
 
-use crate::fixture::{value_file_bytes, wait_until};
+use crate::fixture::{value_file_bytes, wait_reclaimed, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const MIB: u64 = 1 << 20;
@@ -450,4 +452,165 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
         client.get_key("large").await.unwrap().as_deref(),
         Some(&*value)
     );
+}
+
+/// Starts `nodes` nodes that each have a disk of `mebibytes`.
+async fn start_on_volumes(nodes: usize, mebibytes: u64, flags: &[&str]) -> Cluster {
+    let options = Options {
+        nodes,
+        flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
+        volume_bytes: Some(mebibytes * MIB),
+        ..Options::default()
+    };
+    Cluster::start(options).await.unwrap()
+}
+
+fn fill_leaving(cluster: &Cluster, node: usize, bytes: u64) {
+    let volume = cluster.node(node).volume.as_ref().unwrap();
+    volume.fill_leaving(bytes).unwrap();
+}
+
+async fn put_megabytes(client: &Client, keys: std::ops::Range<usize>, fill: &str) {
+    for number in keys {
+        let (key, value) = (format!("k{number}"), fill.repeat(1_000_000));
+        let put = put_until_acknowledged(client, &key, &value, WAIT_TIMEOUT);
+        put.await.unwrap();
+    }
+}
+
+async fn delete_prefix(client: &Client, prefix: &str) {
+    let path = format!("v1/kv?prefix={prefix}");
+    let reply = client
+        .request(Method::DELETE, &path, &[], "")
+        .await
+        .unwrap();
+    assert_eq!(reply.status, 200, "{}", reply.text());
+}
+
+/// Neither the pending checkpoint nor the history of the deletes fits, even in the ballast.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a tmpfs"]
+async fn deleting_small_values_frees_full_disk() {
+    let flags = ["--storage-disk-free-min=32MiB", "--request-timeout=15s"];
+    let mut cluster = start_on_volumes(1, 512, &flags).await;
+    let client = cluster.node(0).client.clone();
+    put_megabytes(&client, 0..1, "k").await;
+    for batch in 0..40 {
+        let put =
+            |n| json!({ "op": "put", "key": format!("s{batch}/{n}"), "text": "v".repeat(500) });
+        let body = json!({ "operations": (0..1000).map(put).collect::<Vec<Value>>() });
+        let headers = [("content-type", "application/json")];
+        let reply = client.request(Method::POST, "v1/batch", &headers, body.to_string());
+        assert_eq!(reply.await.unwrap().status, 200);
+    }
+    fill_leaving(&cluster, 0, 0);
+    wait_until("a checkpoint does not fit", async || {
+        let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
+        log.contains("not enough disk space for a checkpoint")
+    })
+    .await;
+    delete_prefix(&client, "s").await;
+    wait_until("puts are accepted", async || {
+        client.put_key("after", "v").await == Outcome::Acknowledged
+    })
+    .await;
+    cluster.kill(0).unwrap();
+    cluster.restart(0).await.unwrap();
+    assert_eq!(client.get_key("s0/0").await.unwrap(), None);
+    assert!(client.get_key("k0").await.unwrap() == Some("k".repeat(1_000_000)));
+}
+
+/// The follower cannot append the deletes, so it gets a snapshot of their result.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a tmpfs"]
+async fn deletes_free_a_follower_whose_log_is_blocked() {
+    let flags = [
+        "--storage-disk-free-min=8MiB",
+        "--raft-log-keep-bytes=1GiB",
+        "--storage-checkpoint-interval=1s",
+    ];
+    let mut cluster = start_on_volumes(3, 384, &flags).await;
+    let leader = cluster.leader().await.unwrap();
+    let (client, full) = (cluster.node(leader).client.clone(), (leader + 1) % 3);
+    put_megabytes(&client, 0..25, "a").await;
+    cluster.wait_converged().await.unwrap();
+    let mut next = 25;
+    wait_until("the follower's log is blocked", async || {
+        fill_leaving(&cluster, full, 0);
+        put_megabytes(&client, next..next + 1, "a").await;
+        next += 1;
+        let log = std::fs::read_to_string(&cluster.node(full).log).unwrap();
+        log.contains("log writes are blocked")
+    })
+    .await;
+    put_megabytes(&client, next..next + 40, "a").await;
+    delete_prefix(&client, "k").await;
+    client.compact().await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    cluster.wait_ready().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a tmpfs"]
+async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
+    let flags = [
+        "--storage-disk-free-min=4MiB",
+        "--raft-log-keep-bytes=0",
+        "--storage-checkpoint-interval=500ms",
+    ];
+    let mut cluster = Cluster::start(Options {
+        flags: flags.map(str::to_owned).to_vec(),
+        volume_bytes: Some(256 * MIB),
+        network: NetworkMode::Simulated,
+        ..Options::default()
+    })
+    .await
+    .unwrap();
+    let leader = cluster.leader().await.unwrap();
+    let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let clients = cluster.clients();
+    put_megabytes(&clients[leader], 0..30, "a").await;
+    cluster.wait_converged().await.unwrap();
+    assert!(cluster.terminate(follower).await.unwrap().success());
+    let last_index = clients[leader].metric("hearth_raft_last_log_index").await;
+    put_megabytes(&clients[leader], 0..30, "b").await;
+    clients[leader].compact().await.unwrap();
+    let purged = cluster
+        .wait_purged_past(&[leader][..], last_index.unwrap())
+        .await;
+    purged.unwrap();
+    wait_reclaimed(cluster.node(leader), 32 * MIB).await;
+    wait_reclaimed(cluster.node(other), 32 * MIB).await;
+    fill_leaving(&cluster, follower, 24 * MIB);
+
+    // At this rate, the transfer would take minutes.
+    let delay = (
+        cluster.node(follower).name.clone(),
+        Duration::from_millis(200),
+    );
+    cluster.network().unwrap().set_delays([delay]);
+    cluster.spawn(follower).unwrap();
+    let marker = (cluster.node(follower).data_dir).join("state/manifest-discarded");
+    wait_until("the state is discarded", async || marker.exists()).await;
+    cluster.kill(follower).unwrap();
+    cluster.spawn(follower).unwrap();
+    wait_until("reads are refused", async || {
+        let read = clients[follower].get_key_local("k0").await;
+        read.map(|_| panic!("the placeholder was read"))
+            .is_err_and(|error| error.to_string().contains("discarded"))
+    })
+    .await;
+
+    // The remaining node needs the follower's vote, and then sends a snapshot of its own.
+    cluster.kill(leader).unwrap();
+    cluster.network().unwrap().set_delays([]);
+    put_until_acknowledged(&clients[other], "after", "v", 3 * WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    cluster.restart(leader).await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    for number in 0..30 {
+        let value = clients[follower].get_key_local(&format!("k{number}")).await;
+        assert!(value.unwrap() == Some("b".repeat(1_000_000)), "k{number}");
+    }
 }

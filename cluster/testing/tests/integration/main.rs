@@ -12,6 +12,7 @@ mod audit;
 mod backup;
 mod bit_rot;
 mod budgets;
+mod capacity;
 mod catch_up;
 mod check;
 mod command_line;

@@ -648,3 +648,64 @@ fn golden_bytes() {
         &[("journal".to_owned(), journal)],
     );
 }
+
+#[test]
+fn postponed_checkpoint_is_merged_into_the_next_and_omits_compacted_history() {
+    let dir = TempDir::new().unwrap();
+    let (checkpoints, _) = open(dir.path()).unwrap();
+    let mut state = state_after([put("old", &[1; 2000]), put("kept", b"v")]);
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    // As `write_blocking` does when the disk is full.
+    let postpone = |state: &mut State| {
+        let mut frozen = state.freeze();
+        let mut postponed = lock(&checkpoints.write_lock);
+        if let Some((_, earlier)) = postponed.take() {
+            frozen.dirty.prepend(earlier);
+        }
+        *postponed = Some((state.last_applied, frozen.dirty));
+        checkpoints.is_disk_full.store(true, Ordering::Relaxed);
+    };
+    for key in ["current", "replaced", "garbage"] {
+        apply_next(&mut state, put(key, &[2; 2000]));
+        postpone(&mut state);
+    }
+    for key in ["garbage", "old"] {
+        apply_next(&mut state, Op::Delete { key: key.into() });
+    }
+    postpone(&mut state);
+    let revision = state.revision();
+    apply_next(&mut state, Op::Compact { revision });
+    apply_next(&mut state, put("replaced", b"v"));
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    assert_eq!(checkpoints.base_and_journal_counts().1, 2);
+    // Two of the six segments are garbage.
+    assert_eq!(checkpoints.live().value_files.len(), 4);
+    state.history.log.remove_obsolete_segments();
+    assert_eq!(state.history.log.segments().len(), 4);
+    let (_, loaded) = restart(checkpoints, &dir);
+    assert_eq!(dump_state(&loaded), dump_state(&state));
+    assert_eq!(
+        snapshots::value_at(&loaded, "replaced", revision),
+        [2; 2000]
+    );
+}
+
+#[test]
+fn shrunken_index_is_compacted_while_disk_is_low() {
+    let dir = TempDir::new().unwrap();
+    let (checkpoints, _) = open(dir.path()).unwrap();
+    let mut state = state_after((0..1000).map(|n| put(&format!("k{n:03}"), &[1; 500])));
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.compact_all(&state);
+    checkpoints.set_disk_low(true);
+    apply_next(
+        &mut state,
+        Op::DeletePrefix {
+            prefix: "k0".into(),
+        },
+    );
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    assert!(checkpoints.needs_compaction());
+    checkpoints.compact_blocking();
+    assert_eq!(checkpoints.base_and_journal_counts().1, 0);
+}

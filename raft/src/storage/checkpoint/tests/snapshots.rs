@@ -132,7 +132,7 @@ fn installed_snapshot_includes_history() {
     assert_eq!(value_at(&loaded, "a", revision + 1), [2; 2000]);
 }
 
-fn value_at(state: &State, key: &str, revision: u64) -> Vec<u8> {
+pub(super) fn value_at(state: &State, key: &str, revision: u64) -> Vec<u8> {
     let request = RangeRequest {
         revision: Some(revision),
         ..RangeRequest::new(KeyRange::single(key))

@@ -1,0 +1,164 @@
+//! A shortage on a minority of the nodes stops no writes. See also `full_disk.rs`.
+
+use std::process::Command;
+
+use hearth_testing::cluster::options::NetworkMode;
+use hearth_testing::data_files::value_files;
+use hearth_testing::http::Client;
+use hearth_testing::workload::put_until_acknowledged;
+use hearth_testing::{Cluster, Options};
+use hyper::Method;
+use serde_json::json;
+
+use crate::fixture::{WAIT_TIMEOUT, wait_until};
+
+const JSON: (&str, &str) = ("content-type", "application/json");
+/// No disk has this much space.
+const LOW_DISK_FLAG: &str = "--storage-disk-free-min=1EiB";
+
+async fn start(flags: &[&str], network: NetworkMode) -> Cluster {
+    let options = Options {
+        flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
+        network,
+        ..Options::default()
+    };
+    Cluster::start(options).await.unwrap()
+}
+
+async fn put(client: &Client, key: &str, value: &str) {
+    let put = put_until_acknowledged(client, key, value, WAIT_TIMEOUT);
+    put.await.unwrap();
+}
+
+fn restart_with(cluster: &mut Cluster, node: usize, flag: &str) {
+    cluster.kill(node).unwrap();
+    cluster.add_flag(node, flag);
+    cluster.spawn(node).unwrap();
+}
+
+async fn make_leader(cluster: &Cluster, node: usize) {
+    let node = cluster.node(node);
+    wait_until("the node leads", async || {
+        let body = json!({ "to": node.name }).to_string();
+        let client = &node.client;
+        let reply = client.request(Method::POST, "v1/cluster/leader", &[JSON], body);
+        reply.await.is_ok_and(|reply| reply.status == 200)
+    })
+    .await;
+}
+
+/// Puts new keys until one is rejected with an error that names `limit`.
+async fn wait_rejected(client: &Client, value: &str, limit: &str) {
+    let mut number = 0;
+    wait_until("a put is rejected", async || {
+        number += 1;
+        let reply = client.put_key_reply(&format!("new{number}"), value).await;
+        reply.is_ok_and(|reply| reply.status == 507 && reply.text().contains(limit))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn low_disks_stop_writes_and_discard_history_only_on_a_majority() {
+    let mut cluster = start(&[], NetworkMode::Direct).await;
+    let client = cluster.node(2).client.clone();
+    put(&client, "k", "old").await;
+    let old = format!("v1/kv/k?revision={}", client.revision().await.unwrap());
+    put(&client, "k", "new").await;
+
+    restart_with(&mut cluster, 0, LOW_DISK_FLAG);
+    // Each round takes a second, so that a shortened retention would have passed.
+    for round in 0..3 {
+        make_leader(&cluster, 0).await;
+        put(&client, &format!("round{round}"), "v").await;
+        cluster.leader_among(&[1, 2]).await.unwrap();
+    }
+    assert_eq!(client.get(&old).await.unwrap().text(), "old");
+
+    restart_with(&mut cluster, 1, LOW_DISK_FLAG);
+    wait_until("the node with space leads", async || {
+        client.metric("hearth_raft_is_leader").await.unwrap() == 1
+    })
+    .await;
+    wait_rejected(&client, "v", "storage.disk_free_min").await;
+    wait_until("the history is compacted", async || {
+        client.get(&old).await.unwrap().has_code("compacted")
+    })
+    .await;
+    wait_until("a prefix delete succeeds", async || {
+        let deleted = client.request(Method::DELETE, "v1/kv?prefix=round", &[], "");
+        deleted.await.unwrap().status == 200
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quota_is_what_a_quorum_can_hold() {
+    const SMALL_QUOTA_FLAG: &str = "--storage-data-bytes-max=8KiB";
+    let mut cluster = start(&[], NetworkMode::Direct).await;
+    let (client, value) = (cluster.node(2).client.clone(), "v".repeat(10_000));
+    restart_with(&mut cluster, 0, SMALL_QUOTA_FLAG);
+    make_leader(&cluster, 0).await;
+    wait_until("the leader exceeds its own quota", async || {
+        client.put_key_reply("k", &value).await.unwrap().status < 300
+    })
+    .await;
+    restart_with(&mut cluster, 1, SMALL_QUOTA_FLAG);
+    make_leader(&cluster, 2).await;
+    wait_rejected(&client, &value, "(8192 bytes)").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_with_blocked_apply_loop_transfers_leadership() {
+    let mut cluster = start(&[], NetworkMode::Direct).await;
+    let (value, client) = ("7".repeat(2000), cluster.node(1).client.clone());
+    put(&client, "k", &value).await;
+    cluster.wait_converged().await.unwrap();
+    // The restart writes the value to a file and empties the cache.
+    assert!(cluster.terminate(0).await.unwrap().success());
+    cluster.restart(0).await.unwrap();
+    make_leader(&cluster, 0).await;
+    // Opening a FIFO blocks, as a read from a hung disk does.
+    for path in value_files(&cluster.node(0).data_dir).unwrap().keys() {
+        std::fs::remove_file(path).unwrap();
+        assert!(Command::new("mkfifo").arg(path).status().unwrap().success());
+    }
+    let (blocked, reader) = (cluster.node(0).client.clone(), client.clone());
+    let txn = json!({ "then": [{ "op": "get", "key": "k" }, { "op": "delete", "key": "k" }] });
+    let _txn = tokio::spawn(async move {
+        let txn = txn.to_string();
+        reader.request(Method::POST, "v1/txn", &[JSON], txn).await
+    });
+    wait_until("the node reports the blocked apply loop", async || {
+        let reply = blocked.get("readyz").await.unwrap();
+        reply.text().contains("the apply loop has been blocked")
+    })
+    .await;
+    put(&client, "other", "v").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_follower_does_not_hold_back_the_purge() {
+    let flags = [
+        "--storage-checkpoint-interval=200ms",
+        "--raft-log-keep-bytes=0",
+        "--raft-log-catch-up-bytes=256KiB",
+    ];
+    let mut cluster = start(&flags, NetworkMode::Simulated).await;
+    let leader = cluster.leader().await.unwrap();
+    let (leader, slow) = (cluster.node(leader), cluster.node((leader + 1) % 3));
+    // 640 KiB per second, so every request is answered long before its timeout.
+    let delay = (slow.name.clone(), std::time::Duration::from_millis(100));
+    cluster.network().unwrap().set_delays([delay]);
+    wait_until("entries that the follower lacks are purged", async || {
+        for _ in 0..4 {
+            put(&leader.client, "k", &"v".repeat(50_000)).await;
+        }
+        let purged = leader.client.metric("hearth_raft_purged_index").await;
+        let last = slow.client.metric("hearth_raft_last_log_index").await;
+        purged.unwrap() > last.unwrap()
+    })
+    .await;
+    cluster.network().unwrap().set_delays([]);
+    cluster.wait_replicas_equal().await.unwrap();
+}
