@@ -259,20 +259,21 @@ impl ValueLog {
     /// Removes and returns the segments that hold only garbage as of `compacted_revision`, so that
     /// a checkpoint of that revision need not write them. The log must be sealed, and
     /// `current_values` must be the stored values of all keys.
-    pub(crate) fn split_off_garbage(
+    pub(crate) fn split_off_garbage<I: Iterator<Item = ValueRef>>(
         &mut self,
         compacted_revision: u64,
-        current_values: impl Iterator<Item = ValueRef>,
+        current_values: impl Fn() -> I,
     ) -> Self {
         let is_cold = |segment: &Arc<Segment>| segment.last_revision() <= compacted_revision;
         let mut garbage: Vec<_> = self.segments.iter().map(is_cold).collect();
-        if garbage.contains(&true) {
-            let replaced = self.values_replaced_after(compacted_revision);
-            for value in current_values.chain(replaced) {
-                let next = (self.segments).partition_point(|it| it.start() <= value.address);
-                if let Some(index) = next.checked_sub(1) {
-                    garbage[index] = false;
-                }
+        if !garbage.contains(&true) {
+            return Self::default();
+        }
+        let live_values = || current_values().chain(self.values_replaced_after(compacted_revision));
+        for value in live_values() {
+            let next = (self.segments).partition_point(|it| it.start() <= value.address);
+            if let Some(index) = next.checked_sub(1) {
+                garbage[index] = false;
             }
         }
         let select = |is_garbage: bool| {
@@ -284,6 +285,10 @@ impl ValueLog {
             }
         };
         let (kept, removed) = (select(false), select(true));
+        assert!(
+            !live_values().any(|value| removed.holds(value)),
+            "a live value must not be deleted"
+        );
         *self = kept;
         removed
     }

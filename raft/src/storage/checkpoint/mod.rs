@@ -286,7 +286,7 @@ impl Checkpoints {
             *log = log.tail(last.value_log_end);
             let garbage = match self.is_disk_full.load(Ordering::Relaxed) {
                 true => {
-                    let values = keys.values().filter_map(Record::stored_value);
+                    let values = || keys.values().filter_map(Record::stored_value);
                     log.split_off_garbage(history.compacted_revision, values)
                 }
                 false => ValueLog::default(),
