@@ -545,7 +545,7 @@ async fn deletes_free_a_follower_whose_log_is_blocked() {
     .await;
     put_megabytes(&client, next..next + 40, "a").await;
     delete_prefix(&client, "k").await;
-    client.compact().await.unwrap();
+    wait_reclaimed(cluster.node(leader), MIB).await;
     cluster.wait_replicas_equal().await.unwrap();
     cluster.wait_ready().await.unwrap();
 }

@@ -260,8 +260,6 @@ impl Checkpoints {
             }
         }
         let (offsets, missing) = keep_reusable_files(&dir, &manifest)?;
-        let index = manifest.meta.last_applied.map_or(0, |id| id.index);
-        fs::write(dir.join(INDEX_FILE), index.to_le_bytes())?;
         let needed =
             (total_bytes - offsets.iter().sum::<u64>()).saturating_add(SPACE_RESERVE_BYTES);
         let free = self.free_bytes()?;
@@ -273,6 +271,8 @@ impl Checkpoints {
             );
             return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
         }
+        let index = manifest.meta.last_applied.map_or(0, |id| id.index);
+        fs::write(dir.join(INDEX_FILE), index.to_le_bytes())?;
         let mut incoming = IncomingSnapshot {
             dir,
             manifest,
