@@ -3,7 +3,6 @@
 use std::process::Command;
 
 use hearth_testing::cluster::options::NetworkMode;
-use hearth_testing::data_files::value_files;
 use hearth_testing::http::Client;
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options};
@@ -42,7 +41,9 @@ async fn make_leader(cluster: &Cluster, node: usize) {
         let body = json!({ "to": node.name }).to_string();
         let client = &node.client;
         let reply = client.request(Method::POST, "v1/cluster/leader", &[JSON], body);
-        reply.await.is_ok_and(|reply| reply.status == 200)
+        reply
+            .await
+            .is_ok_and(|reply| reply.status == 200 || reply.has_code("pointless_change"))
     })
     .await;
 }
@@ -111,30 +112,22 @@ async fn quota_is_what_a_quorum_can_hold() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_blocked_apply_loop_transfers_leadership() {
     let mut cluster = start(&[], NetworkMode::Direct).await;
-    let (value, client) = ("7".repeat(2000), cluster.node(1).client.clone());
-    put(&client, "k", &value).await;
-    cluster.wait_converged().await.unwrap();
-    // The restart writes the value to a file and empties the cache.
-    assert!(cluster.terminate(0).await.unwrap().success());
-    cluster.restart(0).await.unwrap();
+    let (hung, client) = (cluster.node(0), cluster.node(1).client.clone());
+    // Opening a FIFO blocks, as a hung disk does. The node has no value file yet.
+    let first_file = hung.data_dir.join("state/values-00000001");
+    let created = Command::new("mkfifo").arg(first_file).status();
+    assert!(created.unwrap().success());
     make_leader(&cluster, 0).await;
-    // Opening a FIFO blocks, as a read from a hung disk does.
-    for path in value_files(&cluster.node(0).data_dir).unwrap().keys() {
-        std::fs::remove_file(path).unwrap();
-        assert!(Command::new("mkfifo").arg(path).status().unwrap().success());
+    // Applying waits once 64 MiB are unwritten, and the last puts need another leader.
+    for _ in 0..48 {
+        put(&client, "k", &"v".repeat(1_500_000)).await;
     }
-    let (blocked, reader) = (cluster.node(0).client.clone(), client.clone());
-    let txn = json!({ "then": [{ "op": "get", "key": "k" }, { "op": "delete", "key": "k" }] });
-    let _txn = tokio::spawn(async move {
-        let txn = txn.to_string();
-        reader.request(Method::POST, "v1/txn", &[JSON], txn).await
-    });
     wait_until("the node reports the blocked apply loop", async || {
-        let reply = blocked.get("readyz").await.unwrap();
+        let reply = hung.client.get("readyz").await.unwrap();
         reply.text().contains("the apply loop has been blocked")
     })
     .await;
-    put(&client, "other", "v").await;
+    cluster.leader_among(&[1, 2]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
