@@ -11,6 +11,57 @@ pub const VALUE_FILE_PREFIX: &str = "values-";
 /// Unit of a file's allocated blocks, in bytes. See stat(2).
 const BLOCK_BYTES: u64 = 512;
 
+/// A type of file whose contents a node relies on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FileType {
+    /// `state/values-*`
+    Values,
+    /// `state/journal-*`
+    Journal,
+    /// A file in `state/base-*`
+    Base,
+    /// `state/manifest`
+    Manifest,
+    /// `log/*.wal`
+    Log,
+    /// `log-newest`
+    LogMarker,
+    /// `identity.json` and its copy
+    Identity,
+    /// `clock`
+    Clock,
+}
+
+impl FileType {
+    /// All file types.
+    pub const ALL: [Self; 8] = [
+        Self::Values,
+        Self::Journal,
+        Self::Base,
+        Self::Manifest,
+        Self::Log,
+        Self::LogMarker,
+        Self::Identity,
+        Self::Clock,
+    ];
+
+    /// Returns the type of the file at `path`, or `None` for any other file.
+    fn of(path: &Path) -> Option<Self> {
+        let directory = path.parent()?.file_name()?.to_str()?;
+        Some(match path.file_name()?.to_str()? {
+            name if name.starts_with(VALUE_FILE_PREFIX) => Self::Values,
+            name if name.starts_with("journal-") => Self::Journal,
+            _ if directory.starts_with("base-") => Self::Base,
+            "manifest" => Self::Manifest,
+            name if name.ends_with(".wal") => Self::Log,
+            "log-newest" => Self::LogMarker,
+            "identity.json" | ".identity" => Self::Identity,
+            "clock" => Self::Clock,
+            _ => return None,
+        })
+    }
+}
+
 /// Lists the files under `directory` recursively. Files that a running node deletes during the scan
 /// are omitted.
 ///
@@ -45,20 +96,24 @@ pub fn disk_bytes(directory: &Path) -> io::Result<u64> {
     Ok(files.values().map(|file| file.blocks() * BLOCK_BYTES).sum())
 }
 
+/// Returns the files of one type under `directory` with their lengths in bytes, oldest first.
+///
+/// # Errors
+/// See [`list_files`].
+pub fn files_of_type(directory: &Path, file_type: FileType) -> io::Result<BTreeMap<PathBuf, u64>> {
+    Ok(list_files(directory)?
+        .into_iter()
+        .filter(|(path, _)| FileType::of(path) == Some(file_type))
+        .map(|(path, metadata)| (path, metadata.len()))
+        .collect())
+}
+
 /// Returns the value files under `directory` with their lengths in bytes, oldest first.
 ///
 /// # Errors
 /// See [`list_files`].
 pub fn value_files(directory: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
-    let is_value_file = |path: &Path| {
-        path.file_name()
-            .is_some_and(|name| name.to_string_lossy().starts_with(VALUE_FILE_PREFIX))
-    };
-    Ok(list_files(directory)?
-        .into_iter()
-        .filter(|(path, _)| is_value_file(path))
-        .map(|(path, metadata)| (path, metadata.len()))
-        .collect())
+    files_of_type(directory, FileType::Values)
 }
 
 /// Returns the directory in which the node in `data_dir` collects the files of a snapshot. It

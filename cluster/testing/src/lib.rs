@@ -25,6 +25,8 @@ pub mod data_files;
 pub mod etcd;
 pub mod events;
 pub mod fault_injection;
+#[cfg(target_os = "linux")]
+pub mod fault_sweep;
 pub mod golden;
 pub mod http;
 pub mod load;

@@ -28,6 +28,8 @@ mod discovery;
 mod durability;
 mod etcd;
 mod exactly_once;
+#[cfg(target_os = "linux")]
+mod fault_sweep;
 mod fixture;
 mod formats;
 mod full_disk;

@@ -6,6 +6,8 @@
 
 mod churn;
 mod etcd_differential;
+#[cfg(target_os = "linux")]
+mod fault_sweep;
 mod nemesis;
 mod peer_fuzz;
 mod power_loss;
@@ -32,6 +34,8 @@ enum Command {
     Nemesis(nemesis::Arguments),
     Churn(churn::Arguments),
     EtcdDifferential(etcd_differential::Arguments),
+    #[cfg(target_os = "linux")]
+    FaultSweep(fault_sweep::Arguments),
     PeerFuzz(peer_fuzz::Arguments),
     PowerLoss(power_loss::Arguments),
     Upgrade(upgrade::Arguments),
@@ -52,6 +56,8 @@ async fn run(command: Command) -> Result<()> {
         Command::Nemesis(arguments) => nemesis::run(arguments).await,
         Command::Churn(arguments) => churn::run(arguments).await,
         Command::EtcdDifferential(arguments) => etcd_differential::run(arguments).await,
+        #[cfg(target_os = "linux")]
+        Command::FaultSweep(arguments) => fault_sweep::run(arguments).await,
         Command::PeerFuzz(arguments) => peer_fuzz::run(arguments).await,
         Command::PowerLoss(arguments) => power_loss::run(arguments).await,
         Command::Upgrade(arguments) => upgrade::run(arguments).await,

@@ -1,0 +1,38 @@
+//! A sample of the fault sweep. `chaos fault-sweep` runs all cases.
+
+use clap::ValueEnum;
+use futures_util::StreamExt;
+use hearth_testing::fault_sweep::{Outcome, Stage, Sweep};
+use hearth_testing::seed;
+use rand::seq::IteratorRandom;
+
+/// The cases in which 0.2.0 lost data.
+const KNOWN_CASES: [&str; 1] =
+    ["Collection: ENOSPC once at write ./#/state/manifest.new by collection, call 1"];
+const CASES_PER_STAGE: usize = 1;
+const JOBS: usize = 8;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_file_system_calls_lose_no_write() {
+    let stages = Stage::value_variants();
+    let sweep = Sweep::record(stages, JOBS).await.unwrap();
+    let mut random = seed::rng(0);
+    let find = |known| {
+        let mut cases = sweep.cases().iter();
+        cases.find(|case| case.to_string() == known).expect(known)
+    };
+    let mut cases = Vec::from(KNOWN_CASES.map(find));
+    for stage in stages {
+        let of_stage = sweep.cases().iter().filter(|case| case.stage == *stage);
+        cases.extend(of_stage.sample(&mut random, CASES_PER_STAGE));
+    }
+    let results: Vec<_> = sweep.run(cases, JOBS).collect().await;
+    let mut injected = 0;
+    for (case, result) in &results {
+        match result {
+            Ok(outcome) => injected += usize::from(*outcome != Outcome::NotReached),
+            Err(error) => panic!("{case}\n{error:#}"),
+        }
+    }
+    assert!(injected >= results.len() / 4, "{results:?}");
+}
