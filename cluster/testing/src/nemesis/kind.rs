@@ -34,7 +34,7 @@ pub enum FaultKind {
     FailedSync,
     /// The node restarts with its wall clock skewed by up to a day.
     ClockSkew,
-    /// The node restarts with one bit flipped in its data.
+    /// One bit flips in one of the node's files, either while it runs or before it restarts.
     BitRot,
     /// The node loses all its data.
     Wipe,

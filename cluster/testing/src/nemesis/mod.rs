@@ -15,11 +15,12 @@
 //! Known limitations: requires root and `/dev/fuse`, like [`crate::power_loss`]. The seed
 //! determines the faults and their timing, but not process scheduling.
 
+mod bit_rot;
 mod kind;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -33,13 +34,16 @@ use hearth_workload::check::record::History;
 use hearth_workload::check::{Api, clients};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
 
+use self::bit_rot::FlippedBit;
 pub use self::kind::FaultKind;
 use crate::cluster::READY_TIMEOUT;
 use crate::cluster::options::NetworkMode;
 use crate::contention::{check_holds, contend};
+use crate::data_files::FileType;
 use crate::membership::{change_membership, wait_for_members};
 use crate::misbehaving::{self, Invariant, MisbehavingClients};
 use crate::power_loss::Disk;
@@ -86,8 +90,9 @@ pub struct Nemesis {
     operations: usize,
     rounds: usize,
     contenders: usize,
-    /// The path and contents of a value file with a flipped bit that has not been detected yet.
-    corrupt_value_file: Option<(PathBuf, Vec<u8>)>,
+    /// The damage of the active [`FaultKind::BitRot`].
+    flipped_bit: Option<FlippedBit>,
+    flip_counts: BTreeMap<FileType, usize>,
 }
 
 /// An active fault.
@@ -187,7 +192,8 @@ impl Nemesis {
             operations: 0,
             rounds: 0,
             contenders,
-            corrupt_value_file: None,
+            flipped_bit: None,
+            flip_counts: BTreeMap::new(),
         })
     }
 
@@ -293,6 +299,12 @@ impl Nemesis {
     #[must_use]
     pub fn fault_counts(&self) -> &BTreeMap<FaultKind, FaultCounts> {
         &self.fault_counts
+    }
+
+    /// Returns the number of bits that have been flipped in each type of file.
+    #[must_use]
+    pub fn flip_counts(&self) -> &BTreeMap<FileType, usize> {
+        &self.flip_counts
     }
 
     /// Returns the number of operations across all rounds.
@@ -425,11 +437,7 @@ impl Nemesis {
                 self.cluster.set_wall_clock_ahead(node, seconds)?;
                 self.cluster.spawn(node)?;
             }
-            FaultKind::BitRot => {
-                self.cluster.kill(node)?;
-                self.flip_random_bit(node)?;
-                self.cluster.spawn(node)?;
-            }
+            FaultKind::BitRot => self.flip_bit(node)?,
             FaultKind::Wipe => {
                 self.cluster.kill(node)?;
                 self.cluster.wipe_data_dir(node)?;
@@ -505,7 +513,13 @@ impl Nemesis {
                 }
                 return Ok(has_failed);
             }
-            FaultKind::BitRot | FaultKind::Wipe => return self.recover_node(node).await,
+            FaultKind::BitRot | FaultKind::Wipe => {
+                let flipped = self.flipped_bit.take();
+                let took_effect = flipped.is_some() || fault.kind == FaultKind::Wipe;
+                let recovered = self.recover_node(node, flipped.as_ref()).await;
+                recovered.with_context(|| format!("flipped bit: {flipped:?}"))?;
+                return Ok(took_effect);
+            }
             _ => {}
         }
         Ok(match fault.kind {
@@ -518,9 +532,9 @@ impl Nemesis {
         })
     }
 
-    /// Recovers a node as an operator would: if it reports that its data is unusable, restarts it
-    /// with `--rejoin`. Waits until it is ready, and returns whether a rejoin was needed.
-    async fn recover_node(&mut self, node: usize) -> Result<bool> {
+    /// Waits until a node has repaired `flipped` and is ready. If it has lost its log and exits,
+    /// restarts it with `--rejoin`, as an operator would.
+    async fn recover_node(&mut self, node: usize, flipped: Option<&FlippedBit>) -> Result<()> {
         // A rejoin needs the other nodes and a working disk, so end all other faults.
         while let Some(fault) = self.active_faults.pop() {
             Box::pin(self.end_and_record(fault)).await?;
@@ -535,15 +549,11 @@ impl Nemesis {
         let started = Instant::now();
         while started.elapsed() < READY_TIMEOUT {
             let readiness = self.cluster.node(node).client.get("readyz").await;
-            let is_quarantined = readiness
-                .as_ref()
-                .is_ok_and(|reply| reply.text().contains("[-]state failed"));
-            let exit_status = self.cluster.exit_status(node);
-            if exit_status.is_some() || is_quarantined {
+            if let Some(exit_status) = self.cluster.exit_status(node) {
                 let output = log_tail(&self.cluster.node(node).log);
                 ensure!(
-                    is_quarantined || output.contains("rejoin"),
-                    "the node exited with {exit_status:?} without suggesting a rejoin: {output}"
+                    flipped.is_none_or(FlippedBit::is_in_log) && output.contains("rejoin"),
+                    "the node ended with {exit_status} instead of recovering: {output}"
                 );
                 self.cluster.kill(node)?;
                 if !needs_rejoin {
@@ -553,12 +563,8 @@ impl Nemesis {
                 self.cluster.spawn(node)?;
                 continue;
             }
-            // A node starts without verifying its value files. It must either delete a corrupt one
-            // or find it in a scrub.
-            self.corrupt_value_file
-                .take_if(|(path, bytes)| !std::fs::read(path).is_ok_and(|found| found == *bytes));
-            if self.corrupt_value_file.is_none() && readiness.is_ok_and(|reply| reply.status == 200)
-            {
+            let is_repaired = flipped.is_none_or(|bit| !bit.awaits_repair());
+            if is_repaired && readiness.is_ok_and(|reply| reply.status == 200) {
                 self.cluster.remove_flag(node, REJOIN_FLAG);
                 // Until the node is a voter again, quorum depends on the other nodes.
                 let names: Vec<&str> = self
@@ -567,13 +573,12 @@ impl Nemesis {
                     .iter()
                     .map(|node| node.name.as_str())
                     .collect();
-                wait_for_members(&self.cluster, &names, &[], READY_TIMEOUT).await?;
-                return Ok(needs_rejoin);
+                return wait_for_members(&self.cluster, &names, &[], READY_TIMEOUT).await;
             }
             sleep(Duration::from_millis(50)).await;
         }
         bail!(
-            "not ready after {READY_TIMEOUT:?}: {}",
+            "not repaired and ready after {READY_TIMEOUT:?}: {}",
             log_tail(&self.cluster.node(node).log)
         )
     }
@@ -644,27 +649,30 @@ impl Nemesis {
             .context("the node has no simulated disk")
     }
 
-    /// Flips one bit in a random file of a stopped node.
-    fn flip_random_bit(&mut self, node: usize) -> Result<()> {
-        let data_dir = &self.cluster.node(node).data_dir;
-        let files = Vec::from_iter(data_files::list_files(data_dir)?.into_keys());
-        ensure!(
-            !files.is_empty(),
-            "the data directory has no files to corrupt"
-        );
-        let path = &files[self.random.random_range(0..files.len())];
-        let mut bytes = std::fs::read(path)?;
-        // Skip trailing zeros, since the node does not check space that was never written.
-        let written = bytes
-            .iter()
-            .rposition(|byte| *byte != 0)
-            .map_or(0, |last| last + 1);
-        if written > 0 {
-            bytes[self.random.random_range(0..written)] ^= 1 << self.random.random_range(0..8);
-            std::fs::write(path, &bytes)?;
-            if data_files::value_files(&data_dir.join("state"))?.contains_key(path) {
-                self.corrupt_value_file = Some((path.clone(), bytes));
+    /// Flips one bit in the type of file that has had the fewest flips.
+    fn flip_bit(&mut self, node: usize) -> Result<()> {
+        let data_dir = self.cluster.node(node).data_dir.clone();
+        let mut types = Vec::new();
+        for file_type in FileType::ALL {
+            if !data_files::files_of_type(&data_dir, file_type)?.is_empty() {
+                types.push(file_type);
             }
+        }
+        types.shuffle(&mut self.random);
+        let flips = |file_type: &FileType| self.flip_counts.get(file_type).copied();
+        let file_type = types.into_iter().min_by_key(flips);
+        let file_type = file_type.context("the data directory has no files to corrupt")?;
+        let needs_restart = self.random.random() || !bit_rot::is_in_checkpoint(file_type);
+        if needs_restart {
+            self.cluster.kill(node)?;
+            self.cluster.wait_data_dir_unlocked(node)?;
+        }
+        self.flipped_bit = FlippedBit::create(&data_dir, file_type, &mut self.random)?;
+        if self.flipped_bit.is_some() {
+            *self.flip_counts.entry(file_type).or_default() += 1;
+        }
+        if needs_restart {
+            self.cluster.spawn(node)?;
         }
         Ok(())
     }

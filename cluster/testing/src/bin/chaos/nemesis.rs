@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use comfy_table::{Table, presets};
+use hearth_testing::data_files::FileType;
 use hearth_testing::nemesis::{CONTENDERS, FaultKind, Nemesis};
 use hearth_testing::seed;
 
@@ -33,6 +34,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let (started, run_time) = (Instant::now(), Duration::from_secs(arguments.minutes * 60));
     let (mut cluster_number, mut operations) = (0, 0);
     let mut totals = std::collections::BTreeMap::<FaultKind, (usize, usize)>::new();
+    let mut flips = FileType::ALL.map(|file_type| (file_type, 0));
     while started.elapsed() < run_time {
         let mut nemesis = Nemesis::start(
             arguments.nodes.into(),
@@ -61,6 +63,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             let total = totals.entry(*kind).or_default();
             *total = (total.0 + counts.injected, total.1 + counts.effective);
         }
+        for (file_type, total) in &mut flips {
+            *total += nemesis.flip_counts().get(file_type).unwrap_or(&0);
+        }
         operations += nemesis.operations();
         cluster_number += 1;
     }
@@ -74,14 +79,20 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             effective.to_string(),
         ]);
     }
+    for (file_type, count) in flips {
+        let name = format!("bit rot: {file_type:?}");
+        table.add_row([name, count.to_string(), count.to_string()]);
+    }
     println!(
         "{table}\n{operations} operations checked in {:.0} s: no violations",
         started.elapsed().as_secs_f64()
     );
+    let unflipped = flips.iter().filter(|(_, count)| *count == 0);
     let ineffective: Vec<String> = FaultKind::ALL
         .into_iter()
         .filter(|kind| totals.get(kind).is_none_or(|counts| counts.1 == 0))
         .map(|kind| kind.to_string())
+        .chain(unflipped.map(|(file_type, _)| format!("bit rot: {file_type:?}")))
         .collect();
     ensure!(
         ineffective.is_empty(),
