@@ -23,7 +23,8 @@ use crate::membership::join::JoinClient;
 use crate::recovery::error::RecoveryError;
 use crate::storage::checkpoint::verify::stored_membership;
 use crate::storage::disk::data_dir::{
-    DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR, read_identity,
+    CORRUPT_LOG_DIR, DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR,
+    read_identity,
 };
 use crate::storage::disk::staging_dir::StagingDir;
 use crate::storage::disk::{marker, staging_dir};
@@ -171,7 +172,7 @@ pub async fn replace_corrupt_log(options: &StoreOptions) -> Result<(), RecoveryE
     let Some(aside) = rejoin(options).await? else {
         return Ok(());
     };
-    let target = options.data_dir.join("aside-corrupt-log");
+    let target = options.data_dir.join(CORRUPT_LOG_DIR);
     staging_dir::remove_dir_if_exists(&target)
         .and_then(|()| std::fs::rename(aside, &target))
         .map_err(RecoveryError::io_in(&options.data_dir))?;

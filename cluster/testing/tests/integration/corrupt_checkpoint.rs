@@ -76,6 +76,14 @@ fn count_in_log(cluster: &Cluster, i: usize, text: &str) -> usize {
     log.matches(text).count()
 }
 
+async fn repairs(cluster: &Cluster, i: usize) -> u64 {
+    let metric = cluster
+        .node(i)
+        .client
+        .metric("hearth_storage_repairs_total");
+    metric.await.unwrap()
+}
+
 async fn wait_for_log(cluster: &Cluster, i: usize, text: &str, count: usize) {
     let logged = wait::until(READY_TIMEOUT, text, async || {
         match count_in_log(cluster, i, text) {
@@ -104,10 +112,11 @@ async fn scrub_rewrites_the_files_that_a_restart_needs() {
             ".wal" | "/log-newest" => "replaced the corrupt log",
             _ => "replaced the corrupt checkpoint",
         };
-        let repairs = count_in_log(&cluster, 0, repaired);
+        let count = count_in_log(&cluster, 0, repaired);
         damage(&file(&cluster, 0, part));
-        wait_for_log(&cluster, 0, repaired, repairs + 1).await;
+        wait_for_log(&cluster, 0, repaired, count + 1).await;
     }
+    assert!(repairs(&cluster, 0).await >= 8);
     cluster.kill(0).unwrap();
     cluster.restart(0).await.unwrap();
     assert_intact(&mut cluster).await;
@@ -155,6 +164,7 @@ async fn starting_node_fetches_a_checkpoint_and_keeps_its_identity() {
         cluster.restart(2).await.unwrap();
         assert_intact(&mut cluster).await;
         assert_eq!(count_in_log(&cluster, 2, STARTUP_DAMAGE), round + 1);
+        assert!(repairs(&cluster, 2).await >= 1);
     }
     assert_eq!(fs::read(&identity).unwrap(), good_identity);
 }

@@ -253,8 +253,13 @@ pub(super) fn is_other_version(bytes: &[u8]) -> bool {
         return false;
     };
     let has_checksum = frames::read(&mut frame, 0, &mut Vec::new()).is_ok() && frame.is_empty();
-    // No checksum covers the version, so a corrupt one cannot be told from another one.
-    version != known || (has_checksum && ManifestV3::parse(bytes).is_err())
+    let is_current_layout = ManifestV3::parse(&[MAGIC, &bytes[MAGIC.len()..]].concat()).is_ok();
+    match (version ^ known).count_ones() {
+        0 => has_checksum && !is_current_layout,
+        // No checksum covers the version. One flipped bit is corruption, unless it gives the next.
+        1 if is_current_layout => *version == known + 1,
+        _ => true,
+    }
 }
 
 pub(super) fn path(dir: &Path) -> PathBuf {

@@ -62,13 +62,13 @@ pub(crate) mod verify;
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use arc_swap::ArcSwap;
-use prometheus::{Histogram, IntGauge};
+use prometheus::{Histogram, IntCounter, IntGauge};
 
 use crate::state::contents::{State, View};
 use crate::state::dirty_set::DirtySet;
@@ -134,6 +134,7 @@ pub(crate) struct Checkpoints {
     cleanup_threads: Mutex<Vec<JoinHandle<()>>>,
     duration_seconds: Histogram,
     written_unix_seconds: IntGauge,
+    repairs: OnceLock<IntCounter>,
 }
 
 impl Drop for Checkpoints {
@@ -208,6 +209,7 @@ impl Checkpoints {
             cleanup_threads: Mutex::default(),
             duration_seconds,
             written_unix_seconds,
+            repairs: OnceLock::new(),
         };
         checkpoints.record_written();
         Ok((checkpoints, Arc::new(state)))
@@ -413,7 +415,7 @@ impl Checkpoints {
     /// Cleans up after every base and journal of `old` was replaced. Call during the commit.
     fn finish_index_replacement(&self, old: Arc<LiveFiles>) {
         if self.is_index_corrupt.swap(false, Ordering::Relaxed) {
-            tracing::warn!("replaced the corrupt checkpoint files. Check the disk");
+            self.record_repair("checkpoint");
         }
         // Any write still in progress is obsolete, so let it finish quickly.
         self.throttle_control.suspend();

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::{fs, io};
 
+use prometheus::IntCounter;
+
 use crate::storage::checkpoint::files::{
     corrupt_file_error, hash_file, missing_file_error, with_path,
 };
@@ -128,6 +130,17 @@ impl Checkpoints {
             }
             verified => verified.map_err(|error| with_path(path, error)),
         }
+    }
+
+    /// Sets the counter for [`Checkpoints::record_repair`].
+    pub(crate) fn set_repair_counter(&self, counter: &IntCounter) {
+        self.repairs.get_or_init(|| counter.clone());
+    }
+
+    /// Counts and logs the replacement of the corrupt `part` of the data directory.
+    pub(crate) fn record_repair(&self, part: &str) {
+        self.repairs.get().into_iter().for_each(IntCounter::inc);
+        tracing::warn!("replaced the corrupt {part}. Check the disk");
     }
 
     /// Returns whether the manifest, a base or a journal is corrupt. A checkpoint then rewrites

@@ -443,6 +443,8 @@ pub(crate) const LOG_DIR: &str = "log";
 pub(crate) const STATE_DIR: &str = "state";
 /// Subdirectory that receives another member's checkpoint to replace a corrupt one.
 pub(crate) const STATE_COPY_DIR: &str = "state.part";
+/// Subdirectory that keeps the data from before the node last rejoined because of a corrupt log.
+pub(crate) const CORRUPT_LOG_DIR: &str = "aside-corrupt-log";
 /// File that anchors the cluster clock to the wall clock.
 pub(crate) const CLOCK_FILE: &str = "clock";
 

@@ -43,6 +43,6 @@ pub(super) async fn scrub(
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     log.remove_purged_segments().await?;
-    tracing::warn!("replaced the corrupt log with a checkpoint. Check the disk");
+    checkpoints.record_repair("log");
     Ok(())
 }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
-use prometheus::Registry;
+use prometheus::{IntCounter, Registry};
 use tokio::time::Instant;
 
 use crate::codec;
@@ -60,13 +60,15 @@ pub(super) struct CheckpointLoader<'a> {
 }
 
 impl CheckpointLoader<'_> {
-    /// Loads the checkpoint. If it is corrupt, waits until a member has supplied another.
+    /// Loads the checkpoint. If it is corrupt, waits until a member has supplied another, and
+    /// increments `repairs`.
     ///
     /// # Errors
     /// Returns [`OpenError::Corrupt`] if the checkpoint is corrupt and there is no other member.
     pub(super) async fn load(
         &self,
         metrics: &StateMetrics,
+        repairs: &IntCounter,
     ) -> Result<(Checkpoints, View), OpenError> {
         let (data_dir, cache_bytes) = (&self.options.data_dir, self.options.cache_bytes);
         let open = || storage::open_checkpoint(data_dir, self.log, cache_bytes, metrics);
@@ -103,6 +105,7 @@ impl CheckpointLoader<'_> {
             return Err(OpenError::Corrupt(damage));
         }
         tracing::warn!("replaced the corrupt checkpoint with another member's. Check the disk");
+        repairs.inc();
         open().await
     }
 

@@ -28,7 +28,8 @@ use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::JoinClient;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::storage::disk::data_dir::{
-    BOOTSTRAP_FILE, CLOCK_FILE, DataDir, DataDirError, Identity, LOG_DIR, QUARANTINE_FILE,
+    BOOTSTRAP_FILE, CLOCK_FILE, CORRUPT_LOG_DIR, DataDir, DataDirError, IDENTITY_FILE, Identity,
+    LOG_DIR, QUARANTINE_FILE,
 };
 use crate::storage::disk::space::DiskMonitor;
 use crate::storage::disk::staging_dir;
@@ -155,6 +156,8 @@ impl Store {
             }
             identity => (identity, None),
         };
+        let is_replacing_log =
+            pending_identity.is_some() && data_dir.path().join(CORRUPT_LOG_DIR).exists();
         let advertised = NodeAddresses {
             peer: options.peer_advertise.clone(),
             http: options.http_advertise.clone(),
@@ -203,12 +206,6 @@ impl Store {
             Err(OpenError::Corrupt(error)) => return Err(OpenError::CorruptLog(error)),
             opened => opened?,
         };
-        match data_dir.repair_identity(&identity).await {
-            Ok(true) => tracing::warn!("replaced the corrupt identity.json. Check the disk"),
-            Ok(false) => {}
-            // One of the two files is intact, and the next start tries again.
-            Err(error) => tracing::warn!(%error, "failed to rewrite identity.json or its copy"),
-        }
         let state_metrics = StateMetrics::register(registry)?;
         let metrics = Arc::new(ConsensusMetrics::register(registry)?);
         let session_metrics = SessionMetrics::register(registry)?;
@@ -222,7 +219,19 @@ impl Store {
             registry: &peer_registry,
             listener: &listener,
         };
-        let (checkpoints, view) = loader.load(&state_metrics).await?;
+        let (checkpoints, view) = loader
+            .load(&state_metrics, &repair_metrics.checkpoints)
+            .await?;
+        checkpoints.set_repair_counter(&repair_metrics.checkpoints);
+        if is_replacing_log {
+            checkpoints.record_repair("log");
+        }
+        match data_dir.repair_identity(&identity).await {
+            Ok(true) => checkpoints.record_repair(IDENTITY_FILE),
+            Ok(false) => {}
+            // One of the two files is intact, and the next start tries again.
+            Err(error) => tracing::warn!(%error, "failed to rewrite identity.json or its copy"),
+        }
         let checkpoints = Arc::new(checkpoints);
         let watches = Watches::new(&view);
         let state = StateHandle::new(view);
@@ -301,7 +310,8 @@ impl Store {
         let clock_anchor = match ClockAnchor::read(&clock_anchor_path) {
             // The clock is then estimated as after a restore, and the file is written again.
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-                tracing::warn!(%error, "ignoring the corrupt clock file. Check the disk");
+                tracing::warn!(%error, "ignoring the clock file");
+                checkpoints.record_repair(CLOCK_FILE);
                 None
             }
             read => read.map_err(OpenError::Storage)?,
