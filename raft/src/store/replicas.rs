@@ -252,7 +252,7 @@ mod tests {
             ("response", codec::encode("", &Some(Bytes::from("v")))),
             ("report", codec::encode("", &report)),
         ];
-        let written = written.map(|(name, bytes)| (format!("replica {name}"), bytes.unwrap()));
-        golden::check(golden::PEER, "replica ", &written);
+        let written = written.map(|(name, bytes)| (name.to_owned(), bytes.unwrap()));
+        golden::check(golden::REPLICA, "", &written);
     }
 }

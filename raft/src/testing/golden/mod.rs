@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 
 pub(crate) const PEER: &str = include_str!("peer.txt");
+pub(crate) const REPLICA: &str = include_str!("replica.txt");
 pub(crate) const ON_DISK: &str = include_str!("disk.txt");
 pub(crate) const CHECKPOINT: &str = include_str!("checkpoint.txt");
 pub(crate) const LOG: &str = include_str!("log.txt");

@@ -544,16 +544,17 @@ fn detects_and_names_corrupt_files() {
 /// The first attempts to write the journal and the manifest hit a full disk.
 #[test]
 #[cfg(target_os = "linux")]
-fn checkpoint_waits_for_disk_space() {
+fn checkpoint_is_postponed_until_there_is_disk_space() {
     let dir = TempDir::new().unwrap();
     let (checkpoints, _) = open(dir.path()).unwrap();
     std::os::unix::fs::symlink("/dev/full", journal::temp_path(dir.path())).unwrap();
     std::os::unix::fs::symlink("/dev/full", dir.path().join("manifest.new")).unwrap();
     let mut state = sample_state();
-    assert_eq!(
-        checkpoints.write_blocking(state.freeze()).unwrap().index(),
-        7
-    );
+    // Each failed attempt removes one of the links.
+    for durable_index in [0, 0, 7] {
+        let position = checkpoints.write_blocking(state.freeze()).unwrap();
+        assert_eq!(position.index(), durable_index);
+    }
     assert!(!checkpoints.is_disk_full.load(Ordering::Relaxed));
 
     // During shutdown, the write returns the last durable position instead of waiting.
