@@ -54,7 +54,7 @@ x-node-environment: &node-environment
   HEARTH_HTTP_HOSTS: ${HEARTH_HOSTS:-localhost}
   # The load balancer is on the same network, in whichever subnet Docker assigns.
   HEARTH_HTTP_PROXIES: 10.0.0.0/8,172.16.0.0/12,192.168.0.0/16
-  # Values of up to 512 bytes are held in memory, twice while a node installs a snapshot.
+  # Also caps the memory quota, which otherwise follows from mem_limit.
   HEARTH_STORAGE_DATA_BYTES_MAX: 1GiB
   # Gives the load balancer time to detect the shutdown.
   HEARTH_SHUTDOWN_DELAY: 3s

@@ -145,7 +145,7 @@ spec:
             capabilities: {drop: [ALL]}
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            # Values of up to 512 bytes are held in memory, twice while a node installs a snapshot.
+            # The memory quota is about a third of this limit, and at most the data quota.
             limits: {memory: 4Gi}
           volumeMounts:
             - {name: data, mountPath: /data}

@@ -218,6 +218,17 @@ groups:
             storage.data_bytes_max.
           runbook: docs/runbooks/alerts.md#hearthstorefull
 
+      - alert: HearthMemoryQuotaFull
+        expr: |
+          hearth_store_memory_bytes > on (node) 0.9 * hearth_limit{key="storage.memory_bytes_max"}
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The data on {{ $labels.node }} takes {{ $value | humanize1024 }}B of memory, over 90 %
+            of storage.memory_bytes_max.
+          runbook: docs/runbooks/alerts.md#hearthmemoryquotafull
+
       - alert: HearthCheckpointOld
         expr: |
           time() - hearth_store_checkpoint_timestamp_seconds > 900

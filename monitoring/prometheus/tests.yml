@@ -34,6 +34,8 @@ tests:
       - {series: 'hearth_store_checkpoint_timestamp_seconds{node="n1"}', values: 0+15x400}
       - {series: 'hearth_limit{node="n1", key="storage.disk_free_min"}', values: 268435456x400}
       - {series: 'hearth_limit{node="n1", key="storage.data_bytes_max"}', values: 4294967296x400}
+      - {series: 'hearth_store_memory_bytes{node="n1"}', values: 9e8x400}
+      - {series: 'hearth_limit{node="n1", key="storage.memory_bytes_max"}', values: 1073741824x400}
       - {series: 'hearth_limit{node="n1", key="idempotency.bytes_max"}', values: 1000000x400}
       - {series: 'hearth_backup_age_seconds{node="n1"}', values: 0+15x400}
       - {series: 'hearth_backup_age_seconds{node="n2"}', values: 0+15x200 0+15x199}
@@ -63,6 +65,7 @@ tests:
       - {alertname: HearthOverloaded, eval_time: 90m}
       - {alertname: HearthDiskFull, eval_time: 90m}
       - {alertname: HearthStoreFull, eval_time: 90m}
+      - {alertname: HearthMemoryQuotaFull, eval_time: 90m}
       - {alertname: HearthCheckpointOld, eval_time: 90m}
       - {alertname: HearthBackupOld, eval_time: 90m}
       - {alertname: HearthIdempotencyTableFull, eval_time: 90m}
@@ -340,6 +343,8 @@ tests:
     input_series:
       - {series: 'hearth_store_bytes{node="n1"}', values: 3865470600x200}
       - {series: 'hearth_limit{node="n1", key="storage.data_bytes_max"}', values: 4294967296x200}
+      - {series: 'hearth_store_memory_bytes{node="n1"}', values: 996147200x200}
+      - {series: 'hearth_limit{node="n1", key="storage.memory_bytes_max"}', values: 1073741824x200}
       - {series: 'hearth_store_idempotency_bytes{node="n1"}', values: 950000x200}
       - {series: 'hearth_limit{node="n1", key="idempotency.bytes_max"}', values: 1000000x200}
       - {series: 'hearth_store_checkpoint_timestamp_seconds{node="n1"}', values: 0x200}
@@ -356,6 +361,14 @@ tests:
             exp_annotations:
               summary: n1 holds 3.6GiB of data, over 90 % of storage.data_bytes_max.
               runbook: docs/runbooks/alerts.md#hearthstorefull
+      - alertname: HearthMemoryQuotaFull
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n1}
+            exp_annotations:
+              summary: >-
+                The data on n1 takes 950MiB of memory, over 90 % of storage.memory_bytes_max.
+              runbook: docs/runbooks/alerts.md#hearthmemoryquotafull
       - alertname: HearthIdempotencyTableFull
         eval_time: 40m
         exp_alerts:

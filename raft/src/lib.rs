@@ -110,7 +110,9 @@ pub use store::Store;
 pub use store::errors::{CloseError, OpenError, ReadError, WatchError, WriteError};
 pub use store::leadership_transfer::TRANSFER_TIMEOUT;
 pub use store::options::StoreOptions;
-pub use store::status::{ClusterStatus, MemberReport, MemberStatus, NodeStatus, RepairReport};
+pub use store::status::{
+    ClusterStatus, MemberReport, MemberStatus, NodeStatus, QuotaUsage, RepairReport,
+};
 pub use store::verification::verdict::{Finding, Verification, VerifiedMember};
 pub use threads::yielding::yield_to_others;
 pub use types::member::{Member, Role};

@@ -36,8 +36,25 @@ pub struct ClusterStatus {
     /// URL of the responding node's etcd API. Absent if that API is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd_url: Option<String>,
+    /// The responding node's quotas and their usage. Absent in version 0.2.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<QuotaUsage>,
     /// All voters and learners.
     pub members: Vec<Member>,
+}
+
+/// The quotas of a node and their usage, in bytes. A write that would exceed either gets 507.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct QuotaUsage {
+    /// Size of the current data, without its history.
+    pub data_bytes: u64,
+    /// The data quota, `storage.data_bytes_max`.
+    pub data_bytes_max: u64,
+    /// Estimated memory used by keys, small values, sessions and age lists.
+    pub memory_bytes: u64,
+    /// The memory quota, `storage.memory_bytes_max`.
+    pub memory_bytes_max: u64,
 }
 
 /// The status of one member. Fields that only the member itself can report are null if it did not

@@ -110,6 +110,11 @@ impl Status {
             String::new()
         };
         output.line(&(quorum_warning + &summary(cluster)))?;
+        if let Some(quota) = cluster.quota {
+            let data = format_usage(quota.data_bytes, quota.data_bytes_max);
+            let memory = format_usage(quota.memory_bytes, quota.memory_bytes_max);
+            output.line(&format!("quota: data {data}; memory {memory}"))?;
+        }
         if cluster.changing {
             output.line("a change to the voter set is in progress")?;
         }
@@ -177,6 +182,16 @@ fn wide_row(member: &Member) -> [String; 14] {
 
 fn format_number(value: Option<u64>) -> String {
     value.map_or_else(placeholder, |value| value.to_string())
+}
+
+/// Formats the usage of a quota, such as `16 MiB of 64 MiB (25%)`.
+fn format_usage(bytes: u64, bytes_max: u64) -> String {
+    let percent = bytes.saturating_mul(100) / bytes_max.max(1);
+    format!(
+        "{} of {} ({percent}%)",
+        format_size(bytes),
+        format_size(bytes_max)
+    )
 }
 
 fn placeholder() -> String {

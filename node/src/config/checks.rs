@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hearth_raft::Member;
 
+use crate::config::memory;
 use crate::config::settings::Settings;
 
 /// A setting with an invalid or suspicious value.
@@ -94,6 +95,12 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
     if cache_bytes < 8 << 20 {
         let reason = format!("must be at least 8MiB, got {cache_bytes} bytes");
         return Err(InvalidSetting::new("storage.cache_bytes", reason));
+    }
+    if let Some(bytes) = s.storage_memory_bytes_max.map(|size| size.as_u64())
+        && bytes < memory::QUOTA_BYTES_MIN
+    {
+        let reason = format!("must be at least 1MiB, got {bytes} bytes");
+        return Err(InvalidSetting::new("storage.memory_bytes_max", reason));
     }
     // hyper and clients need a minimum size. Anything above the maximum is an attack or a mistake.
     let (header_bytes, uri_bytes) = (

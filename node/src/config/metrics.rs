@@ -38,6 +38,7 @@ pub(crate) fn register_limit_metrics(
         ("storage.cache_bytes", store.cache_bytes),
         ("storage.data_bytes_max", store.data_bytes_max),
         ("storage.disk_free_min", store.disk_free_min),
+        ("storage.memory_bytes_max", store.memory_bytes_max),
         (
             "watch.streams_max",
             options.stream_limits.streams_max as u64,

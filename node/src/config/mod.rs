@@ -12,6 +12,7 @@
 
 mod checks;
 mod file;
+mod memory;
 pub(crate) mod metrics;
 pub mod options;
 mod print;
@@ -36,6 +37,7 @@ use crate::config::sources::{Source, Sources, documented_name};
 use crate::descriptors;
 use crate::dev::options::DevOptions;
 use crate::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
+use crate::sys;
 
 /// Run one node of a Hearth cluster: a replicated key-value store and compute endpoints over HTTP.
 ///
@@ -253,13 +255,20 @@ fn parse_action(
         settings.name = settings.default_name();
     }
     fit_defaults_to_descriptor_limit(&mut settings, &sources);
-    let options = NodeOptions::new(&settings, |key| sources.name_of(key)).map_err(|invalid| {
-        ConfigError(format!(
-            "{}: {}",
-            sources.name_of(invalid.key),
-            invalid.reason
-        ))
-    })?;
+    let memory_warning = sys::memory_limit_bytes()
+        .and_then(|limit| memory::fit_defaults(&mut settings, |key| sources.contains(key), limit));
+    let mut options =
+        NodeOptions::new(&settings, |key| sources.name_of(key)).map_err(|invalid| {
+            ConfigError(format!(
+                "{}: {}",
+                sources.name_of(invalid.key),
+                invalid.reason
+            ))
+        })?;
+    let name = sources.name_of("storage.memory_bytes_max");
+    options
+        .warnings
+        .extend(memory_warning.map(|reason| format!("{name}: {reason}")));
     Ok(if print_config {
         Action::Print(print::to_toml(&settings, Secrets::Include))
     } else if check_config {

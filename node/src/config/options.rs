@@ -484,6 +484,9 @@ fn store_options(s: &Settings) -> StoreOptions {
         election_timeout_max: s.raft_election_timeout_max,
         request_timeout: s.request_timeout,
         data_bytes_max: s.storage_data_bytes_max.as_u64(),
+        memory_bytes_max: s
+            .storage_memory_bytes_max
+            .map_or(u64::MAX, |size| size.as_u64()),
         disk_free_min: s.storage_disk_free_min.as_u64(),
         stall_timeout: s.storage_stall_timeout,
         proposals_max: s.raft_proposals_max,

@@ -276,7 +276,8 @@ keys! {
         )]
         pub http_queue_timeout: Duration,
         /// Maximum memory for in-flight request bodies and multi-value responses. A request that
-        /// waits for memory longer than http_queue_timeout gets 429
+        /// waits for memory longer than http_queue_timeout gets 429. The default is lowered to a
+        /// quarter of the memory of the cgroup or machine
         #[arg(
             long,
             env = "HEARTH_HTTP_BUFFER_BYTES_MAX",
@@ -547,8 +548,8 @@ keys! {
         )]
         pub cluster_verify_interval: Duration,
 
-        /// Maximum size of the current keys, values and age lists, excluding history. Values over
-        /// 512 bytes stay on disk; keys and smaller values must fit in memory
+        /// Maximum size of the current keys, values and age lists, excluding history. It also caps
+        /// the default of storage.memory_bytes_max
         #[arg(
             long,
             env = "HEARTH_STORAGE_DATA_BYTES_MAX",
@@ -557,7 +558,18 @@ keys! {
             value_parser = parse_size
         )]
         pub storage_data_bytes_max: ByteSize,
-        /// Memory for caching values over 512 bytes, which are stored on disk. At least 8MiB
+        /// Maximum memory for keys, values of up to 512 bytes, sessions and age lists. A key takes
+        /// at least 200 bytes. Writes that need more get 507. At least 1MiB [default: a third of
+        /// the memory of the cgroup or machine above 128MiB, at most storage.data_bytes_max]
+        #[arg(
+            long,
+            env = "HEARTH_STORAGE_MEMORY_BYTES_MAX",
+            value_name = "SIZE",
+            value_parser = parse_size
+        )]
+        pub storage_memory_bytes_max: Option<ByteSize>,
+        /// Memory for caching values over 512 bytes, which are stored on disk. At least 8MiB. The
+        /// default is lowered to 1/16 of the memory of the cgroup or machine
         #[arg(
             long,
             env = "HEARTH_STORAGE_CACHE_BYTES",
@@ -605,8 +617,9 @@ keys! {
             value_name = "N"
         )]
         pub storage_checkpoint_commands: u64,
-        /// Write a checkpoint, which allows log truncation, after this many bytes of log, or after
-        /// a quarter of history.bytes_max (at least 16 MiB) if that is less
+        /// Write a checkpoint, which allows log truncation, after this many bytes of log or of
+        /// changes, or after a quarter of history.bytes_max or storage.memory_bytes_max (at least
+        /// 16 MiB) if that is less
         #[arg(
             long,
             env = "HEARTH_STORAGE_CHECKPOINT_BYTES",
@@ -657,7 +670,8 @@ keys! {
         pub idempotency_window: Duration,
         /// Maximum memory per node for cached responses, about 140 bytes each. When it is full,
         /// writes with an Idempotency-Key get 429. Required size: writes with an Idempotency-Key
-        /// per second x idempotency.window in seconds x 140 bytes
+        /// per second x idempotency.window in seconds x 140 bytes. The default is lowered to 1/16
+        /// of the memory of the cgroup or machine
         #[arg(
             long,
             env = "HEARTH_IDEMPOTENCY_BYTES_MAX",

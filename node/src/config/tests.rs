@@ -90,6 +90,37 @@ fn flags_override_environment_overrides_file() {
 }
 
 #[test]
+fn memory_defaults_follow_the_memory_limit() {
+    let fit = |limit_mib: u64, args: &[&str]| {
+        let mut s = Cli::parse_from([&["hearthd"], args].concat()).settings;
+        let is_explicit = |key: &str| args.contains(&&*format!("--{}", key.replace('_', "-")));
+        let warning = memory::fit_defaults(&mut s, is_explicit, limit_mib << 20);
+        let sizes = [
+            s.storage_memory_bytes_max.unwrap(),
+            s.storage_cache_bytes,
+            s.http_buffer_bytes_max,
+            s.idempotency_bytes_max,
+        ];
+        (sizes.map(|size| size.as_u64() >> 20), warning.is_some())
+    };
+    assert_eq!(fit(64, &[]), ([4, 8, 16, 8], false));
+    assert_eq!(fit(256, &[]), ([42, 16, 64, 16], false));
+    assert_eq!(fit(1024, &[]), ([298, 64, 256, 64], false));
+    assert_eq!(fit(1 << 20, &[]), ([65_536, 64, 256, 1024], false));
+    assert_eq!(fit(1024, &["--storage-data-bytes-max", "16MiB"]).0[0], 16);
+    assert_eq!(fit(1024, &["--storage-data-bytes-max", "1KiB"]).0[0], 1);
+    let explicit = [
+        "--storage-memory-bytes-max",
+        "200MiB",
+        "--storage-cache-bytes",
+        "99MiB",
+    ];
+    assert_eq!(fit(256, &explicit), ([200, 99, 64, 16], true));
+    let error = parse_error(&[], &["--storage-memory-bytes-max", "1000"]);
+    assert!(error.contains("at least 1MiB, got 1000"), "{error}");
+}
+
+#[test]
 fn name_defaults_to_stored_name_or_hostname() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().to_str().unwrap();

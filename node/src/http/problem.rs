@@ -223,6 +223,7 @@ impl From<WriteError> for Problem {
             WriteError::Unreadable(_) => (Code::ReadFailed, None),
             WriteError::Overloaded => (Code::Overloaded, Some(Limit::Proposals)),
             WriteError::Rejected(rejection) => return (*rejection).into(),
+            WriteError::MemoryFull { .. } => (Code::StorageFull, Some(Limit::MemoryBytes)),
             WriteError::LowDiskSpace { .. } => (Code::StorageFull, Some(Limit::DiskFree)),
             WriteError::IdempotencyTableFull { .. } => {
                 (Code::IdempotencyFull, Some(Limit::IdempotencyBytes))

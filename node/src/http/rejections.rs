@@ -36,6 +36,7 @@ limits! {
     Proposals        "raft.proposals_max"
     DataBytes        "storage.data_bytes_max"
     DiskFree         "storage.disk_free_min"
+    MemoryBytes      "storage.memory_bytes_max"
     Streams          "watch.streams_max"
 }
 

@@ -46,6 +46,47 @@ pub(crate) fn descriptor_limit_max() -> Option<u64> {
     getrlimit(Resource::Nofile).maximum
 }
 
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, in bytes.
+pub(super) fn cgroup_memory_limit_bytes() -> Option<u64> {
+    find_cgroup_memory_limit(|path| std::fs::read_to_string(path).ok())
+}
+
+/// Finds the limit in cgroups of version 1 and 2. `read` returns the contents of a file.
+fn find_cgroup_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let cgroups = read("/proc/self/cgroup".as_ref())?;
+    let mounts = read("/proc/self/mountinfo".as_ref())?;
+    let mut limits = Vec::new();
+    for mount in mounts
+        .lines()
+        .filter_map(|line| MountInfo::from_line(line).ok())
+    {
+        let (controller, files): (_, &[_]) = match mount.fs_type.as_str() {
+            // Above `memory.high`, the kernel throttles the process instead of killing it.
+            "cgroup2" => ("", &["memory.max", "memory.high"]),
+            "cgroup" if mount.super_options.contains_key("memory") => {
+                ("memory", &["memory.limit_in_bytes"])
+            }
+            _ => continue,
+        };
+        let own = cgroups.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            controllers
+                .split(',')
+                .any(|name| name == controller)
+                .then_some(Path::new(path))
+        });
+        // A container may mount only its own part of the hierarchy.
+        let own = own.and_then(|own| own.strip_prefix(&mount.root).ok());
+        for cgroup in own.into_iter().flat_map(Path::ancestors) {
+            let directory = mount.mount_point.join(cgroup);
+            let values = files.iter().filter_map(|file| read(&directory.join(file)));
+            // Version 2 writes `max` if there is no limit.
+            limits.extend(values.filter_map(|value| value.trim().parse::<u64>().ok()));
+        }
+    }
+    limits.into_iter().min()
+}
+
 /// Sets close-on-exec on every open file descriptor except the standard streams.
 pub(crate) fn mark_close_on_exec() -> io::Result<()> {
     let (first, last) = (libc::STDERR_FILENO + 1, libc::c_uint::MAX);
@@ -183,6 +224,42 @@ pub(crate) fn is_running(pid: Pid) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn finds_lowest_memory_limit_in_both_cgroup_versions() {
+        const V2: &str = "30 22 0:26 / /cg rw - cgroup2 cgroup2 rw\n";
+        const V1: &str = "31 22 0:27 / /cg/cpu rw - cgroup cgroup rw,cpu\n\
+            32 22 0:28 /docker/a /cg/memory rw - cgroup cgroup rw,memory\n";
+        let limit = |mounts: &str, cgroups: &str, files: &[(&str, &str)]| {
+            let proc = [
+                ("/proc/self/mountinfo", mounts),
+                ("/proc/self/cgroup", cgroups),
+            ];
+            find_cgroup_memory_limit(|path| {
+                let file = proc
+                    .iter()
+                    .chain(files)
+                    .find(|(name, _)| path == Path::new(name));
+                file.map(|(_, contents)| format!("{contents}\n"))
+            })
+        };
+        let nested = [
+            ("/cg/a/b/memory.max", "max"),
+            ("/cg/a/memory.max", "500"),
+            ("/cg/a/c/memory.high", "400"),
+        ];
+        assert_eq!(limit(V2, "0::/a/b", &nested), Some(500));
+        assert_eq!(limit(V2, "0::/a/c", &nested), Some(400));
+        assert_eq!(limit(V2, "0::/other", &nested), None);
+        assert_eq!(limit(V2, "0::/", &[("/cg/memory.max", "300")]), Some(300));
+        let container = [
+            ("/cg/memory/memory.limit_in_bytes", "200"),
+            ("/cg/memory/x/memory.limit_in_bytes", "9223372036854771712"),
+        ];
+        let cgroups = "5:cpu:/\n4:memory:/docker/a/x\n0::/";
+        assert_eq!(limit(V1, cgroups, &container), Some(200));
+        assert_eq!(limit("", cgroups, &container), None);
+    }
 
     #[test]
     fn finds_mount_and_omits_its_source() {

@@ -25,6 +25,11 @@ pub(crate) fn descriptor_limit_max() -> Option<u64> {
     Some(maximum.map_or(OPEN_MAX, |hard| hard.min(OPEN_MAX)))
 }
 
+/// Returns `None`, because macOS has no cgroups.
+pub(super) fn cgroup_memory_limit_bytes() -> Option<u64> {
+    None
+}
+
 /// Sets close-on-exec on every open file descriptor except the standard streams.
 pub(crate) fn mark_close_on_exec() -> io::Result<()> {
     super::mark_listed_close_on_exec()

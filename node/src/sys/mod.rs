@@ -34,6 +34,18 @@ pub(crate) fn switch_user(uid: u32, gid: u32) -> io::Result<()> {
     }
 }
 
+/// Returns the memory that this process may use in bytes: the machine's, or its cgroup's limit if
+/// that is lower. `None` if neither is known.
+pub(crate) fn memory_limit_bytes() -> Option<u64> {
+    #[allow(unsafe_code, reason = "there is no safe wrapper for both platforms")]
+    // SAFETY: the calls take no pointers.
+    let sizes =
+        unsafe { [libc::_SC_PHYS_PAGES, libc::_SC_PAGESIZE].map(|name| libc::sysconf(name)) };
+    let [pages, page_bytes] = sizes.map(|size| u64::try_from(size).ok());
+    let machine = pages.zip(page_bytes).map(|(pages, bytes)| pages * bytes);
+    machine.into_iter().chain(cgroup_memory_limit_bytes()).min()
+}
+
 /// Sets close-on-exec on every file descriptor listed in `/dev/fd`, except the standard streams.
 fn mark_listed_close_on_exec() -> io::Result<()> {
     for entry in std::fs::read_dir("/dev/fd")? {

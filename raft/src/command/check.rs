@@ -14,7 +14,7 @@ use crate::command::level::LEVEL_OLDEST;
 use crate::command::op::{
     AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, EXPIRE_KEYS_MAX, IDEMPOTENCY_KEY_BYTES_MAX,
     IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey, KEY_BYTES_MAX,
-    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Precondition,
+    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op, Precondition,
     SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_OPS_MAX,
     TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, VALUE_BYTES_MAX, is_valid_session_id,
 };
@@ -61,11 +61,11 @@ type CheckResult = Result<(), InvalidCommand>;
 
 impl Command {
     /// Validates the command against the rules that this build knows. Returns the feature level
-    /// that members need to apply it.
+    /// that members need to apply it, and its operation.
     ///
     /// # Errors
     /// Returns an [`InvalidCommand`] error that names the field and the limit.
-    pub(crate) fn check(&self) -> Result<u16, InvalidCommand> {
+    pub(crate) fn check(&self) -> Result<(u16, Op), InvalidCommand> {
         check_max("command size", self.bytes().len() as u64, COMMAND_BYTES_MAX)?;
         let undecodable = |field| {
             move |error: CodecError| {
@@ -82,7 +82,7 @@ impl Command {
         idempotency.iter().try_for_each(Idempotency::check)?;
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         op.check()?;
-        Ok(op.required_level())
+        Ok((op.required_level(), op.into_op(self.bytes())))
     }
 }
 
@@ -477,7 +477,7 @@ mod tests {
         assert_eq!(idempotent, plain, "{op:?}");
         plain.map_or_else(
             |invalid| invalid.to_string(),
-            |level| format!("level {level}"),
+            |(level, _)| format!("level {level}"),
         )
     }
 
@@ -674,7 +674,7 @@ mod tests {
             .unwrap()
         };
         let available = usize::try_from(COMMAND_BYTES_MAX).unwrap() - command(0).bytes().len();
-        assert_eq!(command(available).check(), Ok(LEVEL_OLDEST));
+        assert_eq!(command(available).check().unwrap().0, LEVEL_OLDEST);
         let error = command(available + 1).check().unwrap_err().to_string();
         assert_eq!(
             error,

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// them.
 pub const INTERNAL_KEY_PREFIX: &str = "\u{0}hearth/";
 /// Maximum length of a key that needs no allocation.
-const INLINE_BYTES_MAX: usize = 22;
+pub(crate) const INLINE_BYTES_MAX: usize = 22;
 
 /// A key, ordered by its bytes. Cheap to clone.
 ///

@@ -37,6 +37,7 @@ use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, node_stopped};
 use crate::consensus::state_machine::Raft;
+use crate::consensus::write_cost::BATCH_CHANGE_BYTES_MAX;
 use crate::types::raft::{Responder, TypeConfig};
 use crate::types::write_outcome::ProposeError;
 
@@ -88,6 +89,13 @@ struct Queue {
     bytes: usize,
     batches_in_flight: usize,
     commands_in_flight: usize,
+    /// The memory that is reserved for the commands that are queued or in flight.
+    reserved_memory_bytes: u64,
+}
+
+/// Returns the memory that is reserved for `proposals`.
+fn reserved_memory_bytes(proposals: &[Proposal]) -> u64 {
+    proposals.iter().map(|it| it.cost.memory_bytes).sum()
 }
 
 impl Queue {
@@ -110,10 +118,11 @@ impl Queue {
         if !self.can_start() {
             return None;
         }
-        let (mut count, mut bytes) = (0, 0);
+        let (mut count, mut bytes, mut change_bytes) = (0, 0, 0);
         for proposal in self.proposals.iter().take(BATCH_COMMANDS_MAX) {
             let with_next = bytes + CommandBatch::framed_bytes(&proposal.command);
-            if count > 0 && with_next > BATCH_BYTES_MAX {
+            change_bytes += proposal.cost.change_bytes;
+            if count > 0 && (with_next > BATCH_BYTES_MAX || change_bytes > BATCH_CHANGE_BYTES_MAX) {
                 break;
             }
             (count, bytes) = (count + 1, with_next);
@@ -124,8 +133,9 @@ impl Queue {
         Some(self.proposals.drain(..count).collect())
     }
 
-    /// Records that a batch of `commands` commands is no longer in flight.
-    fn finish_batch(&mut self, commands: usize) {
+    /// Records that a batch of `commands` commands is no longer in flight, and releases its memory.
+    fn finish_batch(&mut self, commands: usize, memory_bytes: u64) {
+        self.reserved_memory_bytes -= memory_bytes;
         self.batches_in_flight -= 1;
         self.commands_in_flight -= commands;
     }
@@ -140,6 +150,7 @@ impl Queue {
                 false => self.push(proposal),
             }
         }
+        self.reserved_memory_bytes -= reserved_memory_bytes(&withdrawn);
         withdrawn
     }
 }
@@ -178,6 +189,11 @@ impl ProposalBatcher {
         }
     }
 
+    /// Returns the memory that is reserved for the commands that are not applied yet, in bytes.
+    pub(crate) fn reserved_memory_bytes(&self) -> u64 {
+        self.shared.queue().reserved_memory_bytes
+    }
+
     /// Queues `proposal` for a batch, or responds with `Overloaded`.
     pub(crate) fn propose(&self, mut proposal: Proposal) {
         let mut queue = self.shared.queue();
@@ -189,6 +205,7 @@ impl ProposalBatcher {
         }
         // If a batch could already start, the task has been notified or is about to check.
         let could_start = queue.can_start();
+        queue.reserved_memory_bytes += proposal.cost.memory_bytes;
         queue.push(proposal);
         if !could_start && queue.can_start() {
             drop(queue);
@@ -209,6 +226,8 @@ struct InFlightBatch {
     callers: Vec<Caller>,
     /// Number of commands that the queue counts for this batch, including withdrawn ones.
     commands: usize,
+    /// The memory that is reserved for those commands.
+    memory_bytes: u64,
     result: oneshot::Receiver<ClientWriteResult<TypeConfig>>,
 }
 
@@ -251,7 +270,7 @@ impl BatchTask {
 
     /// Passes `proposals` to openraft as one entry.
     async fn propose(&mut self, proposals: Vec<Proposal>) {
-        let count = proposals.len();
+        let (count, memory_bytes) = (proposals.len(), reserved_memory_bytes(&proposals));
         // A leader that has just started must first determine the cluster clock.
         let (clock_ms, now) = (self.clock.now_ms(), Instant::now());
         let (mut commands, mut callers) = (Vec::with_capacity(count), Vec::with_capacity(count));
@@ -266,7 +285,7 @@ impl BatchTask {
             }
         }
         let Some(clock_ms) = clock_ms.filter(|_| !commands.is_empty()) else {
-            return self.shared.queue().finish_batch(count);
+            return self.shared.queue().finish_batch(count, memory_bytes);
         };
         let batch = CommandBatch::stamped(&commands, clock_ms, self.capacity.data_bytes_max());
         drop(commands);
@@ -274,6 +293,7 @@ impl BatchTask {
         self.in_flight.push(InFlightBatch {
             callers,
             commands: count,
+            memory_bytes,
             result,
         });
         let responder = Responder(Box::new(move |result| drop(sender.send(result))));
@@ -286,7 +306,9 @@ impl BatchTask {
     /// Responds to the callers of a completed batch. `result` is `None` if Raft has stopped.
     fn deliver(&mut self, mut batch: InFlightBatch, result: Option<ClientWriteResult<TypeConfig>>) {
         // Release the capacity first, because a caller may submit its next command immediately.
-        self.shared.queue().finish_batch(batch.commands);
+        self.shared
+            .queue()
+            .finish_batch(batch.commands, batch.memory_bytes);
         let error = match result {
             Some(Ok(written)) => {
                 assert_eq!(written.data.len(), batch.callers.len());
@@ -366,6 +388,7 @@ mod tests {
     use crate::command::Command;
     use crate::command::op::Op;
     use crate::consensus::proposal::Recipient;
+    use crate::consensus::write_cost::WriteCost;
 
     fn push(queue: &mut Queue, count: usize, value_bytes: usize) {
         let command = Command::encode(&Op::Put {
@@ -377,6 +400,7 @@ mod tests {
         for _ in 0..count {
             queue.push(Proposal {
                 command: command.clone(),
+                cost: WriteCost::default(),
                 caller: Caller::new(Recipient::Peer(Box::new(drop)), now, now, None),
             });
         }
@@ -398,8 +422,19 @@ mod tests {
         assert_eq!(start(&mut queue), [3]);
         push(&mut queue, BATCH_COMMANDS_MAX + 1, 10);
         assert!(!queue.can_start());
-        queue.finish_batch(3);
+        queue.finish_batch(3, 0);
         assert_eq!(start(&mut queue), [BATCH_COMMANDS_MAX]);
+    }
+
+    #[test]
+    fn limits_the_changes_of_a_batch() {
+        let mut queue = Queue::default();
+        push(&mut queue, 10, 10);
+        for proposal in &mut queue.proposals {
+            proposal.cost.change_bytes = BATCH_CHANGE_BYTES_MAX / 3;
+        }
+        queue.proposals[3].cost.change_bytes = 2 * BATCH_CHANGE_BYTES_MAX;
+        assert_eq!(start(&mut queue), [3, 1]);
     }
 
     #[test]

@@ -1,8 +1,11 @@
 //! The capacity of the cluster, as the leader knows it from the members' reports.
 //!
 //! A write needs a quorum, so the leader admits it by the best quorum among the voters that
-//! respond. A minority that is short of disk space or memory therefore stops no writes. The history
-//! is the same on every node, so it is given up only if a majority of the voters is short of space.
+//! respond. A minority that is short of disk space therefore stops no writes. The history is the
+//! same on every node, so it is given up only if a majority of the voters is short of space.
+//!
+//! The memory quota is the lowest of the voters instead. A node can wait for disk space, but one
+//! that runs out of memory is killed after every restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,10 +34,12 @@ pub(crate) struct Reports {
 pub(crate) struct ClusterCapacity {
     own_id: u64,
     own_data_bytes_max: u64,
+    own_memory_bytes_max: u64,
     disk: Arc<DiskMonitor>,
     reports: ArcSwap<Reports>,
-    /// These two are derived from `reports`, because every write reads them.
+    /// These three are derived from `reports`, because every write reads them.
     data_bytes_max: AtomicU64,
+    memory_bytes_max: AtomicU64,
     is_any_disk_low: AtomicBool,
 }
 
@@ -48,13 +53,20 @@ impl CapacityV1 {
 }
 
 impl ClusterCapacity {
-    pub(crate) fn new(own_id: u64, own_data_bytes_max: u64, disk: Arc<DiskMonitor>) -> Self {
+    pub(crate) fn new(
+        own_id: u64,
+        own_data_bytes_max: u64,
+        own_memory_bytes_max: u64,
+        disk: Arc<DiskMonitor>,
+    ) -> Self {
         Self {
             own_id,
             own_data_bytes_max,
+            own_memory_bytes_max,
             disk,
             reports: ArcSwap::default(),
             data_bytes_max: AtomicU64::new(own_data_bytes_max),
+            memory_bytes_max: AtomicU64::new(own_memory_bytes_max),
             is_any_disk_low: AtomicBool::new(false),
         }
     }
@@ -64,6 +76,10 @@ impl ClusterCapacity {
         let quotas = self.ranked(&reports, self.own_data_bytes_max, |it| it.data_bytes_max);
         let quota = quorum_value(quotas).unwrap_or(self.own_data_bytes_max);
         let is_any_disk_low = reports.members.values().any(|it| it.disk().is_low());
+        let voters = reports.voter_sets.iter().flatten();
+        let memory_quotas = voters.filter_map(|id| Some(reports.members.get(id)?.memory_bytes_max));
+        let memory_quota = memory_quotas.fold(self.own_memory_bytes_max, u64::min);
+        self.memory_bytes_max.store(memory_quota, Ordering::Relaxed);
         self.reports.store(Arc::new(reports));
         self.data_bytes_max.store(quota, Ordering::Relaxed);
         self.is_any_disk_low
@@ -78,6 +94,11 @@ impl ClusterCapacity {
     /// Returns the largest quota that a quorum can hold, in bytes.
     pub(crate) fn data_bytes_max(&self) -> u64 {
         self.data_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Returns the lowest memory quota of the voters, in bytes.
+    pub(crate) fn memory_bytes_max(&self) -> u64 {
+        self.memory_bytes_max.load(Ordering::Relaxed)
     }
 
     /// Returns the fullest disk of the best quorum, if it is low.
@@ -153,13 +174,14 @@ mod tests {
                 disk_free_bytes,
                 disk_free_min: 100,
                 data_bytes_max,
+                memory_bytes_max: data_bytes_max,
                 applied_index: 0,
                 can_lead: true,
                 needs_snapshot_after: None,
             };
             (id, report)
         };
-        let capacity = ClusterCapacity::new(1, 100, disk);
+        let capacity = ClusterCapacity::new(1, 100, 100, disk);
         capacity.update(Reports {
             voter_sets: voters.iter().map(|set| set.to_vec()).collect(),
             members: reports.iter().map(report).collect(),
@@ -190,6 +212,13 @@ mod tests {
         assert_eq!(check(false, &[&[1, 2]], &[(2, 0)]), (true, false));
         let incoming_are_low = [(2, 100), (3, 100), (4, 0), (5, 0)];
         assert_eq!(check(false, joint, &incoming_are_low), (true, true));
+    }
+
+    #[test]
+    fn memory_quota_is_the_lowest_of_the_voters() {
+        let quota = |reports| capacity(false, &[&[1, 2, 3]], reports).memory_bytes_max();
+        assert_eq!(quota(&[(2, 100, 10), (3, 100, 500)]), 10);
+        assert_eq!(quota(&[(2, 100, 300), (4, 100, 10)]), 100);
     }
 
     #[test]

@@ -57,7 +57,9 @@ impl ConsensusMetrics {
     pub(crate) fn count_failed_proposal(&self, error: &ProposeError) {
         let label = match error {
             ProposeError::NotLeader(_) => "not_leader",
-            ProposeError::StorageFull { .. } | ProposeError::LowDiskSpace { .. } => "storage_full",
+            ProposeError::StorageFull { .. }
+            | ProposeError::MemoryFull { .. }
+            | ProposeError::LowDiskSpace { .. } => "storage_full",
             ProposeError::Overloaded => "overloaded",
             ProposeError::IdempotencyTableFull { .. } => "answers_full",
             ProposeError::OutcomeUnknown(_) => "unknown",

@@ -24,3 +24,4 @@ pub(crate) mod read_index;
 pub(crate) mod snapshot_data;
 pub(crate) mod snapshot_sender;
 pub(crate) mod state_machine;
+mod write_cost;

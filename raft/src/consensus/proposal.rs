@@ -4,12 +4,14 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::command::Command;
+use crate::consensus::write_cost::WriteCost;
 use crate::telemetry::stages::TracedWrite;
 use crate::types::write_outcome::{ProposeError, ProposeResult};
 
 /// A validated command that is waiting to be proposed.
 pub(crate) struct Proposal {
     pub(crate) command: Command,
+    pub(crate) cost: WriteCost,
     pub(crate) caller: Caller,
 }
 

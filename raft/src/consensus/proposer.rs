@@ -19,6 +19,8 @@ use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
 use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::consensus::write_cost::{self, WriteCost};
+use crate::state::memory;
 use crate::state::record::read_values;
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::telemetry::stages::{StageTracker, TracedWrite};
@@ -138,11 +140,19 @@ impl Proposer {
     }
 
     fn enqueue(&self, command: Command, mut caller: Caller) {
-        match self
-            .validate(&command)
-            .and_then(|()| self.check_capacity(&command))
-        {
-            Ok(()) => self.propose_if_readable(Proposal { command, caller }),
+        let admitted = self.validate(&command).and_then(|op| {
+            self.check_capacity(&command)?;
+            Ok(WriteCost {
+                memory_bytes: self.check_memory(&command, &op)?,
+                change_bytes: write_cost::change_bytes(&op, &self.state),
+            })
+        });
+        match admitted {
+            Ok(cost) => self.propose_if_readable(Proposal {
+                command,
+                cost,
+                caller,
+            }),
             Err(error) => {
                 self.metrics.count_failed_proposal(&error);
                 caller.respond(Err(error));
@@ -172,9 +182,9 @@ impl Proposer {
     }
 
     /// Rejects a command that some member could not apply, because the entry would halt that member
-    /// permanently.
-    fn validate(&self, command: &Command) -> Result<(), ProposeError> {
-        let required = command.check()?;
+    /// permanently. Returns the operation of any other.
+    fn validate(&self, command: &Command) -> Result<Op, ProposeError> {
+        let (required, op) = command.check()?;
         if required > LEVEL_OLDEST {
             let membership = Arc::clone(
                 &self
@@ -192,7 +202,41 @@ impl Proposer {
                 return Err(InvalidCommand::new("operation", reason).into());
             }
         }
-        Ok(())
+        Ok(op)
+    }
+
+    /// Rejects a command that would exceed the memory quota, together with those that are not
+    /// applied yet. Returns the memory to reserve for any other, in bytes.
+    ///
+    /// Only the leader enforces this quota, because it differs between machines and versions.
+    fn check_memory(&self, command: &Command, op: &Op) -> Result<u64, ProposeError> {
+        let growth_max = memory::growth_bytes(op, None);
+        if growth_max == 0 {
+            return Ok(0);
+        }
+        let memory_bytes_max = self.capacity.memory_bytes_max();
+        // In this order, a batch that is applied meanwhile counts twice instead of not at all.
+        let reserved = self.batcher.reserved_memory_bytes();
+        let (used, tombstones) = self.state.memory_usage();
+        // Compaction lags behind the deletes.
+        let excess = tombstones.saturating_sub(memory::history_allowance_bytes(memory_bytes_max));
+        let free = memory_bytes_max.saturating_sub(used + excess + reserved);
+        if growth_max <= free {
+            return Ok(growth_max);
+        }
+        let view = self.state.view();
+        // A retry of a write that was already applied only returns the cached response.
+        if let Ok(Some(idempotency)) = command.idempotency()
+            && view
+                .cached_responses
+                .contains_unexpired(&idempotency.key, view.clock_ms)
+        {
+            return Ok(0);
+        }
+        match memory::growth_bytes(op, Some(&view)) {
+            growth if growth <= free => Ok(growth),
+            _ => Err(ProposeError::MemoryFull { memory_bytes_max }),
+        }
     }
 
     /// Rejects a command for which there is no capacity:

@@ -38,6 +38,9 @@ pub struct State {
     pub data_bytes: u64,
     /// The part of `data_bytes` that is in the value log instead of memory. Derived from `keys`.
     pub(crate) stored_bytes: u64,
+    /// Estimated memory of the keys, sessions, locks, tokens and age lists, in bytes. Limited by
+    /// `storage.memory_bytes_max`. Derived from `keys` and `ages`.
+    pub memory_bytes: u64,
     /// See [`State::revision`].
     pub(crate) revision: u64,
     /// A hash of all keys, ages and cached responses. It is identical on every replica at the same

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::command::key::Key;
 use crate::state::event::{Change, Event, EventId, LOCK_PREFIX};
+use crate::state::memory;
 use crate::state::record::{Metadata, PinnedRecord, Record, RecordV1, ValueV1};
 use crate::state::value_reads::ValueReads;
 use crate::value_log::index::ChangeSummary;
@@ -33,6 +34,8 @@ pub(crate) struct History {
     /// The keys that were deleted, by key and revision of the deletion. Entries up to the compacted
     /// revision are obsolete, and are removed in the background.
     pub(crate) deletions: OrdMap<(Key, u64), Tombstone>,
+    /// Estimated memory of `deletions`, in bytes.
+    pub(crate) tombstone_bytes: u64,
 }
 
 /// The record of a deleted key, which historical reads need in order to find the key.
@@ -50,6 +53,7 @@ impl History {
             imported_revision: 0,
             log,
             deletions: OrdMap::new(),
+            tombstone_bytes: 0,
         };
         deletions
             .into_iter()
@@ -62,8 +66,18 @@ impl History {
             created_revision: deletion.created_revision,
             address: deletion.address,
         };
-        self.deletions
-            .insert((deletion.key, deletion.revision), tombstone);
+        let bytes = memory::tombstone_bytes(&deletion.key);
+        let id = (deletion.key, deletion.revision);
+        if self.deletions.insert(id, tombstone).is_none() {
+            self.tombstone_bytes += bytes;
+        }
+    }
+
+    /// Removes the tombstone of a key and revision, if there is one.
+    pub(crate) fn remove_deletion(&mut self, id: &(Key, u64)) {
+        if self.deletions.remove(id).is_some() {
+            self.tombstone_bytes -= memory::tombstone_bytes(&id.0);
+        }
     }
 
     /// Returns the approximate size of the retained changes in bytes, including their values.

@@ -31,6 +31,7 @@ mod idempotency;
 pub(crate) mod idempotency_table;
 mod import;
 pub(crate) mod locks;
+pub(crate) mod memory;
 pub(crate) mod query;
 pub(crate) mod record;
 mod row;

@@ -30,7 +30,7 @@ const SLOW_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of values that are read within one [`SLOW_READ_TIMEOUT`].
 const VALUES_PER_READ_MAX: usize = 64;
 /// Size of a [`ValueRef`] in a record: the digest, the length and the address.
-const VALUE_REF_BYTES: usize = 20;
+pub(super) const VALUE_REF_BYTES: usize = 20;
 /// Size of the part of a [`ValueRef`] that is the same on every node.
 const VALUE_IDENTITY_BYTES: usize = 12;
 
@@ -67,7 +67,7 @@ pub struct Metadata {
 }
 
 /// Size of the reference count, the value length and the metadata.
-const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>();
+pub(super) const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>();
 const _: () = assert!(HEADER_BYTES == 96);
 
 impl Metadata {

@@ -107,6 +107,15 @@ pub enum WriteError {
     /// The replicated state does not permit the write. The write was not applied.
     #[error(transparent)]
     Rejected(Rejection),
+    /// The write would exceed the memory quota. The write was not applied.
+    #[error(
+        "the write would exceed storage.memory_bytes_max ({memory_bytes_max} bytes). Delete keys, \
+         or raise the limit and the memory of every node"
+    )]
+    MemoryFull {
+        /// The limit in bytes.
+        memory_bytes_max: u64,
+    },
     /// No quorum has enough disk space. The write was not applied.
     #[error(
         "a node that the quorum needs has {free_bytes} bytes free, below storage.disk_free_min \

@@ -324,6 +324,9 @@ impl Store {
                 Err(ProposeError::StorageFull { data_bytes_max }) => Some(WriteError::Rejected(
                     Rejection::QuotaExceeded(data_bytes_max),
                 )),
+                Err(ProposeError::MemoryFull { memory_bytes_max }) => {
+                    Some(WriteError::MemoryFull { memory_bytes_max })
+                }
                 Err(ProposeError::LowDiskSpace {
                     free_bytes,
                     free_min,

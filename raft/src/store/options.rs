@@ -48,6 +48,9 @@ pub struct StoreOptions {
     pub request_timeout: Duration,
     /// Maximum size of the stored data in bytes.
     pub data_bytes_max: u64,
+    /// Maximum memory for keys, small values, sessions and age lists, in bytes. See
+    /// [`State::memory_bytes`](crate::State::memory_bytes).
+    pub memory_bytes_max: u64,
     /// Minimum free disk space in bytes. Below it, writes that add data are rejected.
     pub disk_free_min: u64,
     /// Duration after which an fdatasync of the log counts as a stall, which makes a leader

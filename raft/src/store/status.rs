@@ -102,6 +102,19 @@ impl From<StatusV1> for MemberReport {
     }
 }
 
+/// A node's quotas and their usage, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QuotaUsage {
+    /// Size of the current data.
+    pub data_bytes: u64,
+    /// The data quota.
+    pub data_bytes_max: u64,
+    /// Estimated memory of the current data.
+    pub memory_bytes: u64,
+    /// The memory quota.
+    pub memory_bytes_max: u64,
+}
+
 /// This node's current status. Cheap to obtain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStatus {
@@ -141,6 +154,7 @@ pub(super) struct StatusReporter {
     pub(super) log: LogStore,
     pub(super) stall: StallDetector,
     pub(super) data_bytes_max: u64,
+    pub(super) memory_bytes_max: u64,
     pub(super) http_advertise: String,
 }
 
@@ -153,6 +167,7 @@ impl StatusReporter {
             disk_free_bytes: disk.free_bytes,
             disk_free_min: disk.free_min,
             data_bytes_max: self.data_bytes_max,
+            memory_bytes_max: self.memory_bytes_max,
             applied_index: self.state.applied_index(),
             can_lead: !self.stall.is_stalled()
                 && !self.state.is_discarded()

@@ -26,6 +26,11 @@ pub enum ProposeError {
         /// The limit, in bytes.
         data_bytes_max: u64,
     },
+    /// Not proposed: the memory quota has been reached.
+    MemoryFull {
+        /// The limit, in bytes.
+        memory_bytes_max: u64,
+    },
     /// Not proposed: too many writes are pending.
     Overloaded,
     /// Proposed, but it is unknown whether the command was or will be applied.

@@ -183,6 +183,13 @@ impl Segment {
         replaced[first..].to_vec()
     }
 
+    /// Returns the memory that lists the result of [`Segment::values_replaced_after`], in bytes.
+    pub(crate) fn replaced_list_bytes(&self, revision: u64) -> u64 {
+        let replaced = &self.contents().index.replaced_values;
+        let first = replaced.partition_point(|(replaced_at, _)| *replaced_at <= revision);
+        size_of_val(&replaced[first..]) as u64
+    }
+
     /// Frees the list of replaced values if a durable checkpoint has compacted all of its entries.
     pub(super) fn forget_replaced_values(&self, compacted_revision: u64) {
         if self.is_finished() && self.last_revision() <= compacted_revision {

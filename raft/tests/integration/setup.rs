@@ -29,6 +29,7 @@ pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
         // A store opens before it has a leader, and a slow disk delays the first election.
         request_timeout: Duration::from_secs(60),
         data_bytes_max: 1 << 20,
+        memory_bytes_max: 1 << 30,
         disk_free_min: 0,
         proposals_max: 100,
         checkpoint_commands: 10,

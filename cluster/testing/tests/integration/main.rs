@@ -44,6 +44,7 @@ mod lock_waits;
 mod lost_disk;
 mod lost_peer;
 mod membership;
+mod memory_quota;
 mod nemesis;
 mod operations;
 mod peer_port;

@@ -20,11 +20,25 @@ use crate::watch::Watches;
 /// Number of commands after which a batch is applied and its replies are sent. This limits how long
 /// a read can be blocked.
 const BATCH_COMMANDS_MAX: usize = 4096;
-/// Size of the commands after which a batch is applied. This limits how far the value log's buffer
-/// can exceed its bound.
+/// Size of the commands after which a batch is applied.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
+
+impl StateMachine {
+    /// Applies and drains `batch`, in several steps if its changes are large.
+    async fn apply_all(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        if !batch.is_empty() {
+            self.apply_with_io(batch).await?;
+        }
+        // Take the rest one by one, because each step prefetches the values of all its entries.
+        for entry in std::mem::take(batch) {
+            tokio::task::yield_now().await;
+            self.apply_with_io(&mut vec![entry]).await?;
+        }
+        Ok(())
+    }
+}
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
@@ -45,14 +59,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             (commands, bytes) = (commands + size.0, bytes + size.1);
             batch.push(entry);
             if commands >= BATCH_COMMANDS_MAX || bytes >= BATCH_BYTES_MAX {
-                self.apply_with_io(&mut batch).await?;
+                self.apply_all(&mut batch).await?;
                 (commands, bytes) = (0, 0);
             }
         }
-        if !batch.is_empty() {
-            self.apply_with_io(&mut batch).await?;
-        }
-        Ok(())
+        self.apply_all(&mut batch).await
     }
 
     /// Freezes the state for the next checkpoint.

@@ -21,6 +21,7 @@ pub(crate) struct StateMetrics {
     keys: IntGauge,
     age_lists: IntGauge,
     bytes: IntGauge,
+    memory_bytes: IntGauge,
     cached_responses: IntGauge,
     cached_response_bytes: IntGauge,
 }
@@ -77,6 +78,12 @@ impl StateMetrics {
                 "Total size of keys, values and age lists, in bytes. Limited by \
                  storage.data_bytes_max.",
             )?,
+            memory_bytes: gauge(
+                registry,
+                "hearth_store_memory_bytes",
+                "Estimated memory used by keys, small values, sessions and age lists, in bytes. \
+                 Limited by storage.memory_bytes_max.",
+            )?,
             cached_responses: gauge(
                 registry,
                 "hearth_store_idempotency_keys",
@@ -97,6 +104,7 @@ impl StateMetrics {
         set(&self.keys, state.keys.len() as u64);
         set(&self.age_lists, state.ages.len() as u64);
         set(&self.bytes, state.data_bytes);
+        set(&self.memory_bytes, state.memory_bytes);
         set(&self.cached_responses, state.cached_responses.len() as u64);
         set(
             &self.cached_response_bytes,
@@ -110,6 +118,7 @@ impl StateMetrics {
 pub(crate) struct HistoryGauges {
     compacted_revision: IntGauge,
     bytes: IntGauge,
+    tombstone_bytes: IntGauge,
     files: IntGauge,
     file_bytes: IntGauge,
     cache_bytes: IntGauge,
@@ -132,6 +141,12 @@ impl HistoryGauges {
                 "hearth_history_bytes",
                 "Size of the changes after the compacted revision, in bytes. Limited by \
                  history.bytes_max.",
+            )?,
+            tombstone_bytes: gauge(
+                registry,
+                "hearth_history_tombstone_bytes",
+                "Estimated memory used by the tombstones of deleted keys, in bytes. Limited to an \
+                 eighth of storage.memory_bytes_max.",
             )?,
             files: gauge(
                 registry,
@@ -176,6 +191,7 @@ impl HistoryGauges {
         let file_bytes = files.iter().map(|file| file.descriptor().bytes).sum();
         set(&self.compacted_revision, history.compacted_revision);
         set(&self.bytes, history.bytes());
+        set(&self.tombstone_bytes, history.tombstone_bytes);
         set(&self.files, files.len() as u64);
         set(&self.file_bytes, file_bytes);
         set(&self.cache_bytes, directory.cache_bytes());

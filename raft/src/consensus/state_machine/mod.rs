@@ -44,6 +44,10 @@ use crate::value_log::ValueLog;
 use crate::value_log::writer::BackgroundWriter;
 use crate::watch::Watches;
 
+/// Size of the changes after which a batch ends early. Small commands can make large changes, which
+/// stay in memory until the value log is written.
+const BATCH_CHANGE_BYTES_MAX: u64 = 4 << 20;
+
 /// A shared handle to the live state. Provides the latest view and a way to wait for a newer one.
 #[derive(Clone)]
 pub(crate) struct StateHandle(Arc<Shared>);
@@ -66,6 +70,8 @@ struct Shared {
     applied_bytes: AtomicU64,
     ordinary_writes: AtomicU64,
     data_bytes: AtomicU64,
+    memory_bytes: AtomicU64,
+    tombstone_bytes: AtomicU64,
     cached_responses: AtomicU64,
     cached_response_bytes: AtomicU64,
     clock_ms: AtomicU64,
@@ -89,6 +95,8 @@ impl StateHandle {
             revision: AtomicU64::new(view.revision()),
             compacted_revision: AtomicU64::new(view.compacted_revision()),
             data_bytes: AtomicU64::new(view.data_bytes),
+            memory_bytes: AtomicU64::new(view.memory_bytes),
+            tombstone_bytes: AtomicU64::new(view.history.tombstone_bytes),
             cached_responses: AtomicU64::new(view.cached_responses.len() as u64),
             cached_response_bytes: AtomicU64::new(view.cached_responses.memory_bytes()),
             clock_ms: AtomicU64::new(view.clock_ms),
@@ -139,7 +147,8 @@ impl StateHandle {
         self.0.applied_commands.load(Ordering::Relaxed)
     }
 
-    /// Returns the total size in bytes of the commands applied since startup.
+    /// Returns the total size in bytes of the entries applied since startup. An entry counts with
+    /// the size of its changes if they are larger than its commands.
     pub(crate) fn applied_bytes(&self) -> u64 {
         self.0.applied_bytes.load(Ordering::Relaxed)
     }
@@ -152,6 +161,22 @@ impl StateHandle {
     /// Returns [`State::data_bytes`] as of the last applied entry.
     pub(crate) fn data_bytes(&self) -> u64 {
         self.0.data_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns [`State::memory_bytes`] and the memory of the tombstones, in bytes.
+    pub(crate) fn memory_usage(&self) -> (u64, u64) {
+        (
+            self.0.memory_bytes.load(Ordering::Relaxed),
+            self.0.tombstone_bytes.load(Ordering::Relaxed),
+        )
+    }
+
+    fn publish_memory_usage(&self, state: &State) {
+        let (shared, order) = (&self.0, Ordering::Relaxed);
+        shared.memory_bytes.store(state.memory_bytes, order);
+        shared
+            .tombstone_bytes
+            .store(state.history.tombstone_bytes, order);
     }
 
     /// Returns the number of cached responses and their memory usage in bytes, as of the last
@@ -231,7 +256,9 @@ impl StateHandle {
     pub(crate) fn update_local_state<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         self.0.view.store(None);
-        update(&mut state)
+        let result = update(&mut state);
+        self.publish_memory_usage(&state);
+        result
     }
 
     /// Freezes the state and its dirty set for a checkpoint. The view is not published, because
@@ -321,6 +348,7 @@ impl StateHandle {
     /// Announces the progress of `state` after a change, and publishes a view if one was requested.
     fn publish_progress(&self, state: &State) {
         self.0.data_bytes.store(state.data_bytes, Ordering::Relaxed);
+        self.publish_memory_usage(state);
         self.0
             .cached_responses
             .store(state.cached_responses.len() as u64, Ordering::Relaxed);
@@ -395,7 +423,8 @@ impl StateMachine {
         }
     }
 
-    /// Applies and drains `batch`, and does the disk I/O before and after it on other threads.
+    /// Calls [`StateMachine::apply_batch`], and does the disk I/O before and after it on other
+    /// threads.
     async fn apply_with_io(
         &mut self,
         batch: &mut Vec<EntryResponder<TypeConfig>>,
@@ -411,11 +440,11 @@ impl StateMachine {
         self.value_writer.write(&log, is_shrinking).await
     }
 
-    /// Applies and drains `batch`, sends its replies, and returns the unwritten part of the value
+    /// Applies and removes the entries of `batch` until their changes reach
+    /// [`BATCH_CHANGE_BYTES_MAX`]. Sends their replies, and returns the unwritten part of the value
     /// log.
     fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<ValueLog> {
         let mut replies = Vec::with_capacity(batch.len());
-        self.metrics.apply_batch_entries.observe(batch.len() as f64);
         let shared = &*self.handle.0;
         // Entries replayed at startup have no waiting client and were already counted when first
         // applied.
@@ -423,16 +452,19 @@ impl StateMachine {
         let traced = self.stages.as_ref().map(|stages| (stages, Instant::now()));
         let (log, wakeups) = {
             let mut state = self.handle.lock()?;
-            for (entry, responder) in batch.drain(..) {
-                let (commands, bytes) = entry_size(&entry);
+            let end_max = state.history.log.end() + BATCH_CHANGE_BYTES_MAX;
+            let (count, mut entries) = (batch.len(), batch.drain(..));
+            while state.history.log.end() < end_max
+                && let Some((entry, responder)) = entries.next()
+            {
+                let ((commands, bytes), start) = (entry_size(&entry), state.history.log.end());
                 let outcomes = apply_entry(&mut state, entry, &mut self.changes);
                 let outcomes = outcomes.map_err(|error| self.fail(error))?;
                 shared
                     .applied_commands
                     .fetch_add(commands as u64, Ordering::Relaxed);
-                shared
-                    .applied_bytes
-                    .fetch_add(bytes as u64, Ordering::Relaxed);
+                let bytes = (state.history.log.end() - start).max(bytes as u64);
+                shared.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
                 let mut is_hash_check = false;
                 for outcome in outcomes.iter().filter(|_| is_first_apply) {
                     match outcome.reply {
@@ -449,6 +481,12 @@ impl StateMachine {
                 let deferred = std::mem::take(&mut self.changes.reads.deferred);
                 replies.extend(responder.map(|responder| (responder, outcomes, deferred)));
             }
+            let rest: Vec<_> = entries.collect();
+            batch.extend(rest);
+            let applied_entries = count - batch.len();
+            self.metrics
+                .apply_batch_entries
+                .observe(applied_entries as f64);
             shared
                 .ordinary_writes
                 .store(self.changes.ordinary_writes, Ordering::Relaxed);

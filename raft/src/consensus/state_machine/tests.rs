@@ -5,8 +5,9 @@ use openraft::storage::RaftStateMachine;
 
 use super::*;
 use crate::command::Command;
-use crate::command::op::Op;
+use crate::command::op::{Attachment, Op, Txn, TxnOp};
 use crate::consensus::snapshot_data::SnapshotData;
+use crate::consensus::write_cost;
 use crate::state::tests::{apply, put};
 use crate::storage::quarantine::Divergence;
 use crate::storage::quarantine::QuarantineCause;
@@ -102,6 +103,48 @@ async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclu
         .apply(futures_util::stream::iter(entries))
         .await
         .unwrap();
+}
+
+#[tokio::test]
+async fn small_commands_with_large_changes_are_applied_in_steps() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let dir = tempfile::TempDir::new().unwrap();
+    let mut machine = open_state_machine(dir.path());
+    let rewrite = Op::Txn(Txn {
+        conditions: Vec::new(),
+        then: vec![TxnOp::Set {
+            key: "k".into(),
+            value: None,
+            session: Attachment::Detached,
+            return_previous: false,
+        }],
+        or_else: Vec::new(),
+    });
+    let estimate = write_cost::change_bytes(&rewrite, &machine.handle);
+    assert!(estimate >= VALUE_BYTES, "{estimate}");
+    let ops = [put("k", &vec![7; VALUE_BYTES])]
+        .into_iter()
+        .chain(vec![rewrite; 15]);
+    let entries = (1..).zip(ops).map(|(index, op)| {
+        let log_id = LogId::new_term_index(1, index);
+        let payload = EntryPayload::Normal(Command::encode(&op).unwrap().into());
+        Ok((Entry { log_id, payload }, None))
+    });
+    machine
+        .apply(futures_util::stream::iter(entries))
+        .await
+        .unwrap();
+    assert_eq!(machine.handle.applied_index(), 16);
+    assert!(machine.metrics.apply_batch_entries.get_sample_count() >= 4);
+    // This schedules the checkpoints, and so limits what a restart replays.
+    assert!(machine.handle.applied_bytes() > 16 * VALUE_BYTES as u64);
+
+    apply_entries(&mut machine, 17..=116).await;
+    let delete = |prefix: &str| {
+        let prefix = prefix.into();
+        write_cost::change_bytes(&Op::DeletePrefix { prefix }, &machine.handle)
+    };
+    assert_eq!(delete("k"), 101 * delete("k17"));
 }
 
 /// openraft purges the log up to the snapshot that it is given during startup, so the snapshot must

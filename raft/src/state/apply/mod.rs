@@ -17,6 +17,7 @@ use crate::state::contents::State;
 use crate::state::hash;
 use crate::state::history::{Changes, Removal};
 use crate::state::locks::LockRequest;
+use crate::state::memory;
 use crate::state::record::{Metadata, Record, reuse_content_type};
 use crate::state::txn_budget::TxnBudget;
 use crate::types::raft::{LogId, Membership, StoredMembership};
@@ -369,6 +370,7 @@ impl State {
             let bytes = (name.len() + old.len()) as u64;
             assert!(self.data_bytes >= bytes, "the age list was not counted");
             self.data_bytes -= bytes;
+            self.memory_bytes -= memory::age_list_bytes(name, old.len());
             self.hash = self.hash.wrapping_sub(old.hash);
             self.dirty.mark_age_list(name, Some(&old));
         }
@@ -472,10 +474,11 @@ impl State {
         true
     }
 
-    /// Adds a record to the data size, state hash, session index and expiry index.
+    /// Adds a record to the data and memory sizes, state hash, session index and expiry index.
     pub(crate) fn track_record(&mut self, key: &[u8], record: &Record) {
         self.data_bytes += record_bytes(key, record);
         self.stored_bytes += stored_bytes(record);
+        self.memory_bytes += memory::record_bytes(key, record);
         self.hash = self.hash.wrapping_add(record.hash);
         self.sessions.track(key, record);
         if let Some(expires_at_ms) = record.expires_at_ms {
@@ -489,6 +492,7 @@ impl State {
         assert!(self.data_bytes >= bytes, "the record was not counted");
         self.data_bytes -= bytes;
         self.stored_bytes -= stored_bytes(record);
+        self.memory_bytes -= memory::record_bytes(key, record);
         self.hash = self.hash.wrapping_sub(record.hash);
         self.sessions.untrack(key, record);
         if let Some(expires_at_ms) = record.expires_at_ms {
@@ -525,10 +529,13 @@ impl State {
             self.hash = self.hash.wrapping_add(hash);
             list.hash = list.hash.wrapping_add(hash);
             self.dirty.mark_age_list(&name, Some(list));
+            self.memory_bytes -= memory::age_list_bytes(&name, list.len());
             list.push(age, revision);
+            self.memory_bytes += memory::age_list_bytes(&name, list.len());
             return Reply::Written { created: false };
         }
         self.data_bytes += name.len() as u64;
+        self.memory_bytes += memory::age_list_bytes(&name, 1);
         let hash = hash::of_age(hash::list_seed(&name, revision), 0, age);
         self.hash = self.hash.wrapping_add(hash);
         self.dirty.mark_age_list(&name, None);

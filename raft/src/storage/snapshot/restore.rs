@@ -9,6 +9,7 @@ use crate::state::ages::AgeList;
 use crate::state::contents::State;
 use crate::state::hash;
 use crate::state::history::History;
+use crate::state::memory;
 use crate::state::record::Record;
 use crate::storage::snapshot::bulk_load::BulkLoader;
 use crate::storage::snapshot::items::{ItemV2, MetaV3};
@@ -85,6 +86,7 @@ impl StateBuilder {
         self.state.sessions.merge(other.sessions);
         self.state.data_bytes += other.data_bytes;
         self.state.stored_bytes += other.stored_bytes;
+        self.state.memory_bytes += other.memory_bytes;
         self.state.hash = self.state.hash.wrapping_add(other.hash);
     }
 
@@ -212,7 +214,9 @@ impl State {
         let hash = hash::of_ages(name, created_revision, list.len(), ages.iter().copied());
         self.hash = self.hash.wrapping_add(hash);
         list.hash = list.hash.wrapping_add(hash);
+        self.memory_bytes -= memory::age_list_bytes(name, list.len());
         list.extend(ages, revision);
+        self.memory_bytes += memory::age_list_bytes(name, list.len());
         self.ages.insert(name.into(), list);
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::store::Store;
-use crate::store::status::MemberReport;
+use crate::store::status::{MemberReport, QuotaUsage};
 use crate::types::member::Member;
 
 impl Store {
@@ -58,10 +58,24 @@ impl Store {
         self.router.leadership.borrow().term
     }
 
-    /// Returns whether the data has reached its quota, or free disk space is below the minimum.
+    /// Returns whether the data has reached a quota, or free disk space is below the minimum.
     pub fn is_out_of_space(&self) -> bool {
-        let data_bytes = self.state.with_state(|state| state.data_bytes);
-        self.disk.is_low() || data_bytes >= self.options.data_bytes_max
+        /// The memory of a small key. A write that does not fit leaves up to this much unused.
+        const KEY_BYTES: u64 = 1024;
+        let quota = self.quota_usage();
+        self.disk.is_low()
+            || quota.data_bytes >= quota.data_bytes_max
+            || quota.memory_bytes + KEY_BYTES > quota.memory_bytes_max
+    }
+
+    /// Returns this node's quotas and their usage.
+    pub fn quota_usage(&self) -> QuotaUsage {
+        QuotaUsage {
+            data_bytes: self.state.data_bytes(),
+            data_bytes_max: self.options.data_bytes_max,
+            memory_bytes: self.state.memory_usage().0,
+            memory_bytes_max: self.options.memory_bytes_max,
+        }
     }
 
     /// Sends a query to the member `id`, which may be this node, and waits up to `timeout` for the

@@ -17,6 +17,7 @@ use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::StateHandle;
 use crate::state::contents::State;
 use crate::state::history::History;
+use crate::state::memory::history_allowance_bytes;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::disk::space::DiskMonitor;
 use crate::store::leader_router::Leadership;
@@ -35,7 +36,7 @@ const COMPACTIONS_PER_RETENTION: u32 = 10;
 const LOW_DISK_RETENTION: Duration = Duration::from_secs(2);
 /// Pause before a collection that could not finish is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of retained deletions. Each takes about 100 bytes of memory, plus a long key.
+/// Maximum number of retained deletions, however much memory there is.
 const DELETIONS_MAX: usize = 1_000_000;
 /// Number of tombstones removed per acquisition of the state lock, which takes about 1 ms.
 const TOMBSTONES_PER_LOCK: usize = 2048;
@@ -77,6 +78,8 @@ pub(crate) async fn compact(
         let (history, current) =
             state.with_state(|state| (state.history.clone(), state.revision()));
         let compacted_revision = history.compacted_revision;
+        let memory_bytes_max = history_allowance_bytes(capacity.memory_bytes_max());
+        let bytes_max = bytes_max.min(size_limit(&history, memory_bytes_max));
         let mut revision = revision_by_size(&history, bytes_max);
         if age_checked_at.elapsed() >= retention / COMPACTIONS_PER_RETENTION {
             age_checked_at = Instant::now();
@@ -86,8 +89,9 @@ pub(crate) async fn compact(
             let revision_max = current.saturating_sub(u64::from(!is_disk_low));
             revision = revision.max(history.log.revision_at_time(cutoff_ms).min(revision_max));
         }
-        if history.deletions.len() > DELETIONS_MAX {
-            let found = blocking(move || revision_by_deletions(&history, DELETIONS_MAX));
+        let deletions_max = deletion_limit(&history, memory_bytes_max);
+        if history.deletions.len() > deletions_max {
+            let found = blocking(move || revision_by_deletions(&history, deletions_max));
             match found.await {
                 Ok(found) => revision = revision.max(found),
                 Err(error) => {
@@ -107,6 +111,24 @@ pub(crate) async fn compact(
             tracing::debug!(?rejection, "failed to propose a compaction");
         }
     }
+}
+
+/// Returns half the size of the history if its lists of replaced values take more than
+/// `memory_bytes_max`, and otherwise no limit.
+fn size_limit(history: &History, memory_bytes_max: u64) -> u64 {
+    let segments = history.log.segments().iter();
+    let lists = segments.map(|segment| segment.replaced_list_bytes(history.compacted_revision));
+    match lists.sum::<u64>() > memory_bytes_max {
+        true => history.bytes() / 2,
+        false => u64::MAX,
+    }
+}
+
+/// Returns how many tombstones of the current average size fit in `memory_bytes_max`.
+fn deletion_limit(history: &History, memory_bytes_max: u64) -> usize {
+    let count = history.deletions.len().max(1) as u64;
+    let fitting = memory_bytes_max / history.tombstone_bytes.div_ceil(count).max(1);
+    usize::try_from(fitting).map_or(DELETIONS_MAX, |fitting| fitting.min(DELETIONS_MAX))
 }
 
 /// Returns the revision that brings the history to 7/8 of `bytes_max`, or 0 if it is within the
@@ -194,7 +216,7 @@ impl GarbageCollector {
         for chunk in obsolete.await?.chunks(TOMBSTONES_PER_LOCK) {
             self.state.update_local_state(|state| {
                 for deletion in chunk {
-                    state.history.deletions.remove(deletion);
+                    state.history.remove_deletion(deletion);
                 }
             });
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -309,6 +331,21 @@ mod tests {
         assert!((bytes / 3..=bytes / 2).contains(&history.bytes()));
         history.compacted_revision = revision_by_size(&history, 0);
         assert_eq!((history.compacted_revision, history.bytes()), (200, 0));
+    }
+
+    #[test]
+    fn history_is_limited_by_its_memory() {
+        let key = "k".repeat(1000);
+        let churn = |_| [put(&key, &[7; 1000]), Op::Delete { key: (&key).into() }];
+        let mut history = state_after((0..10).flat_map(churn)).history;
+        assert_eq!(size_limit(&history, 320), u64::MAX);
+        assert_eq!(size_limit(&history, 319), history.bytes() / 2);
+        assert_eq!(deletion_limit(&history, 5000), 4);
+        assert_eq!(deletion_limit(&history, u64::MAX), DELETIONS_MAX);
+        for id in history.deletions.clone().keys() {
+            history.remove_deletion(id);
+        }
+        assert_eq!(history.tombstone_bytes, 0);
     }
 
     #[test]

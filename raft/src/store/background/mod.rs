@@ -51,7 +51,7 @@ const CHECKPOINT_SPACE_DIVISOR: u64 = 8;
 /// may have room only for the smaller one.
 const SNAPSHOT_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Lower bound on the log size between checkpoints that a small history limit can cause.
+/// Lower bound on the log size between checkpoints that a small history or memory limit causes.
 const HISTORY_CHECKPOINT_BYTES_MIN: u64 = 16 << 20;
 
 /// Interval between checks for whether the log can be purged.
@@ -272,10 +272,12 @@ pub(super) async fn trigger_checkpoints(
         let durable = checkpoints.last_position();
         let mut limits = CheckpointLimits {
             commands: options.checkpoint_commands,
-            // Compacted history stays on disk until a checkpoint, so scale them with its limit.
-            bytes: options
-                .checkpoint_bytes
-                .min(HISTORY_CHECKPOINT_BYTES_MIN.max(options.history_bytes_max / 4)),
+            // Until a checkpoint, compacted history stays on disk and deleted keys stay in memory,
+            // so scale checkpoints with both limits.
+            bytes: (options.history_bytes_max / 4)
+                .min(options.memory_bytes_max / 4)
+                .max(HISTORY_CHECKPOINT_BYTES_MIN)
+                .min(options.checkpoint_bytes),
             interval: options.checkpoint_interval,
         };
         let space_bytes = disk.free_bytes().max(options.disk_free_min);

@@ -57,7 +57,9 @@ use crate::transport::handshake::server::{
 };
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::rpc::admin::AdminDispatcher;
-use crate::transport::rpc::message::{RequestV1, ResponseV1, transfer_leader_request};
+use crate::transport::rpc::message::{
+    RequestV1, ResponseV1, WriteRejectionV1, transfer_leader_request,
+};
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
 use crate::transport::socket::tls::PeerSecurity;
 use crate::types::id_codec::VoteV1;
@@ -366,6 +368,7 @@ impl RpcServer {
     /// On shutdown, the responses to all accepted writes are sent first, followed by a final
     /// `Stopped` response. The peer retries any later writes on the next leader.
     async fn serve_writes(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
+        let version = caller.handshake.negotiated_version();
         let InboundConnection {
             mut reader,
             mut writer,
@@ -419,7 +422,9 @@ impl RpcServer {
                 let permit = budget.acquire(&frame).await?;
                 let (responses, id) = (responses.clone(), frame.id);
                 let reply = move |outcome: ProposeResult| {
-                    let outcome = outcome.map(Into::into).map_err(Into::into);
+                    let outcome = outcome
+                        .map(Into::into)
+                        .map_err(|error| WriteRejectionV1::from(error).for_version(version));
                     match frame::encode("response", id, &ResponseV1::Write(outcome)) {
                         // If the connection is gone, the peer reports the outcome as unknown.
                         Ok(reply) => drop(responses.send((reply, permit))),

@@ -289,6 +289,7 @@ impl Store {
         let capacity = Arc::new(ClusterCapacity::new(
             identity.node_id,
             options.data_bytes_max,
+            options.memory_bytes_max,
             Arc::clone(&disk),
         ));
         let limits = ProposalLimits {
@@ -343,6 +344,7 @@ impl Store {
             log: log.clone(),
             stall: stall.clone(),
             data_bytes_max: options.data_bytes_max,
+            memory_bytes_max: options.memory_bytes_max,
             http_advertise: options.http_advertise.clone(),
         });
 

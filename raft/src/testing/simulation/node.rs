@@ -91,6 +91,7 @@ pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
         election_timeout_max: Duration::from_millis(600),
         request_timeout: Duration::from_secs(2),
         data_bytes_max: 1 << 20,
+        memory_bytes_max: 1 << 30,
         disk_free_min: 0,
         stall_timeout: Duration::from_secs(2),
         proposals_max: 1000,

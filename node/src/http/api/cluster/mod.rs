@@ -13,7 +13,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use hearth_api::cluster::{ClusterStatus, Member, MemberState};
+use hearth_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
 use hearth_api::membership::MemberRole;
 use hearth_raft::{MemberStatus, Role, quorum};
 
@@ -65,6 +65,7 @@ pub(crate) async fn status(
         .filter_map(|member| member.report.as_ref().ok())
         .map(|report| report.applied_index)
         .max();
+    let quota = store.quota_usage();
     Ok(Json(ClusterStatus {
         cluster_id: format!("{:032x}", store.identity().cluster_id),
         node: app.name.clone(),
@@ -77,6 +78,12 @@ pub(crate) async fn status(
         changing: is_changing,
         removed: node.removal_reason,
         etcd_url: app.etcd_url.get().cloned(),
+        quota: Some(QuotaUsage {
+            data_bytes: quota.data_bytes,
+            data_bytes_max: quota.data_bytes_max,
+            memory_bytes: quota.memory_bytes,
+            memory_bytes_max: quota.memory_bytes_max,
+        }),
         members: reports
             .into_iter()
             .map(|report| to_member_json(report, highest_applied, &names))

@@ -163,8 +163,10 @@ pub(crate) struct CapacityV1 {
     pub(crate) disk_free_bytes: u64,
     /// The member's `storage.disk_free_min`.
     pub(crate) disk_free_min: u64,
-    /// The member's `storage.data_bytes_max`, which reflects its memory.
+    /// The member's `storage.data_bytes_max`.
     pub(crate) data_bytes_max: u64,
+    /// The member's `storage.memory_bytes_max`.
+    pub(crate) memory_bytes_max: u64,
     pub(crate) applied_index: u64,
     /// Whether the member would accept writes if it were the leader.
     pub(crate) can_lead: bool,
@@ -271,6 +273,23 @@ pub(crate) enum WriteRejectionV1 {
         /// Description of the problem, including any limit.
         reason: String,
     },
+    /// Not proposed: the memory quota has been reached. Since protocol version 11.
+    MemoryFull {
+        /// The limit, in bytes.
+        memory_bytes_max: u64,
+    },
+}
+
+impl WriteRejectionV1 {
+    /// Returns the closest rejection that a peer with protocol `version` can decode.
+    pub(crate) fn for_version(self, version: u16) -> Self {
+        match self {
+            Self::MemoryFull { memory_bytes_max } if version < 11 => Self::StorageFull {
+                data_bytes_max: memory_bytes_max,
+            },
+            other => other,
+        }
+    }
 }
 
 impl From<CommittedWrite> for WriteOutcomeV1 {
@@ -310,6 +329,7 @@ impl From<ProposeError> for WriteRejectionV1 {
         match rejection {
             ProposeError::NotLeader(leader) => Self::NotLeader(leader),
             ProposeError::StorageFull { data_bytes_max } => Self::StorageFull { data_bytes_max },
+            ProposeError::MemoryFull { memory_bytes_max } => Self::MemoryFull { memory_bytes_max },
             ProposeError::Overloaded => Self::Overloaded,
             ProposeError::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
             ProposeError::LowDiskSpace {
@@ -341,6 +361,9 @@ impl From<WriteRejectionV1> for ProposeError {
             WriteRejectionV1::NotLeader(leader) => Self::NotLeader(leader),
             WriteRejectionV1::StorageFull { data_bytes_max } => {
                 Self::StorageFull { data_bytes_max }
+            }
+            WriteRejectionV1::MemoryFull { memory_bytes_max } => {
+                Self::MemoryFull { memory_bytes_max }
             }
             WriteRejectionV1::Overloaded => Self::Overloaded,
             WriteRejectionV1::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),

@@ -342,6 +342,9 @@ fn responses() -> Vec<ResponseV1> {
         rejected(WriteRejectionV1::StorageFull {
             data_bytes_max: 258,
         }),
+        rejected(WriteRejectionV1::MemoryFull {
+            memory_bytes_max: 258,
+        }),
         rejected(WriteRejectionV1::Overloaded),
         rejected(WriteRejectionV1::OutcomeUnknown("why".into())),
         rejected(WriteRejectionV1::DiskLow {
@@ -393,6 +396,7 @@ fn responses() -> Vec<ResponseV1> {
             disk_free_bytes: 258,
             disk_free_min: 1,
             data_bytes_max: 2,
+            memory_bytes_max: 5,
             applied_index: 3,
             can_lead: true,
             needs_snapshot_after: Some(4),
@@ -668,6 +672,7 @@ fn response_name(response: &ResponseV1) -> &'static str {
         ResponseV1::Write(Err(rejection)) => match rejection {
             WriteRejectionV1::NotLeader(_) => "write not leader",
             WriteRejectionV1::StorageFull { .. } => "write storage full",
+            WriteRejectionV1::MemoryFull { .. } => "write memory full",
             WriteRejectionV1::Overloaded => "write overloaded",
             WriteRejectionV1::OutcomeUnknown(_) => "write unknown",
             WriteRejectionV1::DiskLow { .. } => "write disk low",
@@ -845,6 +850,21 @@ fn golden_bytes() {
             "{name} does not round-trip"
         );
     }
+}
+
+#[test]
+fn version_10_gets_memory_quota_as_data_quota() {
+    let full = |version| {
+        WriteRejectionV1::MemoryFull {
+            memory_bytes_max: 7,
+        }
+        .for_version(version)
+    };
+    assert!(matches!(
+        full(10),
+        WriteRejectionV1::StorageFull { data_bytes_max: 7 }
+    ));
+    assert!(matches!(full(11), WriteRejectionV1::MemoryFull { .. }));
 }
 
 #[test]

@@ -1,0 +1,128 @@
+//! The memory quota counts what the data really takes, and a full store stays usable.
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use crate::fixture::{ApiClient, ThreeNodes, assert_error, start_single_node, wait_until};
+
+const MEMORY_METRIC: &str = "hearth_store_memory_bytes";
+const SMALLEST_QUOTA: &str = "--storage-memory-bytes-max=1MiB";
+
+/// Returns a transaction that puts 100 new keys.
+fn puts(prefix: &str, round: usize, extra: &Value) -> Value {
+    let put = |i| {
+        let key = format!("{prefix}/{round:04}{i:02}");
+        let mut put = json!({ "op": "put", "key": key, "text": "v" });
+        let fields = extra.as_object().cloned().unwrap_or_default();
+        put.as_object_mut().unwrap().extend(fields);
+        put
+    };
+    json!({ "then": (0..100).map(put).collect::<Vec<_>>() })
+}
+
+/// Sends `rounds` of [`puts`] at once, and returns how many fit.
+async fn fill(api: &ApiClient, prefix: &str, rounds: usize, extra: &Value) -> usize {
+    let send = |round| api.send("POST /v1/txn", &[], puts(prefix, round, extra));
+    let replies = join_all((0..rounds).map(send)).await;
+    let rejected: Vec<_> = replies.iter().filter(|it| it.status != 200).collect();
+    for reply in &rejected {
+        assert_error(reply, 507, "storage_full");
+        assert!(
+            reply
+                .text()
+                .contains("storage.memory_bytes_max (1048576 bytes)")
+        );
+    }
+    rounds - rejected.len()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_store_rejects_only_growth() {
+    let mut nodes = ThreeNodes::start(&[SMALLEST_QUOTA]).await;
+    let api = &nodes.follower;
+    assert!(fill(api, "a", 80, &Value::Null).await < 60);
+    // Use up the rest.
+    let mut count = 0;
+    while api
+        .send(&format!("PUT /v1/kv/b/{count}"), &[], "v")
+        .await
+        .status
+        != 507
+    {
+        count += 1;
+        assert!(count < 6000, "the quota is not enforced");
+    }
+    let used = nodes.leader.metric(MEMORY_METRIC).await;
+    // Each of the leader's threads may admit one transaction at the same moment.
+    assert!((1_040_000..1_100_000).contains(&used), "{used}");
+    for (line, body) in [
+        ("PUT /age", r#"{"name": "n", "age": 1}"#),
+        ("POST /v1/sessions?ttl=1h", ""),
+    ] {
+        let reply = api.send(line, &[], body).await;
+        assert_error(&reply, 507, "storage_full");
+    }
+    let page = api.send_ok("GET /v1/kv?prefix=a/&limit=1", "").await;
+    let key = page["items"][0]["key"].as_str().unwrap();
+    api.send_ok(&format!("PUT /v1/kv/{key}"), "w").await;
+    let larger = api
+        .send(&format!("PUT /v1/kv/{key}"), &[], "w".repeat(500))
+        .await;
+    assert_error(&larger, 507, "storage_full");
+
+    // A restart arrives at the same usage, from the checkpoint.
+    let used = nodes.leader.metric(MEMORY_METRIC).await;
+    nodes.cluster.terminate(nodes.follower_index).await.unwrap();
+    nodes.cluster.restart(nodes.follower_index).await.unwrap();
+    let quota = &api.send_ok("GET /v1/cluster", "").await["quota"];
+    assert_eq!(quota["memory_bytes"], used);
+    assert_eq!(quota["memory_bytes_max"], 1 << 20);
+
+    api.send_ok("DELETE /v1/kv?prefix=a/", "").await;
+    assert_eq!(fill(api, "c", 20, &Value::Null).await, 20);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tombstones_are_compacted_to_fit_in_memory() {
+    let (_cluster, api) = start_single_node(&[SMALLEST_QUOTA]).await;
+    let prefix = "k".repeat(990);
+    // 4,000 tombstones take over 4 MiB.
+    for _ in 0..8 {
+        assert_eq!(fill(&api, &prefix, 5, &Value::Null).await, 5);
+        api.send_ok("DELETE /v1/kv?prefix=k", "").await;
+    }
+    wait_until("tombstones are removed", async || {
+        api.metric("hearth_history_compacted_revision").await > 0
+            && api.metric("hearth_history_tombstone_bytes").await <= 4 << 20
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn memory_quota_matches_allocated_memory() {
+    let (_cluster, api) = start_single_node(&[]).await;
+    let usage = async || {
+        let allocated = api.metric("hearth_allocator_allocated_bytes").await;
+        (api.metric(MEMORY_METRIC).await, allocated)
+    };
+    // Fill the cache of recent log entries, which would otherwise grow with the keys.
+    for _ in 0..12 {
+        api.put_megabytes("large", 1).await;
+    }
+    let long = "k".repeat(100);
+    for (prefix, extra) in [("a", Value::Null), (&long, json!({ "ttl_ms": 3_600_000 }))] {
+        let before = usage().await;
+        for round in 0..300 {
+            api.send_ok("POST /v1/txn", puts(prefix, round, &extra))
+                .await;
+        }
+        let counted = usage().await.0 - before.0;
+        // Buffers are freed in the background.
+        wait_until("the estimate covers the allocated memory", async || {
+            let allocated = usage().await.1.saturating_sub(before.1);
+            println!("{extra}: counted {counted}, allocated {allocated}");
+            allocated < counted * 3 / 2 + (1 << 20)
+        })
+        .await;
+    }
+}

@@ -1,0 +1,56 @@
+//! The leader's estimate of what applying a command costs, which its size does not show.
+
+use crate::command::key::KeyRange;
+use crate::command::op::{Op, TxnOp, VALUE_BYTES_MAX};
+use crate::consensus::state_machine::StateHandle;
+
+/// Maximum [`WriteCost::change_bytes`] of a batch. An entry is applied without a pause, and all of
+/// its changes are in memory at once. A command with larger changes gets a batch to itself.
+pub(crate) const BATCH_CHANGE_BYTES_MAX: usize = 8 << 20;
+/// Approximate maximum size of a change without its new value: a key and its previous record.
+const CHANGE_BYTES: usize = 1024;
+
+/// The resources that a command needs when it is applied.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct WriteCost {
+    /// The part of the memory quota that is reserved until the command is applied.
+    pub(crate) memory_bytes: u64,
+    /// Size of the changes, without the values that the command itself contains.
+    pub(crate) change_bytes: usize,
+}
+
+/// Estimates [`WriteCost::change_bytes`]. Reads the state only if `op` removes a range or a session.
+pub(crate) fn change_bytes(op: &Op, state: &StateHandle) -> usize {
+    let range_bytes = |range: &KeyRange| match range.is_single() {
+        true => CHANGE_BYTES,
+        false => {
+            let view = state.view();
+            let keys = view.client_keys(range);
+            CHANGE_BYTES * keys.take(BATCH_CHANGE_BYTES_MAX / CHANGE_BYTES).count()
+        }
+    };
+    match op {
+        Op::DeletePrefix { prefix } => range_bytes(&KeyRange::prefix(prefix)),
+        Op::Expire { keys_max } => CHANGE_BYTES * *keys_max as usize,
+        Op::EndSession { session, .. } => CHANGE_BYTES * state.view().attached_key_count(*session),
+        Op::ExpireSession { created_revision } => {
+            let view = state.view();
+            let session = view.session_created_at(*created_revision);
+            CHANGE_BYTES * session.map_or(0, |id| view.attached_key_count(id))
+        }
+        Op::Import { puts, deletes, .. } => CHANGE_BYTES * (puts.len() + deletes.len()),
+        Op::Txn(txn) => txn.all_ops().into_iter().fold(0, |bytes, op| {
+            bytes
+                + match op {
+                    // Further ranges need not be scanned.
+                    _ if bytes >= BATCH_CHANGE_BYTES_MAX => 0,
+                    TxnOp::DeleteRange { range, .. } => range_bytes(range),
+                    // The current value is written again, and may be replaced before then.
+                    TxnOp::Set { value: None, .. } => VALUE_BYTES_MAX,
+                    _ if op.is_write() => CHANGE_BYTES,
+                    _ => 0,
+                }
+        }),
+        _ => CHANGE_BYTES,
+    }
+}
