@@ -9,7 +9,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use hearth_raft::{
-    Member, NewCluster, RestoreCounts, StoreOptions, SurvivingNode, SurvivingState, TokenPolicy,
+    DOWNTIME_MAX, Member, NewCluster, RestoreCounts, StoreOptions, SurvivingNode, SurvivingState,
+    TokenPolicy,
 };
 use tokio::runtime::Handle;
 
@@ -60,6 +61,9 @@ pub struct RestoreOptions {
     /// Keep API tokens. Tokens revoked after the backup was taken become valid again
     #[arg(long)]
     keep_tokens: bool,
+    /// Proceed even if the system clock makes the data 28 or more days old
+    #[arg(long)]
+    trust_clock: bool,
 }
 
 /// The arguments of `hearthd recover`.
@@ -82,6 +86,9 @@ pub struct RecoverOptions {
     /// Leave out the keys whose values this node cannot read, and list them
     #[arg(long)]
     omit_damaged: bool,
+    /// Proceed even if the system clock makes the data 28 or more days old
+    #[arg(long)]
+    trust_clock: bool,
 }
 
 /// Authorizes a one-time bootstrap, and returns the message for the operator.
@@ -119,9 +126,13 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
         name,
         peer_advertise,
         keep_tokens,
+        trust_clock,
     } = options;
     // Open the backup before dropping privileges, because it may be readable only by root.
     let (reader, source) = backup.open().await?;
+    if !trust_clock {
+        check_clock(reader.header.clock_ms, "pass --trust-clock")?;
+    }
     switch_to_owner(&data_dir)?;
     let taken_at = format_timestamp(reader.header.clock_ms);
     let member = Member::new(name, peer_advertise);
@@ -141,6 +152,11 @@ pub(crate) async fn restore_at_startup(
     store: &StoreOptions,
 ) -> anyhow::Result<()> {
     let (reader, source) = backup.open().await.context("bootstrap_backup")?;
+    check_clock(
+        reader.header.clock_ms,
+        "use `hearthd restore --trust-clock`",
+    )
+    .context("bootstrap_backup")?;
     tracing::info!(
         source,
         taken = format_timestamp(reader.header.clock_ms),
@@ -183,6 +199,7 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         yes,
         keep_tokens,
         omit_damaged,
+        trust_clock,
     } = options;
     switch_to_owner(&data_dir)?;
     let survivor = SurvivingNode::inspect(&data_dir).await?;
@@ -212,6 +229,9 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
             data_dir.display()
         ));
     }
+    if !trust_clock {
+        check_clock(survivor.summary.clock_ms, "pass --trust-clock")?;
+    }
     // Only the result goes to stdout. Other output goes to stderr.
     write!(
         io::stderr(),
@@ -237,6 +257,26 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         )?;
     }
     Ok(text)
+}
+
+/// Fails if the system clock is implausibly far ahead of data from `saved_ms`, which is 0 if
+/// unknown. A wrong clock would drop every key with a TTL, and would start the revisions so high
+/// that those of a later restore are lower.
+fn check_clock(saved_ms: u64, remedy: &str) -> anyhow::Result<()> {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let age = now.saturating_sub(Duration::from_millis(saved_ms));
+    if saved_ms > 0 && age >= DOWNTIME_MAX {
+        bail!(
+            "the system clock shows {}, which is {} days after the data was saved, at {}. From {} \
+             days on, the clock is assumed to be wrong; nothing was changed. Correct the clock, \
+             or {remedy} if it is right",
+            format_timestamp(now.as_secs().saturating_mul(1000)),
+            age.as_secs() / 86_400,
+            format_timestamp(saved_ms),
+            DOWNTIME_MAX.as_secs() / 86_400
+        );
+    }
+    Ok(())
 }
 
 fn token_policy(keep_tokens: bool) -> TokenPolicy {

@@ -122,6 +122,7 @@ pub use types::member_change::{
 pub use types::member_change_error::{ChangeError, Risk};
 pub use types::write_outcome::CommittedWrite;
 
+pub use crate::clock::anchor::DOWNTIME_MAX;
 pub use crate::membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
 pub use crate::storage::disk::access::{check_writable, restrict_to_owner};
 pub use crate::storage::disk::data_dir::{

@@ -33,6 +33,13 @@ pub(crate) fn time_since_boot() -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
+/// Returns a number that identifies the current boot of the kernel, or `None` if there is none, as
+/// on macOS.
+pub(crate) fn boot_id() -> Option<u64> {
+    let id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(xxhash_rust::xxh3::xxh3_64(&id))
+}
+
 /// Gives the calling thread about a tenth of a fully loaded CPU. Niceness is per thread on Linux.
 #[cfg(target_os = "linux")]
 pub(crate) fn lower_thread_priority() -> io::Result<()> {

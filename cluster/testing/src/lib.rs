@@ -46,7 +46,7 @@ pub mod streams;
 pub mod sys;
 pub mod volume;
 pub mod wait;
-mod wall_clock;
+pub mod wall_clock;
 pub mod workload;
 
 pub use cluster::Cluster;

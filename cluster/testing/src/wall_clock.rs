@@ -26,7 +26,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 ///
 /// # Errors
 /// The C compiler is missing or fails.
-pub(crate) fn skew_environment(seconds: i64, directory: &Path) -> Result<Vec<(String, String)>> {
+pub fn skew_environment(seconds: i64, directory: &Path) -> Result<Vec<(String, String)>> {
     ensure!(
         cfg!(target_env = "gnu"),
         "skewing the wall clock needs Linux with glibc (LD_PRELOAD)"

@@ -1,17 +1,21 @@
 //! The clock anchor: a persisted pair of wall clock and cluster clock readings, from which the
 //! cluster clock is recovered after all nodes have stopped.
+//!
+//! The *boot anchor* is the same pair with the time since boot in place of the wall clock. Nothing
+//! can set that clock, so it is preferred, but it is valid only until the machine restarts.
 
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use crate::storage::disk::marker;
+use crate::sys;
 
 /// Maximum plausible downtime of the entire cluster, long enough to cover a holiday. If the wall
 /// clock indicates more, it is assumed to be wrong, since a mistaken date is usually off by at
 /// least a month, and the downtime counts as zero. TTLs then last longer instead of all expiring at
 /// once.
-pub(crate) const DOWNTIME_MAX: Duration = Duration::from_secs(28 * 24 * 60 * 60);
+pub const DOWNTIME_MAX: Duration = Duration::from_secs(28 * 24 * 60 * 60);
 
 /// Maximum drift between the two clocks before the anchor is rewritten.
 const DRIFT_MAX_MS: u64 = 100;
@@ -20,6 +24,7 @@ const DRIFT_MAX_MS: u64 = 100;
 const AGE_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
 const MAGIC: &[u8; 8] = b"HEARTHC\x01";
+const BOOT_MAGIC: &[u8; 8] = b"HEARTHU\x01";
 
 /// Simultaneous readings of the cluster clock and the wall clock, in milliseconds since the Unix
 /// epoch.
@@ -51,6 +56,25 @@ impl ClockAnchor {
     /// Durably writes the anchor to `path`. Blocks on disk I/O.
     pub(crate) fn write(self, path: &Path) -> io::Result<()> {
         marker::write(path, MAGIC, [self.clock_ms, self.wall_ms])
+    }
+
+    /// Reads the boot anchor at `path`, if it was written since the machine started. The wall clock
+    /// can stand in for it, so a failure is only logged.
+    pub(crate) fn read_for_boot(path: &Path) -> Option<Self> {
+        let numbers = marker::read(path, BOOT_MAGIC).unwrap_or_else(|error| {
+            tracing::warn!(%error, "ignoring the boot anchor of the cluster clock");
+            None
+        });
+        let [boot_id, clock_ms, wall_ms] = numbers?;
+        (Some(boot_id) == sys::boot_id()).then_some(Self { clock_ms, wall_ms })
+    }
+
+    /// Durably writes this as the boot anchor at `path`, if the system identifies its boots. Blocks
+    /// on disk I/O.
+    pub(crate) fn write_for_boot(self, path: &Path) -> io::Result<()> {
+        sys::boot_id().map_or(Ok(()), |boot_id| {
+            marker::write(path, BOOT_MAGIC, [boot_id, self.clock_ms, self.wall_ms])
+        })
     }
 
     /// Returns whether this anchor should replace `previous` on disk.
@@ -229,6 +253,23 @@ mod tests {
         ] {
             assert_eq!(later.should_replace(earlier), expected, "{later:?}");
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn boot_anchor_is_valid_for_one_boot() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let path = dir.path().join("clock-boot");
+        let anchor = ClockAnchor {
+            clock_ms: 258,
+            wall_ms: 3,
+        };
+        anchor.write_for_boot(&path).unwrap();
+        assert_eq!(ClockAnchor::read_for_boot(&path), Some(anchor));
+        marker::write(&path, BOOT_MAGIC, [!sys::boot_id().unwrap(), 258, 3]).unwrap();
+        assert_eq!(ClockAnchor::read_for_boot(&path), None);
+        std::fs::write(&path, "damaged").unwrap();
+        assert_eq!(ClockAnchor::read_for_boot(&path), None);
     }
 
     #[test]

@@ -12,18 +12,18 @@
 //! takes time to arrive, a synced clock lags by the response latency and is never ahead. A clock
 //! that ran ahead would make the TTLs granted by the previous leader expire early.
 //!
-//! **Full cluster restart.** After all nodes were down, none knows the clock. Only then are wall
-//! clocks used. Each node has persisted a pair of wall clock and cluster clock readings
-//! ([`ClockAnchor`]), so a wall clock with a constant error is harmless. The first leader takes the
-//! median of all nodes' estimates, or the lower of the two middle values, so a single wall clock
-//! that was changed in the meantime has no effect. The clock never goes backwards, and
-//! [`DOWNTIME_MAX`] limits how far it jumps forward.
+//! **Full cluster restart.** After all nodes were down, none knows the clock, and each estimates it
+//! from a persisted [`ClockAnchor`]. A node whose machine kept running measures the downtime with
+//! [`BootTime`]. Only after a reboot does it use its wall clock, where a constant error is harmless.
+//! The first leader takes the median of all nodes' estimates, or the lower of the two middle values,
+//! so a single wall clock that was changed in the meantime has no effect. The clock never goes
+//! backwards, and [`DOWNTIME_MAX`] limits how far it jumps forward.
 //!
 //! A leader that does not know the clock yet proposes nothing.
 //!
 //! **Known limitations.**
-//! - If most wall clocks are set forward by less than the limit, either while the cluster is down
-//!   or within ten seconds before all nodes are killed, TTLs expire early by that amount.
+//! - If the whole cluster is down, and most machines reboot with a wall clock that has moved forward
+//!   by less than the limit, TTLs expire early by that amount. It looks like a longer downtime.
 //! - A virtual machine that is paused by its host does not notice the pause, so its clock lags
 //!   until it syncs with a leader.
 //! - If a leader dies before the others have synced with it, the next leader may be ahead of it by
@@ -65,6 +65,12 @@ impl BootTime {
         self.0.saturating_sub(earlier.0)
     }
 
+    /// Returns the boot anchor for a reading of the cluster clock at this instant.
+    pub(crate) fn anchor(self, clock_ms: u64) -> ClockAnchor {
+        let wall_ms = self.as_ms().unsigned_abs();
+        ClockAnchor { clock_ms, wall_ms }
+    }
+
     fn as_ms(self) -> i64 {
         i64::try_from(self.0.as_millis()).unwrap_or(i64::MAX)
     }
@@ -92,6 +98,8 @@ pub(crate) struct Clock {
     offset_ms: AtomicI64,
     /// The clock anchor that was on disk at startup.
     anchor: Option<ClockAnchor>,
+    /// The boot anchor that was on disk at startup, unless the machine has restarted.
+    boot_anchor: Option<ClockAnchor>,
     downtime_warning: Once,
 }
 
@@ -100,7 +108,16 @@ impl Clock {
         Self {
             offset_ms: AtomicI64::new(UNKNOWN_OFFSET),
             anchor,
+            boot_anchor: None,
             downtime_warning: Once::new(),
+        }
+    }
+
+    /// Makes estimates independent of the wall clock, if there is a `boot_anchor`.
+    pub(crate) fn with_boot_anchor(self, boot_anchor: Option<ClockAnchor>) -> Self {
+        Self {
+            boot_anchor,
+            ..self
         }
     }
 
@@ -113,9 +130,14 @@ impl Clock {
         )
     }
 
-    /// Estimates the cluster clock from the clock anchor and the wall clock.
+    /// Estimates the cluster clock from the boot anchor, or else from the clock anchor and the wall
+    /// clock.
     pub(crate) fn estimate_ms(&self, latest_timestamp_ms: u64) -> u64 {
-        let estimate = anchor::estimate(self.anchor, latest_timestamp_ms, wall_clock_ms());
+        let (anchor, now_ms) = match self.boot_anchor {
+            Some(anchor) => (Some(anchor), BootTime::now().as_ms().unsigned_abs()),
+            None => (self.anchor, wall_clock_ms()),
+        };
+        let estimate = anchor::estimate(anchor, latest_timestamp_ms, now_ms);
         if let Some(downtime) = estimate.ignored_downtime {
             self.downtime_warning.call_once(|| {
                 tracing::warn!(

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use openraft::storage::RaftLogStorage;
 use prometheus::Registry;
 
-use crate::clock::cluster_clock::wall_clock_ms;
+use crate::clock::cluster_clock::{BootTime, wall_clock_ms};
 use crate::command::level::LEVEL_LATEST;
 use crate::command::reply::Reply;
 use crate::recovery::error::RecoveryError;
@@ -19,7 +19,7 @@ use crate::state::history::History;
 use crate::state::locks::lock_name_of_key;
 use crate::storage::checkpoint;
 use crate::storage::disk::data_dir::{
-    ADDED_MEMBER_ID_MIN, DataDir, IDENTITY_FILE, Identity, LOG_DIR, STATE_DIR,
+    ADDED_MEMBER_ID_MIN, BOOT_CLOCK_FILE, DataDir, IDENTITY_FILE, Identity, LOG_DIR, STATE_DIR,
 };
 use crate::storage::disk::marker;
 use crate::storage::disk::staging_dir::StagingDir;
@@ -287,6 +287,8 @@ async fn write_node_files(
     )
     .await?;
     checkpoint::write_initial(&staging.path().join(STATE_DIR), &state)?;
+    let anchor = BootTime::now().anchor(state.clock_ms);
+    anchor.write_for_boot(&staging.path().join(BOOT_CLOCK_FILE))?;
     // Cluster ID 0 means "no cluster".
     let cluster_id = rand::random::<u128>().max(1);
     let identity = Identity {

@@ -24,6 +24,9 @@ pub struct Restore {
     /// Keep API tokens. Tokens revoked after the backup was taken become valid again
     #[arg(long)]
     pub keep_tokens: bool,
+    /// Proceed even if the system clock makes the data 28 or more days old
+    #[arg(long)]
+    pub trust_clock: bool,
 }
 
 impl Restore {
@@ -34,6 +37,7 @@ impl Restore {
             data_dir,
             name,
             keep_tokens,
+            trust_clock,
         } = self;
         let flags = [
             "restore".into(),
@@ -47,6 +51,7 @@ impl Restore {
             flags
                 .into_iter()
                 .chain(keep_tokens.then(|| "--keep-tokens".into()))
+                .chain(trust_clock.then(|| "--trust-clock".into()))
                 .chain(["--".into(), file.into()]),
         )
     }

@@ -25,6 +25,9 @@ pub struct Recover {
     /// Leave out the keys whose values this node cannot read, and list them
     #[arg(long)]
     pub omit_damaged: bool,
+    /// Proceed even if the system clock makes the data 28 or more days old
+    #[arg(long)]
+    pub trust_clock: bool,
 }
 
 impl Recover {
@@ -35,6 +38,7 @@ impl Recover {
             self.yes.then(|| "--yes".into()),
             self.keep_tokens.then(|| "--keep-tokens".into()),
             self.omit_damaged.then(|| "--omit-damaged".into()),
+            self.trust_clock.then(|| "--trust-clock".into()),
         ];
         exec_hearthd(flags.into_iter().chain(switches.into_iter().flatten()))
     }

@@ -131,7 +131,13 @@ async fn restores_the_backup_of_every_release() {
     for release in releases() {
         let mut cluster = prepare_node();
         run(Command::new(binary::hearthd().unwrap())
-            .args(["restore", "--keep-tokens", "--name=n1", "--data-dir"])
+            .args([
+                "restore",
+                "--keep-tokens",
+                "--trust-clock",
+                "--name=n1",
+                "--data-dir",
+            ])
             .args([&cluster.node(0).data_dir, &release.join("backup")]));
         cluster.restart(0).await.unwrap();
         assert_recorded_responses(cluster.node(0), &release.join("backup.jsonl")).await;

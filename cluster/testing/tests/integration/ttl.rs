@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::http::Client;
-use hearth_testing::{Cluster, Options, wait};
+use hearth_testing::{Cluster, Options, binary, wait, wall_clock};
 use hyper::Method;
+
+use crate::fixture::wait_until;
 
 /// Maximum median delay in expiring a key while there is a leader.
 const MEDIAN_LATENESS_MAX: Duration = Duration::from_secs(1);
@@ -288,4 +290,56 @@ async fn ttls_ignore_skewed_wall_clocks() {
     )
     .await;
     next.wait_for_expiry(&cluster.node(others[0]).client).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_env = "gnu"), ignore = "needs Linux: LD_PRELOAD with glibc")]
+async fn wall_clock_ahead_at_a_restart_loses_nothing() {
+    let options = Options {
+        nodes: 1,
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let client = cluster.node(0).client.clone();
+    let expiring = put(&client, "lease", Duration::from_secs(3600)).await;
+    let boot_anchor = cluster.node(0).data_dir.join("clock-boot");
+    wait_until("the anchor is written", async || boot_anchor.exists()).await;
+    cluster.kill(0).unwrap();
+    cluster.set_wall_clock_ahead(0, 24 * 3600).unwrap();
+    cluster.restart(0).await.unwrap();
+    let margin_ms = ttl_margin_ms(&client, &expiring).await;
+    assert!((0..=30_000).contains(&margin_ms), "{margin_ms} ms");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_env = "gnu"), ignore = "needs Linux: LD_PRELOAD with glibc")]
+async fn restore_distrusts_a_wall_clock_far_ahead() {
+    let options = Options {
+        nodes: 1,
+        ..Options::default()
+    };
+    let cluster = Cluster::start(options).await.unwrap();
+    let client = &cluster.node(0).client;
+    put(client, "lease", Duration::from_secs(3600)).await;
+    let (backup, target) = (
+        cluster.directory().join("b"),
+        cluster.directory().join("new"),
+    );
+    std::fs::write(&backup, client.get("v1/backup").await.unwrap().body).unwrap();
+    let skew = wall_clock::skew_environment(400 * 24 * 3600, cluster.directory()).unwrap();
+    let restore = |flags: &[&str]| {
+        let mut command = std::process::Command::new(binary::hearthd().unwrap());
+        command
+            .arg("restore")
+            .arg(&backup)
+            .arg("--data-dir")
+            .arg(&target);
+        command.args(flags).envs(skew.clone()).output().unwrap()
+    };
+    let refused = restore(&[]);
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(error.contains("days after the data was saved"), "{error}");
+    assert!(!refused.status.success() && !target.exists());
+    let report = restore(&["--trust-clock"]).stdout;
+    assert!(String::from_utf8_lossy(&report).contains("expired keys 1,"));
 }

@@ -447,6 +447,8 @@ pub(crate) const STATE_COPY_DIR: &str = "state.part";
 pub(crate) const CORRUPT_LOG_DIR: &str = "aside-corrupt-log";
 /// File that anchors the cluster clock to the wall clock.
 pub(crate) const CLOCK_FILE: &str = "clock";
+/// The boot anchor of the cluster clock.
+pub(crate) const BOOT_CLOCK_FILE: &str = "clock-boot";
 
 /// File that records why this node is out of service. See [`crate::storage::quarantine`].
 pub(crate) const QUARANTINE_FILE: &str = "quarantine";

@@ -22,18 +22,20 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use crate::storage::disk::data_dir::{
-    CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR, LOG_REGRESSION_FILE,
-    QUARANTINE_FILE, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE, read_identity,
+    BOOT_CLOCK_FILE, CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,
+    LOG_REGRESSION_FILE, QUARANTINE_FILE, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE,
+    read_identity,
 };
 
 /// The files that hold a node's data. The identity file is moved out first and moved in last.
-const NODE_FILES: [&str; 9] = [
+const NODE_FILES: [&str; 10] = [
     IDENTITY_FILE,
     LOG_DIR,
     "log-newest",
     STATE_DIR,
     STATE_COPY_DIR,
     CLOCK_FILE,
+    BOOT_CLOCK_FILE,
     QUARANTINE_FILE,
     LOG_REGRESSION_FILE,
     SUPERSEDED_FILE,

@@ -11,6 +11,7 @@ use openraft::async_runtime::WatchReceiver;
 use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::{BootTime, Clock, ClockSample, wall_clock_ms};
 use crate::consensus::state_machine::StateHandle;
+use crate::storage::disk::data_dir::{BOOT_CLOCK_FILE, CLOCK_FILE};
 use crate::store::leader_router::LeaderRouter;
 use crate::threads::blocking::blocking;
 use crate::transport::handshake::message::Channel;
@@ -28,14 +29,12 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Hardware clocks drift apart by less than a millisecond in ten seconds.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Maintains this node's copy of the cluster clock and persists the clock anchor at `path`. `saved`
-/// is the anchor currently on disk.
+/// Maintains this node's copy of the cluster clock and persists its anchors in `data_dir`.
 pub(crate) async fn run(
     router: Arc<LeaderRouter>,
     state: StateHandle,
     clock: Arc<Clock>,
-    path: PathBuf,
-    mut saved: Option<ClockAnchor>,
+    data_dir: PathBuf,
 ) {
     let mut leadership = router.leadership.clone();
     let mut delay = INITIAL_RETRY_DELAY;
@@ -44,7 +43,8 @@ pub(crate) async fn run(
         drop(tokio::time::timeout(delay, leadership.changed()).await);
         delay = (delay * 2).min(SYNC_INTERVAL);
     }
-    let mut is_failing = false;
+    // Write the anchors after every start, because the machine may have rebooted.
+    let (mut saved, mut is_failing) = (None, false);
     loop {
         let current = leadership.borrow_and_update().clone();
         let mut next_sync = SYNC_INTERVAL;
@@ -59,14 +59,14 @@ pub(crate) async fn run(
             }
         }
         if let Some(anchor) = current_anchor(&clock).filter(|anchor| anchor.should_replace(saved)) {
-            match write_anchor(anchor, path.clone()).await {
+            match write_anchors(anchor, data_dir.clone()).await {
                 Ok(()) => (saved, is_failing) = (Some(anchor), false),
                 // The old anchor remains on disk and is still usable, only less accurate.
                 Err(error) if !is_failing => {
                     is_failing = true;
                     tracing::warn!(
                         %error,
-                        path = %path.display(),
+                        data_dir = %data_dir.display(),
                         "failed to write the clock anchor"
                     );
                 }
@@ -90,10 +90,14 @@ fn current_anchor(clock: &Clock) -> Option<ClockAnchor> {
     })
 }
 
-async fn write_anchor(anchor: ClockAnchor, path: PathBuf) -> std::io::Result<()> {
-    blocking(move || anchor.write(&path))
-        .await
-        .map_err(std::io::Error::other)?
+async fn write_anchors(anchor: ClockAnchor, data_dir: PathBuf) -> std::io::Result<()> {
+    let boot_anchor = BootTime::now().anchor(anchor.clock_ms);
+    blocking(move || {
+        boot_anchor.write_for_boot(&data_dir.join(BOOT_CLOCK_FILE))?;
+        anchor.write(&data_dir.join(CLOCK_FILE))
+    })
+    .await
+    .map_err(std::io::Error::other)?
 }
 
 /// Queries the other voters for the cluster clock. Returns `false` if it is still unknown.
@@ -132,7 +136,7 @@ async fn initialize_clock(router: &LeaderRouter, state: &StateHandle, clock: &Cl
         tracing::info!(
             members = samples.len() + 1,
             since_write = ?Duration::from_millis(since_write),
-            "the entire cluster was down; resuming the cluster clock from the wall clocks"
+            "the entire cluster was down; resuming the cluster clock from the members' estimates"
         );
     }
     true

@@ -61,7 +61,8 @@ pub(crate) async fn compact(
 ) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut age_checked_at = Instant::now();
+    let started_at = Instant::now();
+    let mut age_checked_at = started_at;
     loop {
         tick.tick().await;
         let is_leader = leadership.borrow().is_leader;
@@ -81,7 +82,11 @@ pub(crate) async fn compact(
         let memory_bytes_max = history_allowance_bytes(capacity.memory_bytes_max());
         let bytes_max = bytes_max.min(size_limit(&history, memory_bytes_max));
         let mut revision = revision_by_size(&history, bytes_max);
-        if age_checked_at.elapsed() >= retention / COMPACTIONS_PER_RETENTION {
+        // The downtime before this start may be an error of the wall clock, and no watcher could
+        // catch up during it, so it does not age the history.
+        if started_at.elapsed() >= retention
+            && age_checked_at.elapsed() >= retention / COMPACTIONS_PER_RETENTION
+        {
             age_checked_at = Instant::now();
             let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
             let cutoff_ms = now_ms.saturating_sub(retention_ms);

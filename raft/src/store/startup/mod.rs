@@ -28,8 +28,8 @@ use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::JoinClient;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::storage::disk::data_dir::{
-    BOOTSTRAP_FILE, CLOCK_FILE, CORRUPT_LOG_DIR, DataDir, DataDirError, IDENTITY_FILE, Identity,
-    LOG_DIR, QUARANTINE_FILE,
+    BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE, CORRUPT_LOG_DIR, DataDir, DataDirError,
+    IDENTITY_FILE, Identity, LOG_DIR, QUARANTINE_FILE,
 };
 use crate::storage::disk::space::DiskMonitor;
 use crate::storage::disk::staging_dir;
@@ -317,7 +317,8 @@ impl Store {
             }
             read => read.map_err(OpenError::Storage)?,
         };
-        let clock = Arc::new(Clock::new(clock_anchor));
+        let boot_anchor = ClockAnchor::read_for_boot(&data_dir.path().join(BOOT_CLOCK_FILE));
+        let clock = Arc::new(Clock::new(clock_anchor).with_boot_anchor(boot_anchor));
         let proposer = Proposer::new(
             raft.clone(),
             state.clone(),
@@ -556,8 +557,7 @@ impl Store {
             Arc::clone(&router),
             state.clone(),
             Arc::clone(&clock),
-            clock_anchor_path,
-            clock_anchor,
+            data_dir.path().to_owned(),
         )));
         let verifier = Arc::new(verification::new_verifier(
             Arc::clone(&router),
