@@ -20,8 +20,8 @@ use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::consensus::write_cost::{self, WriteCost};
-use crate::state::memory;
 use crate::state::record::read_values;
+use crate::state::{memory, memory_growth};
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::telemetry::stages::{StageTracker, TracedWrite};
 use crate::types::member_change::cluster_feature_level;
@@ -210,7 +210,7 @@ impl Proposer {
     ///
     /// Only the leader enforces this quota, because it differs between machines and versions.
     fn check_memory(&self, command: &Command, op: &Op) -> Result<u64, ProposeError> {
-        let growth_max = memory::growth_bytes(op, None);
+        let growth_max = memory_growth::growth_bytes(op, None);
         if growth_max == 0 {
             return Ok(0);
         }
@@ -233,7 +233,7 @@ impl Proposer {
         {
             return Ok(0);
         }
-        match memory::growth_bytes(op, Some(&view)) {
+        match memory_growth::growth_bytes(op, Some(&view)) {
             growth if growth <= free => Ok(growth),
             _ => Err(ProposeError::MemoryFull { memory_bytes_max }),
         }

@@ -7,8 +7,6 @@
 //! No result of a command depends on these sizes, so they may differ between versions.
 
 use crate::command::key;
-use crate::command::op::{Attachment, Op, TxnOp};
-use crate::state::contents::State;
 use crate::state::record::{self, INLINE_VALUE_BYTES_MAX, Record};
 
 /// Size of a key's entry in the index or in the expiry index, with its share of the branch nodes.
@@ -21,12 +19,8 @@ const AGE_LIST_ENTRY_BYTES: u64 = 268;
 const EXTENT_BYTES: u64 = 16;
 /// Size of a session's entries in the session index and in the leader's table of deadlines.
 const SESSION_ENTRY_BYTES: u64 = 224;
-/// Maximum size of a session, lock entry or token without its value, for typical names.
-const INTERNAL_RECORD_BYTES: u64 = 1024;
 /// Size of the reference counts of an `Arc`.
 const ARC_HEADER_BYTES: usize = 16;
-/// Maximum length of a counter's value and content type.
-const COUNTER_BYTES_MAX: usize = 20;
 
 /// Returns the memory that tombstones may take in addition to a quota of `memory_bytes_max`. Above
 /// it, the leader compacts the history. Without it, deleting a key would not make room for another.
@@ -49,7 +43,7 @@ fn name_bytes(length: usize) -> u64 {
 
 /// Returns the memory of a key, given the lengths of its parts. A key `is_expiring` if it has a TTL
 /// or a session.
-fn key_bytes(key: usize, value: usize, content_type: usize, is_expiring: bool) -> u64 {
+pub(super) fn key_bytes(key: usize, value: usize, content_type: usize, is_expiring: bool) -> u64 {
     let record = match value {
         ..=INLINE_VALUE_BYTES_MAX => allocation_bytes(record::HEADER_BYTES + value),
         _ => allocation_bytes(record::HEADER_BYTES + record::VALUE_REF_BYTES) + EXTENT_BYTES,
@@ -91,131 +85,4 @@ pub(crate) fn age_list_bytes(name: &str, ages: usize) -> u64 {
         _ => 2048 + 2 * ages as u64,
     };
     AGE_LIST_ENTRY_BYTES + name_bytes(name.len()) + list
-}
-
-/// Returns the maximum number of bytes by which `op` raises [`State::memory_bytes`] of `state`.
-/// Without a state, every key counts as new, which needs no lookup.
-///
-/// All branches of a transaction count, because its conditions may change before it is applied.
-pub(crate) fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
-    let old = |key: &[u8]| state.and_then(|state| state.get(key));
-    // `None` keeps the key's value or expiry.
-    let put = |key: &[u8], value: Option<usize>, content_type: usize, expires: Option<bool>| {
-        let old = old(key);
-        let value = value.unwrap_or_else(|| old.map_or(0, Record::value_bytes));
-        let expires = expires.unwrap_or_else(|| old.is_none_or(|old| old.expires_at_ms.is_some()));
-        key_bytes(key.len(), value, content_type, expires)
-            .saturating_sub(old.map_or(0, |old| record_bytes(key, old)))
-    };
-    let add = |key: &[u8]| match old(key) {
-        Some(_) => 0,
-        None => key_bytes(key.len(), COUNTER_BYTES_MAX, COUNTER_BYTES_MAX, false),
-    };
-    match op {
-        Op::Put {
-            key,
-            value,
-            content_type,
-        } => put(key, Some(value.len()), content_type.len(), Some(false)),
-        Op::PutWithOptions {
-            key,
-            value,
-            content_type,
-            ttl_ms,
-            ..
-        } => put(
-            key,
-            Some(value.len()),
-            content_type.len(),
-            Some(ttl_ms.is_some()),
-        ),
-        Op::PutInSession {
-            key,
-            value,
-            content_type,
-            ..
-        } => put(key, Some(value.len()), content_type.len(), Some(true)),
-        Op::PutKeepingExpiry {
-            key,
-            value,
-            content_type,
-            ..
-        } => put(key, Some(value.len()), content_type.len(), None),
-        Op::Add { key, .. } => add(key),
-        Op::AgeAppend { name, .. } => {
-            let list = state.and_then(|state| state.ages.get(name.as_str()));
-            let ages = list.map_or(0, |list| list.len());
-            // An append within a chunk is free, but a full store accepts none.
-            (age_list_bytes(name, ages + 1) - age_list_bytes(name, ages)).max(1)
-        }
-        // A retry must be able to learn that the lock was granted.
-        Op::AcquireLock { lock, session, .. }
-            if state.is_some_and(|state| state.lock_entry_of(lock, *session).is_some()) =>
-        {
-            0
-        }
-        Op::OpenSession {
-            metadata: value, ..
-        }
-        | Op::AcquireLock { value, .. }
-        | Op::CreateToken { data: value, .. } => INTERNAL_RECORD_BYTES + value.len() as u64,
-        Op::OpenSessionWithId { .. } => INTERNAL_RECORD_BYTES,
-        Op::Txn(txn) => {
-            let growth = txn.all_ops().into_iter().map(|op| match op {
-                TxnOp::Put {
-                    key,
-                    value,
-                    content_type,
-                    ttl_ms,
-                    session,
-                } => {
-                    let expires = ttl_ms.is_some() || session.is_some();
-                    put(key, Some(value.len()), content_type.len(), Some(expires))
-                }
-                TxnOp::Set {
-                    key,
-                    value,
-                    session,
-                    ..
-                } => {
-                    let kept = old(key).filter(|_| value.is_none());
-                    let content_type = kept.map_or(0, |old| old.content_type.len());
-                    let expires = match session {
-                        Attachment::Unchanged => None,
-                        Attachment::Detached => Some(false),
-                        Attachment::Session(_) => Some(true),
-                    };
-                    put(
-                        key,
-                        value.as_ref().map(|value| value.len()),
-                        content_type,
-                        expires,
-                    )
-                }
-                TxnOp::Add { key, .. } => add(key),
-                TxnOp::Delete { .. }
-                | TxnOp::DeleteRange { .. }
-                | TxnOp::Get { .. }
-                | TxnOp::Range(_)
-                | TxnOp::Txn(_) => 0,
-            });
-            growth.sum()
-        }
-        Op::Import { puts, .. } => puts
-            .iter()
-            .map(|it| put(&it.key, Some(it.value.len()), 0, Some(it.session.is_some())))
-            .sum(),
-        Op::Delete { .. }
-        | Op::DeleteIf { .. }
-        | Op::DeletePrefix { .. }
-        | Op::AgeDelete { .. }
-        | Op::AgeDeleteIf { .. }
-        | Op::EndSession { .. }
-        | Op::ExpireSession { .. }
-        | Op::ReleaseLock { .. }
-        | Op::CancelWait { .. }
-        | Op::RevokeToken { .. }
-        | Op::Compact { .. }
-        | Op::Expire { .. } => 0,
-    }
 }

@@ -32,6 +32,7 @@ pub(crate) mod idempotency_table;
 mod import;
 pub(crate) mod locks;
 pub(crate) mod memory;
+pub(crate) mod memory_growth;
 pub(crate) mod query;
 pub(crate) mod record;
 mod row;
