@@ -110,7 +110,7 @@ async fn memory_quota_matches_allocated_memory() {
         api.put_megabytes("large", 1).await;
     }
     let long = "k".repeat(100);
-    for (prefix, extra) in [("a", Value::Null), (&long, json!({ "ttl_ms": 3_600_000 }))] {
+    for (prefix, extra) in [("a", Value::Null), (&long, json!({ "ttl": "1h" }))] {
         let before = usage().await;
         for round in 0..300 {
             api.send_ok("POST /v1/txn", puts(prefix, round, &extra))
