@@ -20,7 +20,7 @@ use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::consensus::write_cost::{self, WriteCost};
-use crate::state::record::read_values;
+use crate::mvcc::values::read_values;
 use crate::state::{memory, memory_growth};
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::telemetry::stages::{StageTracker, TracedWrite};

@@ -11,11 +11,13 @@
 //!
 //! A change that is damaged on this node is read from another member ([`replica`]).
 //!
-//! Everything here may block on disk I/O, except a page at the current revision.
+//! Everything here may block on disk I/O, except [`values`] and a page at the current
+//! revision.
 
 pub(crate) mod changes;
 pub(crate) mod range;
 pub(crate) mod replica;
+pub(crate) mod values;
 
 #[cfg(test)]
 mod tests;

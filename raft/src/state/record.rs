@@ -3,9 +3,7 @@
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Deref;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -15,20 +13,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::state::hash::splitmix64;
 use crate::value_log::builder::ValueImporter;
-use crate::value_log::replicas::{ReplicaRequestV1, both_failed};
+use crate::value_log::replicas::ReplicaRequestV1;
 use crate::value_log::segment::OpenFile;
-use crate::value_log::{Segment, ValueDirectory, ValueLog, ValueRef};
+use crate::value_log::{Segment, ValueLog, ValueRef};
 
 /// Maximum size of a value that is kept in memory. Larger values are only in the value log.
 ///
 /// The state hash covers inline values and the digests of the others, so all members must agree on
 /// this size.
 pub const INLINE_VALUE_BYTES_MAX: usize = 512;
-/// Time after which a value is requested from the other members, although the disk may still
-/// respond.
-const SLOW_READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of values that are read within one [`SLOW_READ_TIMEOUT`].
-const VALUES_PER_READ_MAX: usize = 64;
 /// Size of a [`ValueRef`] in a record: the digest, the length and the address.
 pub(super) const VALUE_REF_BYTES: usize = 20;
 /// Size of the part of a [`ValueRef`] that is the same on every node.
@@ -305,7 +298,8 @@ impl PinnedRecord {
         self.location.as_ref().map(|location| &location.key)
     }
 
-    fn segment(&self) -> Option<&Segment> {
+    /// Returns the segment with the value, if this node has one.
+    pub(crate) fn segment(&self) -> Option<&Segment> {
         self.location.as_ref()?.segment.as_deref()
     }
 
@@ -336,7 +330,7 @@ impl PinnedRecord {
     /// Like [`PinnedRecord::read_uncached`], but then turns to the other members of `log`'s node.
     ///
     /// # Errors
-    /// See [`read_values`].
+    /// Names the key. See [`ValueLog::fetch_blocking`].
     pub(crate) fn read_or_fetch(&self, log: &ValueLog) -> io::Result<Bytes> {
         let read = self.try_read().map_or_else(|| self.read_uncached(), Ok);
         read.or_else(|local| {
@@ -346,16 +340,6 @@ impl PinnedRecord {
             let fetched = log.fetch_blocking(request, local);
             fetched.map_err(|error| self.unreadable(&error))
         })
-    }
-
-    /// Requests the value from the other members, and caches it until its file is repaired.
-    async fn fetch(&self, directory: &ValueDirectory) -> io::Result<Bytes> {
-        let request = self.replica_request().ok_or(io::ErrorKind::InvalidInput)?;
-        let bytes = directory.replicas.fetch(request).await?;
-        if let (Some(segment), Some(value)) = (self.segment(), self.stored_value()) {
-            segment.cache(value, &bytes);
-        }
-        Ok(bytes)
     }
 
     /// Returns the request for another member's copy of the value, or `None` if it is inline.
@@ -370,7 +354,7 @@ impl PinnedRecord {
     }
 
     /// Returns an error that names the key.
-    fn unreadable(&self, cause: &io::Error) -> io::Error {
+    pub(crate) fn unreadable(&self, cause: &io::Error) -> io::Error {
         let key = self.stored_key().map(Key::to_string_lossy);
         let key = key.unwrap_or_default();
         io::Error::new(
@@ -390,52 +374,6 @@ impl PinnedRecord {
                 io::ErrorKind::InvalidData,
                 format!("no value file covers address {address}"),
             )),
-        }
-    }
-}
-
-/// Returns the values of `records`, in order. A value that this node cannot read, or not within
-/// [`SLOW_READ_TIMEOUT`], comes from another member.
-///
-/// # Errors
-/// Names the key. The kind is that of
-/// [`Replicas::fetch`](crate::value_log::replicas::Replicas::fetch).
-pub(crate) async fn read_values(
-    directory: &ValueDirectory,
-    records: &[PinnedRecord],
-) -> io::Result<Vec<Bytes>> {
-    let mut values = Vec::with_capacity(records.len());
-    loop {
-        let in_memory = records[values.len()..].iter();
-        values.extend(in_memory.map_while(PinnedRecord::try_read));
-        let rest = &records[values.len()..];
-        let Some(next) = rest.first() else {
-            return Ok(values);
-        };
-        let chunk = rest[..rest.len().min(VALUES_PER_READ_MAX)].to_vec();
-        let mut local = pin!(directory.reads.run(move || {
-            let mut read = vec![chunk[0].read_blocking()?];
-            // The next round repeats a failed read.
-            read.extend(chunk[1..].iter().map_while(|it| it.read_blocking().ok()));
-            Ok(read)
-        }));
-        let error = match tokio::time::timeout(SLOW_READ_TIMEOUT, &mut local).await {
-            Ok(Ok(read)) => {
-                values.extend(read);
-                continue;
-            }
-            Ok(Err(error)) => Some(error),
-            Err(_) => None,
-        };
-        match (next.fetch(directory).await, error) {
-            (Ok(value), _) => values.push(value),
-            (Err(remote), Some(local)) => {
-                return Err(next.unreadable(&both_failed(&local, &remote)));
-            }
-            (Err(remote), None) => {
-                let read = local.await.map_err(|local| both_failed(&local, &remote));
-                values.extend(read.map_err(|error| next.unreadable(&error))?);
-            }
         }
     }
 }

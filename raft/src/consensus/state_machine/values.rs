@@ -12,7 +12,8 @@ use openraft::EntryPayload;
 use openraft::storage::EntryResponder;
 
 use crate::consensus::state_machine::StateHandle;
-use crate::state::record::{PinnedRecord, read_values};
+use crate::mvcc::values::read_values;
+use crate::state::record::PinnedRecord;
 use crate::state::value_reads::DeferredReply;
 use crate::types::raft::TypeConfig;
 use crate::types::write_outcome::{ProposeError, ProposeResult};
