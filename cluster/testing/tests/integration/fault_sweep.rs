@@ -6,9 +6,11 @@ use hearth_testing::fault_sweep::{Outcome, Stage, Sweep};
 use hearth_testing::seed;
 use rand::seq::IteratorRandom;
 
-/// The cases in which 0.2.0 lost data.
-const KNOWN_CASES: [&str; 1] =
-    ["Collection: ENOSPC once at write ./#/state/manifest.new by collection, call 1"];
+/// The cases in which 0.2.0 lost data. In the second, sled opened the base itself.
+const KNOWN_CASES: [&str; 2] = [
+    "Collection: ENOSPC once at write ./#/state/manifest.new by collection, call 1",
+    "Restart: EIO once at read ./#/state/base-#.new/db by background, call 4",
+];
 const CASES_PER_STAGE: usize = 1;
 const JOBS: usize = 8;
 

@@ -21,6 +21,9 @@
 //! open, and any extra files left by a killed process are removed, because sled would mistake an
 //! unfinished `snap.*.generating` for a finished one.
 //!
+//! **Read errors.** sled takes a failed read for a torn write, and erases the data that follows. It
+//! therefore opens only a temporary copy of a finished base, unless the disk is too full for one.
+//!
 //! **Placeholders.** sled splits a full leaf in half and rewrites both halves, which would triple
 //! the bytes written. Rows are therefore inserted empty before they are filled, so that leaves
 //! split while they hold no data and each row is written only once.
@@ -42,6 +45,7 @@ use crate::storage::checkpoint::files::{
 use crate::storage::checkpoint::manifest::FileV1;
 use crate::storage::disk::lock::retry_while_locked;
 use crate::storage::snapshot::items::{ItemKindV1, ItemSink, ItemV2};
+use crate::sys::is_disk_full_error;
 use crate::threads::background;
 use crate::threads::throttle::{Throttle, ThrottleControl};
 
@@ -140,8 +144,12 @@ impl<'a> BaseWriter<'a> {
     pub(super) fn finish(mut self) -> io::Result<(RemoveOnDrop, Vec<FileV1>)> {
         self.finish_row(self.row.len())?;
         self.trees.finish()?;
-        let (path, mut found) = (self.directory.path(), 0);
-        read_unverified(path, |_| {
+        let path = self.directory.path();
+        read_unverified(path, |_| Ok(()))?;
+        drop(open_sled(path)?);
+        let (files, mut found) = (sync_files(path)?, 0);
+        // This comes last, because each of the opens above can have erased data.
+        read(path, &files, |_| {
             found += 1;
             Ok(())
         })?;
@@ -149,8 +157,6 @@ impl<'a> BaseWriter<'a> {
             let reason = format!("wrote {} items, but read back {found}", self.items);
             return Err(corrupt_file_error(path, reason));
         }
-        drop(open_sled(path)?);
-        let files = sync_files(path)?;
         Ok((self.directory, files))
     }
 
@@ -312,10 +318,36 @@ fn sync_files(dir: &Path) -> io::Result<Vec<FileV1>> {
 pub(super) fn read(
     path: &Path,
     files: &[FileV1],
-    visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+    mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
+    verify_files(path, files)?;
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file()
+            && !files.iter().any(|file| *entry.file_name() == *file.name)
+        {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    let mut has_visited = false;
+    let copied = copy_files(path, files).and_then(|copy| {
+        read_and_verify(copy.path(), files, |item| {
+            has_visited = true;
+            visit(item)
+        })
+    });
+    match copied {
+        // A node must start on a full disk.
+        Err(error) if is_disk_full_error(&error) && !has_visited => {
+            read_and_verify(path, files, visit)
+        }
+        result => result,
+    }
+}
+
+fn verify_files(dir: &Path, files: &[FileV1]) -> io::Result<()> {
     for file in files {
-        let path = path.join(&file.name);
+        let path = dir.join(&file.name);
         let (bytes, hash) = match hash_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(missing_file_error(&path));
@@ -329,15 +361,39 @@ pub(super) fn read(
             ));
         }
     }
-    for entry in fs::read_dir(path)? {
-        let entry = entry?;
-        if entry.file_type()?.is_file()
-            && !files.iter().any(|file| *entry.file_name() == *file.name)
-        {
-            fs::remove_file(entry.path())?;
-        }
+    Ok(())
+}
+
+/// Copies a base to a temporary directory beside it.
+fn copy_files(dir: &Path, files: &[FileV1]) -> io::Result<RemoveOnDrop> {
+    // A killed process may have left one.
+    drop(RemoveOnDrop::new(dir.with_extension("new")));
+    let copy = RemoveOnDrop::new(dir.with_extension("new"));
+    fs::create_dir(copy.path())?;
+    for file in files {
+        fs::copy(dir.join(&file.name), copy.path().join(&file.name))?;
     }
-    read_unverified(path, visit)
+    Ok(copy)
+}
+
+/// Reads an intact base. Fails if sled has changed it, because items may then be missing.
+fn read_and_verify(
+    path: &Path,
+    files: &[FileV1],
+    visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let result = read_unverified(path, visit);
+    if result.as_ref().is_err_and(is_disk_full_error) {
+        return result;
+    }
+    match verify_files(path, files) {
+        Ok(()) => result,
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(io::Error::other(format!(
+            "{}: a read failed while sled opened the directory. Check the disk, and try again",
+            path.display()
+        ))),
+        Err(error) => Err(error),
+    }
 }
 
 fn read_unverified(
@@ -412,6 +468,7 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
 fn sled_error(error: sled::Error) -> io::Error {
     match error {
         sled::Error::Io(error) => error,
-        other => io::Error::new(io::ErrorKind::InvalidData, other),
+        // sled reports some failed reads as corruption. Only the hashes can tell.
+        other => io::Error::other(other),
     }
 }
