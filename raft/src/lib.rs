@@ -29,9 +29,9 @@
 //!
 //! **Write path.** [`Store::write`] encodes the command once and passes it to the leader, either
 //! locally or over the forwarding connection. The leader timestamps it and proposes it, in one entry
-//! with all concurrent commands. openraft appends the entry to the log, and the leader's fdatasync overlaps with those of the followers.
-//! Once a majority has the entry on disk, every node applies it and publishes a new view, and the
-//! leader responds.
+//! with all concurrent commands. openraft appends the entry to the log, and the leader's fdatasync
+//! overlaps with those of the followers. Once a majority has the entry on disk, every node applies
+//! it and publishes a new view, and the leader responds.
 //!
 //! **Read path.** [`Store::linearizable_view`] requests a read index from the leader, batched with
 //! all concurrent reads. It waits until this node has applied that index and then returns the
@@ -48,9 +48,9 @@
 //! 3. Applying an entry is deterministic. Time is a field of the command, set by the leader.
 //! 4. A log entry is purged only after a durable checkpoint includes it.
 //! 5. Every queue, batch, cache and stream is bounded.
-//! 6. A failed write or fsync is never retried. The node stops instead.
-//! 7. A node that cannot verify the integrity of its data takes no part in Raft until it has
-//!    replaced that data.
+//! 6. A failed write or fsync of the Raft log or the value log is never retried. The node stops.
+//! 7. Corrupt data is never served. A node whose log or checkpoint is corrupt at startup takes no
+//!    part in Raft until it has replaced that data.
 //!
 //! **Non-goals.** This crate contains no HTTP code. It does not use leader leases for reads,
 //! because openraft's leases do not survive a restart.

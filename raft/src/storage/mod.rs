@@ -7,7 +7,7 @@
 //! | `snapshot` | the state as a stream of items |
 //! | `checkpoint` | the state on disk |
 //! | `backup` | the state in a single file |
-//! | `hash_check`, `quarantine` | detection and isolation of a corrupt state |
+//! | `hash_check`, `quarantine` | detection and isolation of a diverged state |
 
 pub(crate) mod backup;
 pub(crate) mod checkpoint;

@@ -1,10 +1,9 @@
 //! Quarantine: isolates a node whose state is known to be wrong.
 //!
-//! A node whose state differs from the majority's is
-//! *quarantined*: it serves no reads, proposes nothing, sends no snapshots and avoids leadership.
-//! Its log is still trusted, so it keeps voting and replicating, and still counts towards the
-//! quorum. If no other node can become leader, it leads just long enough to replicate its log and
-//! transfer leadership.
+//! A node whose state differs from the majority's is *quarantined*: it serves no reads, proposes
+//! nothing, sends no snapshots and avoids leadership. Its log is still trusted, so it keeps voting
+//! and replicating, and still counts towards the quorum. If no other node can become leader, it
+//! leads just long enough to replicate its log and transfer leadership.
 //!
 //! Quarantine is permanent. The node's checkpoints may contain the same wrong state, so a marker
 //! file in the data directory keeps it quarantined across restarts until it is replaced.

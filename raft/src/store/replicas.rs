@@ -180,8 +180,9 @@ pub(super) async fn respond(
     read.map_err(|error| error.to_string())
 }
 
-/// Discards this node's state if it cannot apply an entry that another member has applied, because
-/// the deciding value has since been compacted everywhere. The leader then sends a snapshot.
+/// Discards this node's state if it cannot apply an entry that another voter has applied, because
+/// no member has the deciding value any more. The leader then sends a snapshot. See
+/// `storage/checkpoint/discard.rs` for why this is safe.
 pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peers: Arc<Peers>) {
     loop {
         tokio::time::sleep(TIMEOUT).await;

@@ -1,8 +1,14 @@
-//! Discards the state of a follower to make room for a snapshot that does not fit beside it.
+//! Discards the state of a node, which then waits for a snapshot.
 //!
-//! **Safety.** The snapshot must end after this node's log. Its last entry was then committed by a
-//! majority without this node, so that majority holds everything that is discarded. The log and the
-//! vote are kept, so the node goes on voting.
+//! **Safety.** The log and the vote are kept, so the node goes on voting. The caller must know that
+//! the discarded state exists elsewhere:
+//!
+//! - `store/rpc_server/snapshot_receiver.rs` makes room for a snapshot that does not fit beside the
+//!   state. The snapshot must end after this node's log. Its last entry was then committed by a
+//!   majority without this node, so that majority holds everything that is discarded.
+//! - `replace_blocked_state` in `store/replicas.rs` gives up a state that cannot apply an entry,
+//!   because no member has a value that the entry needs. Another voter that can lead must have
+//!   applied that entry, so its state is newer. This guarantees one copy, not a majority.
 //!
 //! **Crashes.** The commit point is the renaming of the manifest, which needs no free space. A
 //! directory with only the renamed manifest loads as a [placeholder](State::placeholder), until the

@@ -167,7 +167,8 @@ async fn wait_for_metrics(
 /// and up to `log_catch_up_bytes` for one that is catching up. While disk space is low, only a
 /// little is retained, and only for the latter. A full disk would block the log, and also the
 /// checkpoint that allows purging it. A member that needs a snapshot gets one only if the entry
-/// after its last one is purged. The files are at most one segment larger than the retained and the uncheckpointed entries.
+/// after its last one is purged. The files are at most one segment larger than the retained and the
+/// uncheckpointed entries.
 pub(super) async fn purge_log(
     raft: Raft,
     log: LogStore,
