@@ -5,6 +5,7 @@
 //! all members at once, so that one that is down costs no time. That includes this node: it may have
 //! the value of a record that came from another member's history.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -190,14 +191,20 @@ pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peer
             continue;
         };
         let membership = collector.state.with_state(|it| Arc::clone(&it.membership));
-        let mut is_applied_elsewhere = false;
+        let mut applied_by = BTreeSet::new();
         for (id, member) in membership.nodes().filter(|(id, _)| **id != peers.node_id) {
             let link = peers.link(Channel::Control, *id, &member.peer);
-            let response = link.call(&RequestV1::Capacity, TIMEOUT).await;
-            is_applied_elsewhere |= membership.voter_ids().any(|voter| voter == *id)
-                && matches!(response, Ok(ResponseV1::Capacity(it)) if it.can_lead && it.applied_index >= index);
+            if let Ok(ResponseV1::Capacity(report)) = link.call(&RequestV1::Capacity, TIMEOUT).await
+                && report.can_lead
+                && report.applied_index >= index
+            {
+                applied_by.insert(*id);
+            }
         }
-        if !is_applied_elsewhere || collector.state.blocked_index() != Some(index) {
+        // A node without a state accepts no entries, so a quorum must remain without it.
+        let has_quorum = |voters: &BTreeSet<u64>| 2 * (voters & &applied_by).len() > voters.len();
+        let mut voter_sets = membership.membership().get_joint_config().iter();
+        if !voter_sets.all(has_quorum) || collector.state.blocked_index() != Some(index) {
             continue;
         }
         let collector = Arc::clone(&collector);

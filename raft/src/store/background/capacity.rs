@@ -145,7 +145,8 @@ impl CapacityMonitor {
             blocked_for = count(blocked_for, is_behind && applied == previous);
             low_for = count(low_for, disk.is_low());
             let is_blocked = self.record_blocked_apply(blocked_for);
-            if !(is_blocked || low_for >= LOW_DISK_DELAY) || !self.transfer.is_leader() {
+            let is_discarded = state.is_discarded();
+            if !(is_discarded || is_blocked || low_for >= LOW_DISK_DELAY) || !self.transfer.is_leader() {
                 tried.clear();
                 continue;
             }
@@ -161,7 +162,7 @@ impl CapacityMonitor {
                         true => report.applied_index > applied,
                         false => !report.disk().is_low(),
                     };
-                    is_better && report.can_lead && matched_index >= previous
+                    (is_discarded || is_better) && report.can_lead && matched_index >= previous
                 })
             };
             let unsuitable = (replication.into_iter().flatten())
@@ -176,6 +177,7 @@ impl CapacityMonitor {
             transferred_at = Some(Instant::now());
             self.stall_transfers.inc();
             let cause = match is_blocked {
+                _ if is_discarded => "the state was discarded",
                 true => "the apply loop is blocked",
                 false => "the disk is nearly full",
             };
