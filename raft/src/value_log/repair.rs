@@ -23,7 +23,7 @@ impl Segment {
     /// Writes a durable copy of this finished segment, with `patches` at their addresses. Blocks on
     /// disk I/O.
     ///
-    /// Bytes that cannot be read become zeros if `may_discard` is set. `deletions` is called if the
+    /// Bytes that cannot be read become zeros if `may_discard` accepts the error. `deletions` is called if the
     /// index on disk is damaged, because they are not kept in memory.
     ///
     /// # Errors
@@ -31,7 +31,7 @@ impl Segment {
     pub(crate) fn copy_with_patches(
         &self,
         patches: &BTreeMap<u64, Bytes>,
-        may_discard: bool,
+        may_discard: impl Fn(&io::Error) -> bool,
         deletions: impl FnOnce() -> Vec<Deletion>,
     ) -> io::Result<Arc<Self>> {
         let input = self.file().ok_or(io::ErrorKind::NotFound)?;
@@ -46,7 +46,7 @@ impl Segment {
         let (mut block, end) = (vec![0; BLOCK_BYTES], input.descriptor().index_offset);
         for start in (DATA_OFFSET..end).step_by(BLOCK_BYTES) {
             block.truncate(usize::try_from(end - start).unwrap_or(usize::MAX));
-            read_block(input, &mut block, start, may_discard)?;
+            read_block(input, &mut block, start, &may_discard)?;
             for (offset, value) in &patches {
                 patch(&mut block, start, value, *offset);
             }
@@ -66,12 +66,12 @@ fn read_block(
     input: &ValueFile,
     block: &mut [u8],
     start: u64,
-    may_discard: bool,
+    may_discard: impl Fn(&io::Error) -> bool,
 ) -> io::Result<()> {
     let read =
         |buffer: &mut [u8], offset| input.read_at(&input.open_for_reading()?, buffer, offset);
     match read(block, start) {
-        Err(_) if may_discard => {}
+        Err(error) if may_discard(&error) => {}
         result => return result,
     }
     let offsets = (start..).step_by(PAGE_BYTES);

@@ -165,8 +165,9 @@ fn copy_restores_patched_values_and_the_index() {
     let (_, deletions) = ValueLog::open(&disk.directory, &files, log.end(), 0).unwrap();
     let address = state.get("k").unwrap().stored_value().unwrap().address;
     let patches = [(address, Bytes::from(value))].into();
-    let copy = |may_discard| {
-        let copy = log.segments()[0].copy_with_patches(&patches, may_discard, || deletions.clone());
+    let copy = |may_discard: bool| {
+        let copy =
+            log.segments()[0].copy_with_patches(&patches, |_| may_discard, || deletions.clone());
         copy.map(|copy| fs::read(copy.file().unwrap().path()).unwrap())
     };
     let mut damaged = original.clone();

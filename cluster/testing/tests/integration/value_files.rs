@@ -214,6 +214,32 @@ async fn lost_value_costs_only_its_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn file_that_vanishes_with_the_last_copy_does_not_prevent_a_restart() {
+    let mut cluster = stopped_cluster_with(1, &["lost"]).await;
+    cluster.restart(0).await.unwrap();
+    let admin = ApiClient::admin(cluster.node(0));
+    fs::remove_file(find(cluster.node(0), "<lost>").unwrap().0).unwrap();
+    assert_error(
+        &admin.send("GET /v1/kv/lost", &[], "").await,
+        503,
+        "read_failed",
+    );
+    wait_until("the file is replaced", async || {
+        let log = fs::read_to_string(&cluster.node(0).log).unwrap();
+        log.contains("replaced a damaged value file")
+    })
+    .await;
+    admin.send_ok("PUT /v1/kv/intact", "v").await;
+    cluster.kill(0).unwrap();
+    cluster.restart(0).await.unwrap();
+    let intact = ApiClient::admin(cluster.node(0))
+        .client
+        .get_key("intact")
+        .await;
+    assert_eq!(intact.unwrap().unwrap(), "v");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replay_fetches_values_from_members_that_are_starting_too() {
     let keys = ["k0", "k1", "k2"];
     let mut cluster = stopped_cluster_with(3, &keys).await;

@@ -146,7 +146,9 @@ impl CapacityMonitor {
             low_for = count(low_for, disk.is_low());
             let is_blocked = self.record_blocked_apply(blocked_for);
             let is_discarded = state.is_discarded();
-            if !(is_discarded || is_blocked || low_for >= LOW_DISK_DELAY) || !self.transfer.is_leader() {
+            if !(is_discarded || is_blocked || low_for >= LOW_DISK_DELAY)
+                || !self.transfer.is_leader()
+            {
                 tried.clear();
                 continue;
             }

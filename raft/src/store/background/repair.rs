@@ -97,13 +97,10 @@ impl Repairer {
     /// Returns the number of keys whose current value is lost.
     fn count_lost_values(&self) -> i64 {
         let state = &self.collector.state;
-        let files = state.with_state(|state| state.history.log.files());
-        let mut lost = BTreeSet::<u64>::new();
-        files.iter().for_each(|it| lost.extend(&*it.lost_values()));
         let mut keys = self.lost_keys();
         keys.retain(|key, address| {
             let current = state.with_state(|state| state.get(key)?.stored_value());
-            lost.contains(address) && current.is_some_and(|value| value.address == *address)
+            current.is_some_and(|value| value.address == *address)
         });
         i64::try_from(keys.len()).unwrap_or(i64::MAX)
     }
@@ -122,16 +119,20 @@ impl Repairer {
         let (view, revision) = self.collector.view();
         let values = live_values(&view, revision, segment);
         let (mut patches, mut lost) = (BTreeMap::new(), BTreeSet::new());
-        let mut wasted = Duration::ZERO;
+        let (mut wasted, mut fetched_count, mut has_read_error) = (Duration::ZERO, 0, false);
         for LiveValue { value, owner } in &values {
-            let Err(local) = segment.read_value_uncached(*value, &mut OpenFile::default()) else {
-                continue;
+            let local = match segment.read_value_uncached(*value, &mut OpenFile::default()) {
+                Ok(bytes) => {
+                    // The copy may give up a page that this value shares with unreadable bytes.
+                    patches.extend(is_retry.then_some((value.address, bytes)));
+                    self.record_intact(owner);
+                    continue;
+                }
+                Err(error) => error,
             };
-            let (is_corrupt, started) =
-                (local.kind() == io::ErrorKind::InvalidData, Instant::now());
-            let request = owner
-                .record(&view, *value)
-                .and_then(|it| it.replica_request());
+            let is_corrupt = local.kind() == io::ErrorKind::InvalidData;
+            let (record, started) = (owner.record(&view, *value), Instant::now());
+            let request = record.and_then(|record| record.replica_request());
             let fetched = match request.filter(|_| wasted < FAILED_FETCHES_TIMEOUT) {
                 Some(request) if segment.holds(*value) => {
                     view.history.log.fetch_blocking(request, local)
@@ -139,25 +140,35 @@ impl Repairer {
                 _ => Err(local),
             };
             match fetched {
-                Ok(bytes) => drop(patches.insert(value.address, bytes)),
-                Err(error) if is_corrupt => {
-                    wasted += started.elapsed();
-                    lost.insert(value.address);
-                    self.record_loss(owner, value.address, &error);
+                Ok(bytes) => {
+                    patches.insert(value.address, bytes);
+                    fetched_count += 1;
+                    self.record_intact(owner);
                 }
-                // The bytes may be intact, so the file must stay.
                 Err(error) => {
-                    tracing::warn!(%path, %error, "failed to repair a value file; will retry");
-                    return Ok(false);
+                    wasted += started.elapsed();
+                    has_read_error |= !is_corrupt;
+                    lost.insert(value.address);
+                    if is_corrupt || is_retry {
+                        self.record_loss(owner, value.address, &error);
+                    }
                 }
             }
         }
-        if !is_damaged && patches.is_empty() {
+        if has_read_error {
+            // The bytes may be intact, so the file must stay.
+            tracing::warn!(%path, "no member can read a value of a file; will retry");
+            return Ok(false);
+        }
+        if !is_damaged && fetched_count == 0 {
             file.clear_suspicion(lost);
             return Ok(true);
         }
-        // Unreadable history is given up only if it stays so, and other members can serve it.
-        let may_discard = is_retry && lost.is_empty() && view.membership.nodes().count() > 1;
+        // Bytes are given up only if they stay unreadable, and are gone or known to other members.
+        let has_peers = view.membership.nodes().count() > 1;
+        let may_discard = |error: &io::Error| {
+            is_retry && (has_peers || error.kind() == io::ErrorKind::InvalidData)
+        };
         let output = match self.copy(&view, segment, &patches, may_discard) {
             Ok(output) => output,
             Err(error) => {
@@ -168,17 +179,19 @@ impl Repairer {
         let mut intact = values.iter().filter(|it| !lost.contains(&it.value.address));
         let open_file = &mut OpenFile::default();
         if intact.any(|it| output.read_value_uncached(it.value, open_file).is_err()) {
+            tracing::warn!(%path, "the copy of a value file failed verification; will retry");
             output.file().inspect(|file| file.mark_obsolete());
             return Ok(false);
         }
-        let (values, lost_values) = (patches.len(), lost.len());
+        let (values, lost_values) = (fetched_count, lost.len());
         output.file().inspect(|file| file.clear_suspicion(lost));
         let is_replaced = self
             .collector
             .replace(&Rewrite::of(segment), Some(output))?;
         if is_replaced {
             tracing::warn!(%path, values, lost_values, "replaced a damaged value file; check the disk");
-            self.metrics.value_files.inc();
+            let is_repaired = values > 0 || lost_values == 0;
+            self.metrics.value_files.inc_by(is_repaired.into());
         }
         Ok(is_replaced)
     }
@@ -188,7 +201,7 @@ impl Repairer {
         view: &State,
         segment: &Segment,
         patches: &BTreeMap<u64, Bytes>,
-        may_discard: bool,
+        may_discard: impl Fn(&io::Error) -> bool,
     ) -> io::Result<Arc<Segment>> {
         // Do not take the remaining space from the Raft log only to give up.
         let bytes = segment.file().map_or(0, |file| file.descriptor().bytes);
@@ -216,6 +229,12 @@ impl Repairer {
         {
             let key = key.to_string_lossy();
             tracing::error!(%key, %error, "cannot repair a value");
+        }
+    }
+
+    fn record_intact(&self, owner: &Owner) {
+        if let Owner::Key(key) = owner {
+            self.lost_keys().remove(key);
         }
     }
 

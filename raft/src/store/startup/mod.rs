@@ -266,7 +266,8 @@ impl Store {
         let raft = match start_raft().await {
             // Replaying the log needs a value from another member, which may be starting too and need
             // one from this node. The rest is therefore replayed once requests are served.
-            Err(_) if has_suspect_file() => {
+            Err(error) if has_suspect_file() => {
+                tracing::warn!(%error, "postponing the replay of the log");
                 log.forget_committed();
                 start_raft().await
             }
