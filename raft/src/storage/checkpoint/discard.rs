@@ -7,8 +7,8 @@
 //!   state. The snapshot must end after this node's log. Its last entry was then committed by a
 //!   majority without this node, so that majority holds everything that is discarded.
 //! - `replace_blocked_state` in `store/replicas.rs` gives up a state that cannot apply an entry,
-//!   because no member has a value that the entry needs. Another voter that can lead must have
-//!   applied that entry, so its state is newer. This guarantees one copy, not a majority.
+//!   because no member has a value that the entry needs. A majority without this node must have
+//!   applied that entry.
 //!
 //! **Crashes.** The commit point is the renaming of the manifest, which needs no free space. A
 //! directory with only the renamed manifest loads as a [placeholder](State::placeholder), until the
