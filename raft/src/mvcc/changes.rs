@@ -3,12 +3,14 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::codec;
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 use crate::state::event::{Change, Event, EventId};
 use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1};
 use crate::state::record::{PinnedRecord, Record, RecordV1, ValueV1};
 use crate::value_log::ValueLog;
 use crate::value_log::reader::{FrameReader, corruption_error};
+use crate::value_log::replicas::ReplicaRequestV1;
 
 /// Maximum number of changes that one call scans for events, which takes a few milliseconds.
 const SCANNED_CHANGES_MAX: usize = 16 * 1024;
@@ -205,4 +207,24 @@ fn broken_chain(log: &ValueLog, address: u64) -> io::Error {
         address,
         "the change is not an earlier version of its key",
     )
+}
+
+/// Fetches the record that `key` had at `revision`, because reading it failed with `local`. Blocks.
+pub(super) fn fetch_record(
+    log: &ValueLog,
+    key: &Key,
+    revision: u64,
+    local: io::Error,
+) -> io::Result<Record> {
+    let request = ReplicaRequestV1::Record {
+        key: key.clone(),
+        revision,
+    };
+    let response = log.fetch_blocking(request, local).map_err(unreadable)?;
+    let record: RecordV1<'_> = codec::decode_v2("record", &response)?;
+    Ok(record.to_record(key, &mut Arc::default()))
+}
+
+pub(super) fn unreadable(error: io::Error) -> io::Error {
+    io::Error::other(format!("cannot read the history: {error}"))
 }

@@ -10,8 +10,7 @@ use std::ops::Bound;
 
 use crate::command::key::{Key, KeyRange};
 use crate::command::query::RangeQuery;
-use crate::mvcc::changes::ChangeReader;
-use crate::mvcc::replica::fetch_record;
+use crate::mvcc::changes::{ChangeReader, fetch_record};
 use crate::state::contents::State;
 use crate::state::query::Selection;
 use crate::state::record::{PinnedRecord, Record};

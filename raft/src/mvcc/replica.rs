@@ -13,8 +13,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::codec;
-use crate::command::key::{Key, KeyRange};
-use crate::mvcc::changes::{ChangeReader, EventBatch, to_event};
+use crate::command::key::KeyRange;
+use crate::mvcc::changes::{ChangeReader, EventBatch, to_event, unreadable};
 use crate::mvcc::range::local_record;
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
@@ -109,22 +109,6 @@ fn to_change(event: &Event) -> ChangeV1<'_> {
     }
 }
 
-/// Fetches the record that `key` had at `revision`, because reading it failed with `local`. Blocks.
-pub(super) fn fetch_record(
-    log: &ValueLog,
-    key: &Key,
-    revision: u64,
-    local: io::Error,
-) -> io::Result<Record> {
-    let request = ReplicaRequestV1::Record {
-        key: key.clone(),
-        revision,
-    };
-    let response = log.fetch_blocking(request, local).map_err(unreadable)?;
-    let record: RecordV1<'_> = codec::decode_v2("record", &response)?;
-    Ok(record.to_record(key, &mut Arc::default()))
-}
-
 /// Like [`ChangeReader::events`], but turns to the other members if the next change is unreadable.
 /// Blocks on disk and network I/O.
 pub(crate) fn read_events(
@@ -153,8 +137,4 @@ pub(crate) fn read_events(
         events: events.map(|it| to_event(it, log, content_type)).collect(),
         scanned: EventId::within_revision(revision, position),
     })
-}
-
-fn unreadable(error: io::Error) -> io::Error {
-    io::Error::other(format!("cannot read the history: {error}"))
 }

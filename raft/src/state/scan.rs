@@ -1,9 +1,14 @@
 //! Lookups and ordered scans of the current keys.
 
 use crate::command::key::{Key, KeyRange};
+use crate::command::op::PREFIX_KEYS_MAX;
 use crate::state::contents::State;
 use crate::state::record::{PinnedRecord, Record};
 use crate::value_log::ValueRef;
+
+/// Maximum size of the values that are read before one command: twice as much as it may use,
+/// because they cover all of its branches.
+const DECIDING_BYTES_MAX: usize = 16 << 20;
 
 impl State {
     /// Returns the record of `key`.
@@ -63,5 +68,30 @@ impl State {
     /// copies them.
     pub fn count_prefix(&self, prefix: impl AsRef<[u8]>, count_max: usize) -> usize {
         self.scan_prefix(prefix).take(count_max).count()
+    }
+
+    /// Removes `keys` without a revision or history, from a copy that is saved without them.
+    pub(crate) fn omit(&mut self, keys: &[Key]) {
+        for key in keys {
+            if let Some(record) = self.keys.remove(key) {
+                self.untrack_record(key, &record);
+            }
+        }
+    }
+
+    /// Returns the records with stored values in the
+    /// [deciding ranges](crate::command::Command::deciding_ranges) of one command.
+    pub(crate) fn deciding_values(&self, ranges: &[KeyRange]) -> Vec<PinnedRecord> {
+        let mut bytes = 0;
+        let records = ranges.iter().flat_map(|range| self.client_keys(range));
+        records
+            .take(PREFIX_KEYS_MAX)
+            .filter(|(_, record)| record.stored_value().is_some())
+            .take_while(|(_, record)| {
+                bytes += record.value_bytes();
+                bytes <= DECIDING_BYTES_MAX
+            })
+            .map(|(key, record)| self.pin_record(key, record))
+            .collect()
     }
 }

@@ -9,15 +9,8 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
-use crate::command::key::{Key, KeyRange};
-use crate::command::op::PREFIX_KEYS_MAX;
 use crate::command::reply::{Reply, TxnReply, TxnResult};
-use crate::state::contents::State;
 use crate::state::record::PinnedRecord;
-
-/// Maximum size of the values that are read before one command: twice as much as it may use,
-/// because they cover all of its branches.
-const DECIDING_BYTES_MAX: usize = 16 << 20;
 
 /// The values that were read before commands are applied, and those left for afterwards.
 #[derive(Debug, Default)]
@@ -112,32 +105,5 @@ fn collect_values<'a>(reply: &'a mut TxnReply, values: &mut Vec<&'a mut Bytes>) 
             | TxnResult::Added(_)
             | TxnResult::PastRange => {}
         }
-    }
-}
-
-impl State {
-    /// Removes `keys` without a revision or history, from a copy that is saved without them.
-    pub(crate) fn omit(&mut self, keys: &[Key]) {
-        for key in keys {
-            if let Some(record) = self.keys.remove(key) {
-                self.untrack_record(key, &record);
-            }
-        }
-    }
-
-    /// Returns the records with stored values in the
-    /// [deciding ranges](crate::command::Command::deciding_ranges) of one command.
-    pub(crate) fn deciding_values(&self, ranges: &[KeyRange]) -> Vec<PinnedRecord> {
-        let mut bytes = 0;
-        let records = ranges.iter().flat_map(|range| self.client_keys(range));
-        records
-            .take(PREFIX_KEYS_MAX)
-            .filter(|(_, record)| record.stored_value().is_some())
-            .take_while(|(_, record)| {
-                bytes += record.value_bytes();
-                bytes <= DECIDING_BYTES_MAX
-            })
-            .map(|(key, record)| self.pin_record(key, record))
-            .collect()
     }
 }
