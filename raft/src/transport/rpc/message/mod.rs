@@ -157,7 +157,7 @@ pub(crate) enum ResponseV1 {
     Capacity(CapacityV1),
 }
 
-/// What a member can store and do. See [`crate::consensus::capacity`].
+/// The capacity report of a member. See [`crate::consensus::capacity`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct CapacityV1 {
     pub(crate) disk_free_bytes: u64,
