@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
+use hearth_testing::data_files::{FileType, files_of_type};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
@@ -237,6 +238,11 @@ async fn deleting_large_values_frees_full_disk() {
     assert!(cluster.terminate(0).await.unwrap().success());
     cluster.restart(0).await.unwrap();
     let node = cluster.node(0);
+    // A log segment that is purged later would end the shortage, and the history would be kept.
+    wait_until("the old log segment is purged", async || {
+        files_of_type(&node.data_dir, FileType::Log).unwrap().len() == 1
+    })
+    .await;
     let bytes_before = value_file_bytes(node);
     node.volume.as_ref().unwrap().fill_leaving(0).unwrap();
     wait_status(&client, "readyz", 503).await.unwrap();
