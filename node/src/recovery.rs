@@ -220,6 +220,7 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         ..
     } = &survivor.summary
         && survivor.damaged_keys.is_empty()
+        && !survivor.has_damaged_files
     {
         // This also happens if a script runs the command twice. Creating another cluster would lock
         // out nodes that have joined this one.

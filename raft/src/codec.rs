@@ -226,6 +226,12 @@ pub(crate) fn decode_frame<'a, T: Deserialize<'a>>(frame: &'a [u8], address: u64
     options_v2().with_no_limit().deserialize(body).ok()
 }
 
+/// Decodes the first fields of a frame's record without verifying them, to salvage a corrupt frame.
+pub(crate) fn decode_frame_unverified<'a, T: Deserialize<'a>>(frame: &'a [u8]) -> Option<T> {
+    let body = frame.get(FRAME_HEADER_BYTES..)?;
+    options_v2().allow_trailing_bytes().deserialize(body).ok()
+}
+
 fn frame_checksum(body: &[u8], address: u64) -> [u8; 4] {
     let [a, b, c, d, ..] = address.to_le_bytes();
     let mut checksum = crc32fast::Hasher::new_with_initial(u32::from_le_bytes([a, b, c, d]));

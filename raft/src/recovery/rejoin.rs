@@ -15,10 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus::Registry;
-
 use crate::command::level::LEVEL_LATEST;
-use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::membership::join::JoinClient;
 use crate::recovery::error::RecoveryError;
 use crate::storage::checkpoint::verify::stored_membership;
@@ -195,7 +192,7 @@ async fn find_corruption(
     if !identity.has_joined() {
         return Ok(None);
     }
-    let dir = Arc::new(DataDir::open(data_dir, &identity.name)?.0);
+    let dir = DataDir::open(data_dir, &identity.name)?.0;
     // The on-disk state may be intact and still differ from that of the other members.
     match log_regression::check_marker(data_dir) {
         Err(OpenError::Corrupt(error)) => return Ok(Some(error.to_string())),
@@ -209,16 +206,9 @@ async fn find_corruption(
         }
         Err(error) => return Err(OpenError::Storage(error).into()),
     }
-    let registry = Registry::new();
-    let metrics = StateMetrics::register(&registry).map_err(OpenError::from)?;
-    let opened = storage::open(dir, storage::INSPECTION_CACHE_BYTES, &registry, &metrics).await;
-    match opened {
+    match storage::check(dir.path()).await {
         Err(OpenError::Corrupt(error)) => Ok(Some(error.to_string())),
-        Err(error) => Err(error.into()),
-        Ok(on_disk) => {
-            on_disk.checkpoints.close();
-            Ok(None)
-        }
+        checked => Ok(checked.map(|()| None)?),
     }
 }
 

@@ -11,11 +11,9 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
-use prometheus::Registry;
 
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::consensus::state_machine::apply_entry;
-use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
 use crate::state::contents::State;
@@ -27,7 +25,6 @@ use crate::storage::disk::staging_dir;
 use crate::storage::quarantine;
 use crate::store::errors::OpenError;
 use crate::store::startup::storage;
-use crate::store::startup::storage::{INSPECTION_CACHE_BYTES, OpenedStorage};
 use crate::types::id_codec::LogIdV1;
 use crate::types::member::Member;
 use crate::types::raft::{Entry, LogId};
@@ -68,6 +65,8 @@ pub struct SurvivingNode {
     /// The keys whose values are unreadable, and which [`SurvivingNode::recover`] leaves out. Also
     /// those that were unreadable when a transaction in the log needed them.
     pub damaged_keys: BTreeSet<Key>,
+    /// Whether a value file is missing or has a corrupt index, so that the node cannot start alone.
+    pub has_damaged_files: bool,
     dir: Arc<DataDir>,
     identity: Identity,
     state: State,
@@ -78,8 +77,8 @@ impl SurvivingNode {
     /// not change.
     ///
     /// # Errors
-    /// Returns [`RecoveryError`] if, for example, the node is running or quarantined, or its data
-    /// is corrupt.
+    /// Returns [`RecoveryError`] if, for example, the node is running or quarantined, or its log or
+    /// key index is corrupt.
     pub async fn inspect(data_dir: &Path) -> Result<Self, RecoveryError> {
         staging_dir::recover_interrupted_replacement(data_dir)?;
         let no_node = || RecoveryError::IdentityMissing {
@@ -93,20 +92,7 @@ impl SurvivingNode {
             let path = data_dir.display().to_string();
             return Err(RecoveryError::Quarantined { path, cause });
         }
-        let registry = Registry::new();
-        let metrics = StateMetrics::register(&registry).map_err(OpenError::from)?;
-        let OpenedStorage {
-            mut log,
-            checkpoints,
-            view,
-        } = storage::open(
-            Arc::clone(&dir),
-            INSPECTION_CACHE_BYTES,
-            &registry,
-            &metrics,
-        )
-        .await?;
-        checkpoints.close();
+        let (mut log, view, has_damaged_files) = storage::salvage(dir.path()).await?;
         if view.is_discarded {
             let path = data_dir.display().to_string();
             return Err(RecoveryError::Discarded { path });
@@ -145,6 +131,7 @@ impl SurvivingNode {
         Ok(Self {
             summary,
             damaged_keys,
+            has_damaged_files,
             dir,
             identity,
             state,

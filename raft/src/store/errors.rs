@@ -67,7 +67,8 @@ pub enum OpenError {
     #[error(
         "{0}. The data on disk failed verification, so the node does not start. To recover, start \
          it once with --rejoin, which moves its data aside and fetches a new copy from the other \
-         nodes. If there are none, restore a backup"
+         nodes. If there are none, restore a backup or, if the file is a value file, run `hearth \
+         cluster recover`"
     )]
     Corrupt(std::io::Error),
     /// The log is corrupt, so the node may have lost its vote or entries that it acknowledged. It

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -113,6 +114,29 @@ impl ValueFile {
         self.read_at(&file, &mut frame, descriptor.index_offset)?;
         codec::decode_frame(&frame, 0)
             .ok_or_else(|| self.corruption_error("the checksum of its index does not match"))
+    }
+
+    /// Opens a file whose index is corrupt. Returns what the index still says about the location of
+    /// values, if that is plausible. A wrong location is harmless, because each value has a digest.
+    pub(super) fn salvage(
+        directory: &Arc<ValueDirectory>,
+        descriptor: &ValueFileV1,
+    ) -> Option<(Arc<Self>, SegmentIndex)> {
+        let this = Self::new(directory, descriptor.number);
+        this.descriptor.get_or_init(|| *descriptor);
+        let (mut file, mut frame) = (this.open_for_reading().ok()?, Vec::new());
+        file.seek(SeekFrom::Start(descriptor.index_offset)).ok()?;
+        // The bytes before an unreadable sector may suffice.
+        drop(file.read_to_end(&mut frame));
+        let (start, end, extents) = codec::decode_frame_unverified(&frame)?;
+        let index = SegmentIndex {
+            start,
+            end,
+            extents,
+            ..SegmentIndex::default()
+        };
+        let is_plausible = index.is_plausible(descriptor.index_offset);
+        is_plausible.then_some((this, index))
     }
 
     pub(crate) fn path(&self) -> &Path {

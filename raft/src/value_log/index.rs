@@ -136,6 +136,16 @@ impl SegmentIndex {
         self.deletions.extend(change.deletion());
     }
 
+    /// Returns whether the extents ascend within the addresses, and end before `offset_max`.
+    pub(super) fn is_plausible(&self, offset_max: u64) -> bool {
+        let is_inside =
+            |it: &Extent| (self.start..self.end).contains(&it.address) && it.offset <= offset_max;
+        let ascends = |a: &Extent, b: &Extent| a.address < b.address && a.offset < b.offset;
+        self.start < self.end
+            && self.extents.iter().all(is_inside)
+            && self.extents.is_sorted_by(ascends)
+    }
+
     /// Returns the last run of consecutive addresses that starts at or before `address`, and its
     /// file offset.
     pub(super) fn run_at(&self, address: u64) -> Option<(Range<u64>, u64)> {

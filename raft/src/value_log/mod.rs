@@ -109,6 +109,41 @@ impl ValueLog {
         Ok((log, deletions))
     }
 
+    /// Like [`ValueLog::open`], but of a damaged file it keeps the values that can still be located.
+    /// The history is then incomplete, so the log is fit only for copying current values.
+    ///
+    /// # Errors
+    /// Fails if a newer release wrote a file, or if access to it is denied.
+    pub(crate) fn salvage(
+        directory: &Arc<ValueDirectory>,
+        files: &[ValueFileV1],
+        end: u64,
+        compacted_revision: u64,
+    ) -> io::Result<(Self, Vec<Deletion>)> {
+        use io::ErrorKind::{PermissionDenied, Unsupported};
+        let (mut intact, mut salvaged) = (Vec::new(), Vec::new());
+        for descriptor in files {
+            match ValueFile::open(directory, descriptor) {
+                Ok(_) => intact.push(*descriptor),
+                Err(error) if matches!(error.kind(), Unsupported | PermissionDenied) => {
+                    return Err(error);
+                }
+                Err(_) => salvaged.extend(ValueFile::salvage(directory, descriptor)),
+            }
+        }
+        let (mut log, deletions) = Self::open(directory, &intact, end, compacted_revision)?;
+        for (file, index) in salvaged.into_iter().filter(|(_, index)| index.end <= end) {
+            let mut extended = log.clone();
+            let segments = Arc::make_mut(&mut extended.segments);
+            segments.push(Arc::new(Segment::finished(file, index)));
+            segments.sort_by_key(|segment| segment.start());
+            if extended.is_disjoint() {
+                log = extended;
+            }
+        }
+        Ok((log, deletions))
+    }
+
     /// Returns whether the segments are ordered and disjoint.
     fn is_disjoint(&self) -> bool {
         self.segments.is_sorted_by(|a, b| a.end() <= b.start())

@@ -94,6 +94,7 @@ fn detects_every_bit_flip() {
     let expected = read_small_file(&log).unwrap();
     assert_eq!(expected.1, [&b"1"[..], &STORED_VALUE, b"2"]);
     log.files()[0].verify(|| ()).unwrap();
+    let (_, stored) = log.replaced_values(0).next().unwrap();
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
     for bit in 0..8 * original.len() {
         let (mut bytes, offset) = (original.clone(), bit as u64 / 8);
@@ -103,6 +104,15 @@ fn detects_every_bit_flip() {
         let opened = ValueLog::open(&directory, &files, log.end(), 0);
         if offset >= files[0].index_offset {
             assert_corrupt(&opened.unwrap_err());
+            let (salvaged, _) = ValueLog::salvage(&directory, &files, log.end(), 0).unwrap();
+            let read = |segment: &Arc<Segment>| segment.read_value(stored).ok();
+            let value = salvaged.segment_at(stored.address).and_then(read);
+            // The locations of the values take seven bytes after the frame's header.
+            let is_located = !(8..15).contains(&(offset - files[0].index_offset));
+            assert!(
+                value.map_or(!is_located, |it| it == STORED_VALUE[..]),
+                "{bit}"
+            );
             continue;
         }
         let (log, _) = opened.unwrap();

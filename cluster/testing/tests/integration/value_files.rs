@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -317,6 +317,42 @@ async fn recovery_omits_lost_values_only_on_request() {
         ("lost", None),
     ] {
         assert!(admin.client.get_key(key).await.unwrap() == value, "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_salvages_a_node_whose_value_file_prevents_its_start() {
+    let remove: fn(&Path) = |path| fs::remove_file(path).unwrap();
+    // The index is at the end of the file, and begins with the locations of the values.
+    let shorten: fn(&Path) = |path| {
+        let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+        file.set_len(file.metadata().unwrap().len() - 1).unwrap();
+    };
+    for (damage, is_lost) in [(remove, true), (shorten, false)] {
+        let mut cluster = stopped_cluster_with(1, &["first"]).await;
+        cluster.restart(0).await.unwrap();
+        let admin = ApiClient::admin(cluster.node(0));
+        admin.send_ok("PUT /v1/kv/second", value_of("second")).await;
+        assert!(cluster.terminate(0).await.unwrap().success());
+        damage(&find(cluster.node(0), "<first>").unwrap().0);
+
+        let data_dir = cluster.node(0).data_dir.to_str().unwrap();
+        let mut recover = vec!["cluster", "recover", "--yes", "--data-dir", data_dir];
+        if is_lost {
+            let (has_succeeded, text) = hearth(&cluster, &recover);
+            assert!(
+                !has_succeeded && text.contains("\"first\" is unreadable"),
+                "{text}"
+            );
+            recover.push("--omit-damaged");
+        }
+        let (has_succeeded, text) = hearth(&cluster, &recover);
+        assert!(has_succeeded, "{text}");
+        cluster.restart(0).await.unwrap();
+        let client = ApiClient::admin(cluster.node(0)).client;
+        let first = Some(value_of("first")).filter(|_| !is_lost);
+        assert!(client.get_key("first").await.unwrap() == first);
+        assert!(client.get_key("second").await.unwrap() == Some(value_of("second")));
     }
 }
 

@@ -34,7 +34,7 @@ use crate::storage::checkpoint::{
 };
 use crate::storage::disk::space::BALLAST_BYTES;
 use crate::sys::is_disk_full_error;
-use crate::value_log::ValueFileV1;
+use crate::value_log::{ValueFileV1, ValueLog};
 
 const DIRECTORY: &str = "incoming";
 const INDEX_FILE: &str = "index";
@@ -318,7 +318,13 @@ impl Checkpoints {
         drop(self.begin_commit()?);
         let (dir, mut manifest) = (RemoveOnDrop::new(incoming.dir), incoming.manifest);
         let staged = self.move_to_local_numbers(dir.path(), &mut manifest)?;
-        let state = load::load(&self.dir, dir.path(), &self.value_directory, &manifest)?;
+        let state = load::load(
+            &self.dir,
+            dir.path(),
+            &self.value_directory,
+            &manifest,
+            ValueLog::open,
+        )?;
         Ok(ReceivedSnapshot {
             view: Arc::new(state),
             manifest,

@@ -15,9 +15,31 @@ use crate::state::contents::State;
 use crate::state::history::History;
 use crate::storage::checkpoint::files::with_path;
 use crate::storage::checkpoint::manifest::{self, BaseV1, ManifestV3};
-use crate::storage::checkpoint::{base, journal};
+use crate::storage::checkpoint::{base, discard, journal};
 use crate::storage::snapshot::restore::{RestoredRange, StateBuilder};
-use crate::value_log::{ValueDirectory, ValueLog};
+use crate::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
+
+/// [`ValueLog::open`] or [`ValueLog::salvage`].
+type OpenValueLog =
+    fn(&Arc<ValueDirectory>, &[ValueFileV1], u64, u64) -> io::Result<(ValueLog, Vec<Deletion>)>;
+
+/// Loads the state in `dir` even if value files are damaged, in order to copy its current values.
+/// Also returns whether a node would refuse to start from these files. Modifies nothing.
+///
+/// # Errors
+/// Returns `InvalidData`, naming the file, if the manifest, a base or a journal is corrupt or
+/// missing. Other errors come from the file system.
+pub(crate) fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)> {
+    if let Some((_, placeholder)) = discard::load(dir)? {
+        return Ok((placeholder, false));
+    }
+    let manifest = ManifestV3::read(dir)?;
+    let values = ValueDirectory::new(dir, cache_bytes)?;
+    let state = load(dir, dir, &values, &manifest, ValueLog::salvage)?;
+    let (end, compacted_revision) = (manifest.meta.value_log_end, state.compacted_revision());
+    let opened = ValueLog::open(&values, &manifest.value_files, end, compacted_revision);
+    Ok((state, opened.is_err()))
+}
 
 /// Loads the state that `manifest` describes. Its bases are in `dir`, its journals in
 /// `journal_dir` and its value files in `values`.
@@ -30,6 +52,7 @@ pub(super) fn load(
     journal_dir: &Path,
     values: &Arc<ValueDirectory>,
     manifest: &ManifestV3,
+    open_value_log: OpenValueLog,
 ) -> io::Result<State> {
     let mut builder = load_bases(dir, &manifest.bases)?;
     for journal in &manifest.journals {
@@ -45,7 +68,7 @@ pub(super) fn load(
         replayed.map_err(|error| with_path(&journal::path(journal_dir, journal.number), error))?;
     }
     let meta = &manifest.meta;
-    let (log, deletions) = ValueLog::open(
+    let (log, deletions) = open_value_log(
         values,
         &manifest.value_files,
         meta.value_log_end,

@@ -53,7 +53,7 @@ pub(crate) mod frozen_state;
 pub(crate) mod incoming;
 mod journal;
 mod live_files;
-mod load;
+pub(crate) mod load;
 mod manifest;
 pub(crate) mod outgoing;
 mod position;
@@ -181,7 +181,7 @@ impl Checkpoints {
         let value_directory = ValueDirectory::new(dir, cache_bytes)?;
         let state = match placeholder {
             Some(placeholder) => placeholder,
-            None => load::load(dir, dir, &value_directory, &manifest)?,
+            None => load::load(dir, dir, &value_directory, &manifest, ValueLog::open)?,
         };
         let next_base = remove_leftovers(dir, &manifest)?;
         let position = Arc::new(CheckpointPosition::from(&state));

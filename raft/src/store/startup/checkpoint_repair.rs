@@ -90,7 +90,7 @@ impl CheckpointLoader<'_> {
         }
         tracing::error!(
             error = %damage,
-            "the data on disk is corrupt; fetching a checkpoint from another member"
+            "the data on disk is corrupt; looking for a member that can replace the checkpoint"
         );
         let addresses = Mutex::new(self.known_addresses());
         let record_caller = |caller| record_caller(caller, &addresses);

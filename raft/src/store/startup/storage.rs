@@ -8,23 +8,16 @@ use std::sync::Arc;
 use prometheus::Registry;
 
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::state::contents::View;
-use crate::storage::checkpoint::{Checkpoints, verify};
+use crate::state::contents::{State, View};
+use crate::storage::checkpoint::{Checkpoints, load, verify};
 use crate::storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_DIR};
 use crate::storage::log::{LogOptions, LogStore};
 use crate::store::errors::OpenError;
 use crate::threads;
-use crate::types::raft::StoredMembership;
+use crate::types::raft::{LogId, StoredMembership};
 
 /// Size of the value cache for a state that is only inspected.
 pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;
-
-/// The opened log and state.
-pub(crate) struct OpenedStorage {
-    pub(crate) log: LogStore,
-    pub(crate) checkpoints: Checkpoints,
-    pub(crate) view: View,
-}
 
 /// Creates an empty log and an empty state for a node that has no identity yet.
 ///
@@ -57,33 +50,26 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
     }
 }
 
-/// Opens the log and the state, with a value cache of `cache_bytes`. Never recreates anything that
-/// is missing.
+/// Checks that the log and the state can be opened. Never recreates anything that is missing.
 ///
 /// # Errors
 /// Returns [`OpenError::Corrupt`] if data is missing, corrupt or inconsistent.
-pub(crate) async fn open(
-    data_dir: Arc<DataDir>,
-    cache_bytes: u64,
-    registry: &Registry,
-    metrics: &StateMetrics,
-) -> Result<OpenedStorage, OpenError> {
-    let log = load_log(data_dir.path(), registry).await?;
-    let (checkpoints, view) = open_checkpoint(data_dir.path(), &log, cache_bytes, metrics).await?;
-    Ok(OpenedStorage {
-        log,
-        checkpoints,
-        view,
-    })
+pub(crate) async fn check(data_dir: &Path) -> Result<(), OpenError> {
+    let registry = Registry::new();
+    let metrics = StateMetrics::register(&registry)?;
+    let log = load_log(data_dir, &registry).await?;
+    let opened = open_checkpoint(data_dir, &log, INSPECTION_CACHE_BYTES, &metrics).await?;
+    opened.0.close();
+    Ok(())
 }
 
-/// Opens the log. See [`open`].
+/// Opens the log. See [`check`].
 pub(super) async fn load_log(data_dir: &Path, registry: &Registry) -> Result<LogStore, OpenError> {
     let (log_dir, registry) = (data_dir.join(LOG_DIR), registry.clone());
     run_blocking(move || open_log(&log_dir, &registry)).await
 }
 
-/// Opens the state, and checks that `log` continues it. See [`open`].
+/// Opens the state, and checks that `log` continues it. See [`check`].
 pub(super) async fn open_checkpoint(
     data_dir: &Path,
     log: &LogStore,
@@ -94,28 +80,51 @@ pub(super) async fn open_checkpoint(
     let purged = log.last_purged_log_id();
     run_blocking(move || {
         let (checkpoints, view) = open_state(&state_dir, cache_bytes, &metrics)?;
-        // Entries are purged only once a durable checkpoint covers them.
-        let applied = view.last_applied;
-        if purged > applied {
-            let index = |id: Option<crate::types::raft::LogId>| id.map_or(0, |id| id.index);
-            let reason = format!(
-                "state in {} is older than the log: it ends at log index {}, but the log was \
-                 purged up to index {}",
-                state_dir.display(),
-                index(applied),
-                index(purged)
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
-        }
+        check_continuity(&state_dir, view.last_applied, purged)?;
         Ok((checkpoints, view))
     })
     .await
 }
 
+/// Opens the log, and loads the state with [`load::salvage`], whose results it returns.
+///
+/// # Errors
+/// See [`check`].
+pub(crate) async fn salvage(data_dir: &Path) -> Result<(LogStore, State, bool), OpenError> {
+    let log = load_log(data_dir, &Registry::new()).await?;
+    let state_dir = data_dir.join(STATE_DIR);
+    run_blocking(move || {
+        let (state, is_damaged) = load::salvage(&state_dir, INSPECTION_CACHE_BYTES)?;
+        check_continuity(&state_dir, state.last_applied, log.last_purged_log_id())?;
+        Ok((log, state, is_damaged))
+    })
+    .await
+}
+
+/// Entries are purged only once a durable checkpoint covers them.
+fn check_continuity(
+    state_dir: &Path,
+    applied: Option<LogId>,
+    purged: Option<LogId>,
+) -> io::Result<()> {
+    if purged <= applied {
+        return Ok(());
+    }
+    let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+    let reason = format!(
+        "state in {} is older than the log: it ends at log index {}, but the log was purged up to \
+         index {}",
+        state_dir.display(),
+        index(applied),
+        index(purged)
+    );
+    Err(io::Error::new(io::ErrorKind::InvalidData, reason))
+}
+
 /// Returns the latest membership in the checkpoint. Modifies nothing.
 ///
 /// # Errors
-/// See [`open`].
+/// See [`check`].
 pub(crate) async fn load_membership(data_dir: Arc<DataDir>) -> Result<StoredMembership, OpenError> {
     run_blocking(move || verify::stored_membership(&data_dir.path().join(STATE_DIR))).await
 }
