@@ -32,6 +32,7 @@ use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -396,10 +397,17 @@ fn read_and_verify(
     }
 }
 
-fn read_unverified(
-    path: &Path,
-    mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
-) -> io::Result<()> {
+fn read_unverified(path: &Path, visit: impl FnMut(ItemV2<'_>) -> io::Result<()>) -> io::Result<()> {
+    // sled 0.34.7 panics if the fsync in its destructor fails. The caller discards what it has read.
+    catch_unwind(AssertUnwindSafe(|| read_items(path, visit))).unwrap_or_else(|_| {
+        let path = path.display();
+        Err(io::Error::other(format!(
+            "{path}: sled failed to close the directory. Check the disk"
+        )))
+    })
+}
+
+fn read_items(path: &Path, mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>) -> io::Result<()> {
     let db = open_sled(path)?;
     if db.get(FORMAT_KEY).map_err(sled_error)?.as_deref() != Some(MAGIC) {
         let reason = "the directory is not a base, or another version of Hearth wrote it";
