@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -41,6 +41,8 @@ pub(crate) struct ValueDirectory {
     pub(crate) replicas: Replicas,
     /// Notified when a file becomes suspect.
     pub(crate) suspicion: Notify,
+    /// The numbers of the obsolete files that could not be removed.
+    pending_removals: Mutex<Vec<u64>>,
     /// Read-locked during every change to the directory.
     is_closed: RwLock<bool>,
 }
@@ -100,6 +102,7 @@ impl ValueDirectory {
             reads: BlockingPool::new(READS_MAX),
             replicas: Replicas::default(),
             suspicion: Notify::new(),
+            pending_removals: Mutex::default(),
             is_closed: RwLock::new(false),
         }))
     }
@@ -129,6 +132,41 @@ impl ValueDirectory {
     /// Returns the memory that the cache uses, in bytes.
     pub(crate) fn cache_bytes(&self) -> u64 {
         self.cache.weight()
+    }
+
+    /// Removes an obsolete file. If that fails, [`ValueDirectory::retry_removals`] tries again.
+    pub(super) fn remove(&self, number: u64) -> io::Result<()> {
+        // The next startup removes whatever is left behind.
+        let Ok(_guard) = self.begin_change() else {
+            return Ok(());
+        };
+        match fs::remove_file(self.path(number)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                self.pending_removals().push(number);
+                Err(error)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether [`ValueDirectory::retry_removals`] has anything to do.
+    pub(crate) fn has_pending_removals(&self) -> bool {
+        !self.pending_removals().is_empty()
+    }
+
+    /// Repeats the removals that have failed. Blocks on disk I/O.
+    pub(crate) fn retry_removals(&self) {
+        let numbers = std::mem::take(&mut *self.pending_removals());
+        for number in numbers {
+            if let Err(error) = self.remove(number) {
+                tracing::debug!(number, %error, "failed to remove an obsolete value file again");
+            }
+        }
+    }
+
+    fn pending_removals(&self) -> MutexGuard<'_, Vec<u64>> {
+        let numbers = self.pending_removals.lock();
+        numbers.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the names of new files durable.

@@ -10,7 +10,7 @@
 //! each read, so the number of files does not affect the number of descriptors.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -247,14 +247,11 @@ impl ValueFile {
 
 impl Drop for ValueFile {
     fn drop(&mut self) {
-        // The next startup removes whatever is left behind.
         if *self.is_obsolete.get_mut()
-            && let Ok(_guard) = self.directory.begin_change()
-            && let Err(error) = fs::remove_file(&self.path)
-            && error.kind() != io::ErrorKind::NotFound
+            && let Err(error) = self.directory.remove(self.number)
         {
             let error = self.with_path(&error);
-            tracing::warn!(%error, "failed to remove an obsolete value file");
+            tracing::warn!(%error, "failed to remove an obsolete value file; will retry");
         }
     }
 }

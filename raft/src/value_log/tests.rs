@@ -192,6 +192,22 @@ fn copy_restores_patched_values_and_the_index() {
 }
 
 #[test]
+fn failed_removal_is_repeated() {
+    let disk = Disk::new();
+    let (log, path) = (small_file(&disk), disk.directory.path(1));
+    // A directory cannot be removed as a file.
+    fs::remove_file(&path).unwrap();
+    fs::create_dir(&path).unwrap();
+    log.mark_obsolete();
+    drop(log);
+    disk.directory.retry_removals();
+    fs::remove_dir(&path).unwrap();
+    fs::write(&path, "").unwrap();
+    disk.directory.retry_removals();
+    assert!(!path.exists() && !disk.directory.has_pending_removals());
+}
+
+#[test]
 fn rejects_files_that_do_not_match_the_addresses() {
     let disk = Disk::new();
     let log = small_file(&disk);

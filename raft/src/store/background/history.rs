@@ -190,6 +190,13 @@ impl GarbageCollector {
                 failure.send_replace(Some(format!("failed to remove tombstones: {error}")));
                 return;
             }
+            let directory = Arc::clone(self.checkpoints.value_directory());
+            if directory.has_pending_removals()
+                && let Err(error) = blocking(move || directory.retry_removals()).await
+            {
+                failure.send_replace(Some(format!("failed to remove value files: {error}")));
+                return;
+            }
             // After a crash, the node returns to the last checkpoint and needs all of its history.
             let durable_revision = self.checkpoints.last_position().compacted_revision;
             let conditions = (durable_revision, self.disk.is_low());
