@@ -24,7 +24,7 @@
 //! annotation. If the last path parameter may contain slashes, also add the path to
 //! `WILDCARD_PATHS` there. This module adds the parts common to all routes: the `Hearth-` headers,
 //! `X-Request-Id`, the errors that any request can return, HEAD for each GET, and OPTIONS.
-//! Finally, call the operation in `.ci/generated_client.py`.
+//! Finally, call the operation in `cluster/acceptance/generated_client.py`.
 
 use axum::http::Method;
 use utoipa::OpenApi;

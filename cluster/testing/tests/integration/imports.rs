@@ -13,12 +13,12 @@ type Imports = BTreeMap<String, BTreeSet<String>>;
 fn modules_have_no_import_cycles() {
     for crate_dir in [
         "client-cli",
-        "client-cli/api",
         "client-cli/client",
         "client-cli/workload",
         "cluster/testing",
         "monitoring",
         "node",
+        "node/api",
         "raft",
     ] {
         let mut sources = Sources::new();

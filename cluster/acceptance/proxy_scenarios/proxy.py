@@ -13,7 +13,7 @@ import uuid
 
 from etcd_scenarios.sandbox import TIMEOUT_SECONDS, ensure, wait_until
 
-FILES = pathlib.Path(__file__).resolve().parents[2] / "cluster/proxies"
+FILES = pathlib.Path(__file__).resolve().parents[3] / "cluster/proxies"
 HOST_NAME = "hearth.example"
 # Differs from 127.0.0.1, which the proxies connect from.
 CLIENT_IP = "127.0.0.77"

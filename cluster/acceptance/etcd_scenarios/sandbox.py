@@ -12,7 +12,7 @@ import tempfile
 import time
 import traceback
 
-TOOLS = pathlib.Path(__file__).resolve().parents[2] / "target/tools"
+TOOLS = pathlib.Path(__file__).resolve().parents[3] / "target/tools"
 # Maximum wait for a condition or a command, allowing for slow machines.
 TIMEOUT_SECONDS = 120
 

@@ -25,7 +25,7 @@ from etcd_scenarios.sandbox import (
     TIMEOUT_SECONDS, Sandbox, beside_hearthd, ensure, ensure_equal, kill, wait_until,
 )
 
-PYTHON_EXAMPLES = pathlib.Path(__file__).resolve().parents[1] / "examples/python"
+PYTHON_EXAMPLES = pathlib.Path(__file__).resolve().parents[2] / "examples/python"
 ADMIN_TOKEN = f"hearth_{'0' * 16}_{'0' * 64}"
 # The node that leads, is every program's first endpoint, and is killed.
 VICTIM = 0
