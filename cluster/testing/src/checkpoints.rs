@@ -1,7 +1,7 @@
 //! Observes the checkpoints of nodes through their metrics.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::task::JoinSet;
@@ -9,25 +9,14 @@ use tokio::task::JoinSet;
 use crate::http::{Client, metric_sum};
 use crate::wait;
 
-/// Interval between metric scrapes, which limits the precision of a checkpoint's end time.
+/// Interval between metric scrapes.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// A checkpoint that completed while the node was being monitored.
-#[derive(Clone, Copy, Debug)]
-pub struct Checkpoint {
-    /// Index of the node among the monitored nodes.
-    pub node: usize,
-    /// Start time.
-    pub start: Instant,
-    /// End time.
-    pub end: Instant,
-}
 
 /// Records the checkpoints of a set of nodes until it is dropped.
 #[derive(Debug)]
 pub struct CheckpointMonitor {
     clients: Vec<Client>,
-    completed: Arc<Mutex<Vec<Checkpoint>>>,
+    completed: Arc<Mutex<Vec<Duration>>>,
     _pollers: JoinSet<()>,
 }
 
@@ -37,8 +26,8 @@ impl CheckpointMonitor {
     pub fn start(clients: &[Client]) -> Self {
         let completed = Arc::new(Mutex::new(Vec::new()));
         let mut pollers = JoinSet::new();
-        for (node, client) in clients.iter().enumerate() {
-            pollers.spawn(poll_metrics(node, client.clone(), Arc::clone(&completed)));
+        for client in clients {
+            pollers.spawn(poll_metrics(client.clone(), Arc::clone(&completed)));
         }
         Self {
             clients: clients.to_vec(),
@@ -47,9 +36,9 @@ impl CheckpointMonitor {
         }
     }
 
-    /// Returns all checkpoints that have completed so far.
+    /// Returns the durations of all checkpoints that have completed so far.
     #[must_use]
-    pub fn completed(&self) -> Vec<Checkpoint> {
+    pub fn completed(&self) -> Vec<Duration> {
         self.completed
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -87,7 +76,7 @@ impl CheckpointMonitor {
     }
 }
 
-async fn poll_metrics(node: usize, client: Client, completed: Arc<Mutex<Vec<Checkpoint>>>) {
+async fn poll_metrics(client: Client, completed: Arc<Mutex<Vec<Duration>>>) {
     let mut previous: Option<(u64, f64)> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -103,14 +92,12 @@ async fn poll_metrics(node: usize, client: Client, completed: Arc<Mutex<Vec<Chec
         if let Some((count_before, seconds_before)) = previous
             && count > count_before
         {
-            let end = Instant::now();
             let duration =
                 Duration::try_from_secs_f64(seconds - seconds_before).unwrap_or_default();
-            let start = end.checked_sub(duration).unwrap_or(end);
             completed
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
-                .push(Checkpoint { node, start, end });
+                .push(duration);
         }
         previous = Some((count, seconds));
     }

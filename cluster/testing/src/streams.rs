@@ -20,43 +20,18 @@ const STREAM_PREAMBLE: &str = ": watching\n";
 /// Maximum time for an event to reach all watchers.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Opens `count` connections that each send one small request and then stay open.
-///
-/// # Errors
-/// The node is unreachable, or returns an unexpected response.
-pub async fn open_idle_connections(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
-    open_connections(
-        node,
-        count,
-        |_| "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n".to_owned(),
-        "hearth-request-id",
-    )
-    .await
-}
-
 /// Opens `count` watch streams, each on a distinct prefix that is never written to.
 ///
 /// # Errors
-/// See [`open_idle_connections`].
+/// A connection fails, or the node does not start its stream.
 pub async fn open_idle_watches(node: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
-    open_connections(
-        node,
-        count,
-        |number| watch_request(&format!("idle/{number}/")),
-        STREAM_PREAMBLE,
-    )
-    .await
+    open_watches(node, count, |number| format!("idle/{number}/")).await
 }
 
-fn watch_request(prefix: &str) -> String {
-    format!("GET /v1/watch?prefix={prefix} HTTP/1.1\r\nhost: x\r\n\r\n")
-}
-
-async fn open_connections(
+async fn open_watches(
     node: SocketAddr,
     count: usize,
-    request: impl Fn(usize) -> String,
-    marker: &'static str,
+    prefix: impl Fn(usize) -> String,
 ) -> Result<Vec<TcpStream>> {
     let (mut opening, mut streams) = (JoinSet::new(), Vec::with_capacity(count));
     for number in 0..count {
@@ -65,8 +40,8 @@ async fn open_connections(
         {
             streams.push(opened.context("open a connection")??);
         }
-        let request = request(number);
-        opening.spawn_blocking(move || open_connection(node, &request, marker));
+        let prefix = prefix(number);
+        opening.spawn_blocking(move || open_watch(node, &prefix));
     }
     while let Some(opened) = opening.join_next().await {
         streams.push(opened.context("open a connection")??);
@@ -74,10 +49,10 @@ async fn open_connections(
     Ok(streams)
 }
 
-/// Sends `request` and waits until `marker` is received.
-fn open_connection(node: SocketAddr, request: &str, marker: &str) -> Result<TcpStream> {
-    let mut stream = raw::send(node, request)?;
-    raw::read_until(&mut stream, marker)?;
+fn open_watch(node: SocketAddr, prefix: &str) -> Result<TcpStream> {
+    let request = format!("GET /v1/watch?prefix={prefix} HTTP/1.1\r\nhost: x\r\n\r\n");
+    let mut stream = raw::send(node, &request)?;
+    raw::read_until(&mut stream, STREAM_PREAMBLE)?;
     stream.set_nonblocking(true)?;
     Ok(TcpStream::from_std(stream)?)
 }
@@ -98,19 +73,12 @@ impl Watchers {
     /// Opens `count` streams.
     ///
     /// # Errors
-    /// See [`open_idle_connections`].
+    /// A connection fails, or the node does not start its stream.
     pub async fn open(node: SocketAddr, count: u32) -> Result<Self> {
         // The channel holds at most one message per watcher per round.
         let (sender, arrivals) = mpsc::unbounded_channel();
         let mut tasks = JoinSet::new();
-        let streams = open_connections(
-            node,
-            count as usize,
-            |_| watch_request("hot/"),
-            STREAM_PREAMBLE,
-        )
-        .await?;
-        for stream in streams {
+        for stream in open_watches(node, count as usize, |_| "hot/".to_owned()).await? {
             tasks.spawn(report_arrivals(stream, sender.clone()));
         }
         Ok(Self {

@@ -8,19 +8,14 @@ mod compute;
 mod elections;
 mod failover;
 mod growth;
-mod idle;
 mod isolation;
 mod kubernetes;
 mod output;
 mod overload;
-mod peer_flood;
 mod requests;
-mod scale;
-mod sessions;
 mod setup;
 mod storage;
 mod versus;
-mod watchers;
 
 use std::process::ExitCode;
 
@@ -44,16 +39,11 @@ enum Command {
     Kubernetes(kubernetes::Arguments),
     Compute(compute::Arguments),
     Growth(growth::Arguments),
-    Idle(idle::Arguments),
-    Scale(scale::Arguments),
     Failover(failover::Arguments),
     Elections(elections::Arguments),
     Overload(overload::Arguments),
     Isolation(isolation::Arguments),
-    Sessions(sessions::Arguments),
     Storage(storage::Arguments),
-    Watchers(watchers::Arguments),
-    PeerFlood(peer_flood::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -78,15 +68,10 @@ async fn run(command: Command) -> Result<()> {
         Command::Kubernetes(arguments) => kubernetes::run(arguments).await,
         Command::Compute(arguments) => compute::run(arguments).await,
         Command::Growth(arguments) => growth::run(arguments).await,
-        Command::Idle(arguments) => idle::run(arguments).await,
-        Command::Scale(arguments) => scale::run(arguments).await,
         Command::Failover(arguments) => failover::run(arguments).await,
         Command::Elections(arguments) => elections::run(arguments).await,
         Command::Overload(arguments) => overload::run(arguments).await,
         Command::Isolation(arguments) => isolation::run(arguments).await,
-        Command::Sessions(arguments) => sessions::run(arguments).await,
         Command::Storage(arguments) => storage::run(arguments).await,
-        Command::Watchers(arguments) => watchers::run(arguments).await,
-        Command::PeerFlood(arguments) => peer_flood::run(arguments).await,
     }
 }

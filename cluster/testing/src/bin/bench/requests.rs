@@ -9,7 +9,6 @@ use std::{fmt, io};
 use anyhow::{Error, Result};
 use clap::ValueEnum;
 use hearth_client::batch;
-use hearth_testing::load::{Load, Window};
 use hearth_testing::seed;
 use hearth_workload::load::http1::Connection;
 use hearth_workload::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
@@ -19,8 +18,6 @@ use serde_json::Value;
 
 /// TTL of the sessions in the keepalive workload, long enough that none expires.
 const SESSION_TTL: Duration = Duration::from_secs(3600);
-/// Length of every generated key.
-pub const KEY_BYTES: u64 = KEY_PLACEHOLDER.len() as u64;
 /// Number of keys that one batch overwrites.
 pub const BATCH_PUTS: usize = 32;
 
@@ -125,21 +122,6 @@ pub async fn put_keys(
     .await
 }
 
-/// Measures puts to 10,000 keys from 64 connections, after a warm-up of one second. Every measured
-/// put must succeed.
-pub async fn measure_puts(
-    nodes: &[SocketAddr],
-    value_bytes: usize,
-    window: Duration,
-) -> Result<Window> {
-    let mut load = Load::start(
-        connect(nodes, 64, Operation::Put, value_bytes).await?,
-        10_000,
-    );
-    load.run_for(Duration::from_secs(1)).await;
-    load.run_for(window).await.ensure_no_errors()
-}
-
 /// Prepares `connection`, which is connected to `address`, to send one kind of request. A read
 /// succeeds only if it returns as many bytes as `value` has.
 ///
@@ -173,7 +155,7 @@ pub async fn prepare(
 ///
 /// # Errors
 /// Fails if the request fails or the response contains no session ID.
-pub async fn open_session(connection: &mut Connection, ttl: Duration) -> io::Result<u64> {
+async fn open_session(connection: &mut Connection, ttl: Duration) -> io::Result<u64> {
     let request = format!(
         "POST /v1/sessions?ttl={}s HTTP/1.1\r\nHost: node\r\n\r\n",
         ttl.as_secs()
@@ -183,12 +165,6 @@ pub async fn open_session(connection: &mut Connection, ttl: Duration) -> io::Res
     response["session"]
         .as_u64()
         .ok_or_else(|| io::Error::other(format!("the response has no session ID: {response}")))
-}
-
-/// Encodes the request that renews `session`.
-#[must_use]
-pub fn encode_keep_alive(session: u64) -> Vec<u8> {
-    format!("POST /v1/sessions/{session}/keepalive HTTP/1.1\r\nHost: node\r\n\r\n").into_bytes()
 }
 
 fn encode_request(
@@ -203,7 +179,11 @@ fn encode_request(
         Operation::GetLocal => format!("GET /v1/kv/{KEY_PLACEHOLDER}?consistency=local"),
         Operation::Empty => "GET /livez".to_owned(),
         Operation::Batch => return encode_batch(value),
-        Operation::KeepAlive => return Ok(encode_keep_alive(session)),
+        Operation::KeepAlive => {
+            let head =
+                format!("POST /v1/sessions/{session}/keepalive HTTP/1.1\r\nHost: node\r\n\r\n");
+            return Ok(head.into_bytes());
+        }
         Operation::Cas | Operation::Watch => {
             return Err(io::Error::other(format!("{operation} needs the etcd API")));
         }

@@ -2,10 +2,9 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hearth_testing::process::Process;
 use hearth_testing::{Cluster, Options, machine};
 
 /// Configuration of the servers under test.
@@ -68,15 +67,4 @@ pub fn cpu_time(cluster: &Cluster) -> Result<Duration> {
         .iter()
         .map(|node| node.process()?.cpu_time())
         .sum()
-}
-
-/// Measures the CPU usage of `process` during the next `window`, in percent of one core.
-pub async fn cpu_percent(process: &Process, window: Duration) -> Result<f64> {
-    let (start, before) = (Instant::now(), process.cpu_time()?);
-    tokio::time::sleep(window).await;
-    Ok(process
-        .cpu_time()?
-        .saturating_sub(before)
-        .div_duration_f64(start.elapsed())
-        * 100.0)
 }

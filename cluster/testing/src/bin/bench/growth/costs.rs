@@ -170,10 +170,7 @@ impl PopulatedCluster {
         // Give the monitor time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
         let completed = checkpoints.completed();
-        let total: Duration = completed[before.min(completed.len())..]
-            .iter()
-            .map(|checkpoint| checkpoint.end - checkpoint.start)
-            .sum();
+        let total: Duration = completed[before.min(completed.len())..].iter().sum();
         Ok(micros(total) / (batches as usize * BATCH_PUTS * self.size.nodes) as f64)
     }
 

@@ -7,8 +7,7 @@ use bytes::Bytes;
 use hearth_testing::http::{Client, Reply};
 use hyper::body::Incoming;
 use hyper::{Method, Response};
-use serde_json::{Value, json};
-use tokio::task::JoinSet;
+use serde_json::json;
 
 /// Maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 1000;
@@ -17,7 +16,7 @@ pub const FAILED_OPERATION_MARKER: &str = r#""code":"#;
 /// Maximum wait for a response, including retries.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause before a request is repeated.
-pub const RETRY_DELAY: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A request with a prebuilt body.
 #[derive(Clone)]
@@ -73,14 +72,10 @@ impl Request {
     }
 }
 
-/// Comma-separated puts to `data/NUMBER`. `fields` is appended to each JSON object.
-pub fn put_operations(
-    numbers: impl Iterator<Item = usize>,
-    value_bytes: usize,
-    fields: &str,
-) -> String {
+/// Comma-separated puts to `data/NUMBER`.
+pub fn put_operations(numbers: impl Iterator<Item = usize>, value_bytes: usize) -> String {
     let value = "v".repeat(value_bytes);
-    let put = |number| format!(r#"{{"op":"put","key":"data/{number}","text":"{value}"{fields}}}"#);
+    let put = |number| format!(r#"{{"op":"put","key":"data/{number}","text":"{value}"}}"#);
     numbers.map(put).collect::<Vec<_>>().join(",")
 }
 
@@ -106,7 +101,7 @@ impl ApiClient {
             "v1/tokens",
             json!({ "name": name, "role": role }).to_string(),
         );
-        let created = self.send_for_json(&request).await?;
+        let created = self.send(&request, &[200, 201]).await?.json()?;
         Ok(Self::new(
             self.client.clone(),
             created["token"]
@@ -155,59 +150,11 @@ impl ApiClient {
         }
     }
 
-    /// Sends a request that must succeed, and parses the response.
-    pub async fn send_for_json(&self, request: &Request) -> Result<Value> {
-        self.send(request, &[200, 201]).await?.json()
-    }
-
-    /// Creates a session and returns its ID.
-    pub async fn create_session(&self, query: &str) -> Result<u64> {
-        let created = self
-            .send_for_json(&Request::post(format!("v1/sessions?{query}"), ""))
-            .await?;
-        created["session"]
-            .as_u64()
-            .context("the response has no session ID")
-    }
-
-    /// Sends `requests` over `connections`. Each is taken from the iterator just before it is sent.
-    pub async fn send_all(
-        &self,
-        connections: usize,
-        statuses: &'static [u16],
-        requests: impl Iterator<Item = Request>,
-    ) -> Result<Vec<Reply>> {
-        let (mut in_flight, mut replies) = (JoinSet::new(), Vec::new());
-        for request in requests {
-            let api = self.clone();
-            in_flight.spawn(async move { api.send(&request, statuses).await });
-            if in_flight.len() >= connections
-                && let Some(reply) = in_flight.join_next().await
-            {
-                replies.push(reply??);
-            }
-        }
-        for reply in in_flight.join_all().await {
-            replies.push(reply?);
-        }
-        Ok(replies)
-    }
-
-    /// Writes `count` keys in batches over one connection. `fields` is called for each batch; see
-    /// [`put_operations`].
-    pub async fn put_keys(
-        &self,
-        count: usize,
-        value_bytes: usize,
-        fields: impl Fn() -> String,
-    ) -> Result<()> {
+    /// Writes `count` keys in batches over one connection.
+    pub async fn put_keys(&self, count: usize, value_bytes: usize) -> Result<()> {
         let step = BATCH_OPERATIONS_MAX.min((2 << 20) / value_bytes);
         for first in (0..count).step_by(step) {
-            let batch = Request::batch(&put_operations(
-                (first..count).take(step),
-                value_bytes,
-                &fields(),
-            ));
+            let batch = Request::batch(&put_operations((first..count).take(step), value_bytes));
             self.send(&batch, &[200]).await?;
         }
         Ok(())

@@ -13,7 +13,6 @@
 //! set of keys.
 
 mod api;
-mod expiry;
 mod other;
 mod scenarios;
 
@@ -32,7 +31,6 @@ use hearth_workload::load::{KeyDistribution, LoadRunner, Pace, Plan, Requester, 
 use tokio::task::JoinSet;
 
 use self::api::{ApiClient, Request, TIMEOUT};
-use self::expiry::ItemKind;
 use self::other::{NoisyClient, Outcome, OutcomeCounts};
 use self::scenarios::{SMALL_VALUE_BYTES, Scenario};
 use crate::output::{median, mib};
@@ -45,7 +43,7 @@ const WARMUP: Duration = Duration::from_millis(200);
 /// Interval between memory samples. Frequent scrapes would show in the victim's p99.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Measure put latency while another client repeats the most expensive request of each route.
+/// Measure put latency while another client repeats an expensive write.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Run only the baseline and the scenarios whose names contain one of these comma-separated
@@ -62,18 +60,6 @@ pub struct Arguments {
     /// default, each put is sent when the previous one completes.
     #[arg(long)]
     rate: Option<NonZeroU32>,
-    /// Instead of the scenarios, measure how much a mass expiry delays other expiries.
-    #[arg(long, conflicts_with_all = ["only", "duration", "connections", "rate"])]
-    mass_expiry: bool,
-    /// Number of sessions that expire together.
-    #[arg(long, default_value_t = 50_000, requires = "mass_expiry")]
-    sessions: usize,
-    /// Number of keys that expire together.
-    #[arg(long, default_value_t = 500_000, requires = "mass_expiry")]
-    keys: usize,
-    /// Time allowed for creating the sessions or keys before they expire.
-    #[arg(long, default_value = "15s", value_parser = parse_seconds, requires = "mass_expiry")]
-    expiry_lead: Duration,
     #[command(flatten)]
     servers: ServerArguments,
 }
@@ -94,21 +80,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let secrets = directory.path().join("secrets");
     credentials::generate(&["n1=127.0.0.1".to_owned()], &secrets).await?;
     setup::print_machine()?;
-    if !arguments.mass_expiry {
-        return run_scenarios(&arguments, &secrets).await;
-    }
-    println!("\n{}", expiry::HEADER);
-    for (kind, count) in [
-        (ItemKind::Sessions, arguments.sessions),
-        (ItemKind::Keys, arguments.keys),
-    ] {
-        let (_cluster, _, admin) = start_cluster(&arguments, &secrets).await?;
-        expiry::measure(&admin, kind, count, arguments.expiry_lead).await?;
-    }
-    Ok(())
-}
-
-async fn run_scenarios(arguments: &Arguments, secrets: &Path) -> Result<()> {
     let (mut selected, baseline, only) = (scenarios::all(), scenarios::baseline(), &arguments.only);
     let names: Vec<_> = selected
         .iter()
@@ -130,7 +101,7 @@ async fn run_scenarios(arguments: &Arguments, secrets: &Path) -> Result<()> {
     eprintln!("\n{}", ScenarioResult::HEADER);
     let (mut rows, mut baselines, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
     for scenario in &selected {
-        match measure(arguments, secrets, scenario).await {
+        match measure(&arguments, &secrets, scenario).await {
             Ok(row) => {
                 baselines.extend((row.name == baseline.name).then(|| row.victim.quantile_ms(0.99)));
                 invalid.extend((!row.other.is_valid()).then_some(row.name));
@@ -195,12 +166,9 @@ async fn measure(
     let (cluster, leader, admin) = start_cluster(arguments, secrets).await?;
     let victim = admin.with_new_token("victim", "write").await?;
     let other = admin.with_new_token("other", "admin").await?;
-    scenario.fixture.create(&other).await?;
     let mut clients = Vec::new();
     for _ in 0..arguments.connections.get() {
-        clients.push(
-            NoisyClient::new(other.clone(), scenario.clone(), arguments.connections.get()).await?,
-        );
+        clients.push(NoisyClient::new(other.clone(), scenario.clone()).await?);
     }
 
     let begin = Instant::now() + WARMUP;

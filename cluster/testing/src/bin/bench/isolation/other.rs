@@ -1,22 +1,14 @@
 //! The noisy client, which repeats a scenario concurrently with the victim.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use tokio::time::{timeout, timeout_at};
 
-use super::api::{ApiClient, FAILED_OPERATION_MARKER, Request, TIMEOUT};
-use super::scenarios::{
-    self, Action, PREFIX_DELETE_KEYS_MAX, SESSION_KEYS, SMALL_VALUE_BYTES, Scenario,
-};
-
-/// Maximum number of unread responses, over all connections. Beyond it, the oldest is closed.
-const UNREAD_MAX: usize = 200;
-/// Revisions skipped at the start of the history, which may be compacted at any time.
-const REPLAY_MARGIN: u64 = 16;
+use super::api::{ApiClient, FAILED_OPERATION_MARKER, TIMEOUT};
+use super::scenarios::{SMALL_VALUE_BYTES, Scenario};
 
 /// The result of one measured request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +18,6 @@ pub enum Outcome {
     /// Also happens when the node rejects a body that is still being sent.
     Disconnected,
     TimedOut,
-    ShortResponse,
     FailedOperation,
 }
 
@@ -51,10 +42,7 @@ impl OutcomeCounts {
     pub fn is_valid(&self) -> bool {
         use Outcome::{Disconnected, Expected, Status};
         let is_allowed = |outcome: &Outcome| {
-            matches!(
-                outcome,
-                Expected | Disconnected | Status(410 | 429 | 503 | 504)
-            )
+            matches!(outcome, Expected | Disconnected | Status(429 | 503 | 504))
         };
         self.fastest.is_some() && self.outcomes.keys().all(is_allowed)
     }
@@ -64,44 +52,21 @@ impl OutcomeCounts {
 pub struct NoisyClient {
     api: ApiClient,
     scenario: Scenario,
-    /// The next measured request.
-    request: Request,
-    unread: VecDeque<Incoming>,
-    unread_max: usize,
 }
 
 impl NoisyClient {
-    /// Prepares the first request of one of `connections`.
-    pub async fn new(api: ApiClient, scenario: Scenario, connections: usize) -> Result<Self> {
-        let request = prepare(&api, &scenario.action).await?;
-        Ok(Self {
-            api,
-            scenario,
-            request,
-            unread: VecDeque::new(),
-            unread_max: UNREAD_MAX / connections,
-        })
+    /// Writes the keys for the first request.
+    pub async fn new(api: ApiClient, scenario: Scenario) -> Result<Self> {
+        api.put_keys(scenario.keys, SMALL_VALUE_BYTES).await?;
+        Ok(Self { api, scenario })
     }
 
     /// Loops until `end`, and waits for the last measured request.
-    pub async fn run(mut self, end: Instant) -> Result<OutcomeCounts> {
+    pub async fn run(self, end: Instant) -> Result<OutcomeCounts> {
         let mut tally = OutcomeCounts::default();
         loop {
-            let mut last_revision = None;
-            if matches!(self.scenario.action, Action::ReplayWatch) {
-                let written = self
-                    .api
-                    .send_for_json(&Request::put("v1/kv/marker", ""))
-                    .await?;
-                last_revision = Some(
-                    written["revision"]
-                        .as_u64()
-                        .context("the response has no revision")?,
-                );
-                self.request = prepare(&self.api, &self.scenario.action).await?;
-            }
             let start = Instant::now();
-            let outcome = timeout(TIMEOUT, self.exchange(last_revision))
+            let outcome = timeout(TIMEOUT, self.exchange())
                 .await
                 .unwrap_or(Outcome::TimedOut);
             let fastest = (outcome == Outcome::Expected).then(|| start.elapsed());
@@ -109,15 +74,9 @@ impl NoisyClient {
                 outcomes: [(outcome, 1)].into(),
                 fastest,
             });
-            if fastest.is_some()
-                && matches!(
-                    self.scenario.action,
-                    Action::DeletePrefix | Action::CloseSession
-                )
-                && let Ok(request) =
-                    timeout_at(end.into(), prepare(&self.api, &self.scenario.action)).await
-            {
-                self.request = request?;
+            if fastest.is_some() {
+                let refill = self.api.put_keys(self.scenario.keys, SMALL_VALUE_BYTES);
+                timeout_at(end.into(), refill).await.unwrap_or(Ok(()))?;
             }
             if Instant::now() >= end {
                 return Ok(tally);
@@ -125,86 +84,24 @@ impl NoisyClient {
         }
     }
 
-    /// Sends the measured request. A watch stream is read up to `last_revision`.
-    async fn exchange(&mut self, last_revision: Option<u64>) -> Outcome {
-        let Ok(response) = self.api.open(&self.request).await else {
+    /// Sends the measured request.
+    async fn exchange(&self) -> Outcome {
+        let Ok(response) = self.api.open(&self.scenario.request).await else {
             return Outcome::Disconnected;
         };
-        let (status, mut body) = (response.status().as_u16(), response.into_body());
-        if status == self.scenario.status && matches!(self.scenario.action, Action::Unread(_)) {
-            self.unread.push_front(body);
-            self.unread.truncate(self.unread_max);
-            return Outcome::Expected;
-        }
-        // Large responses are checked by size, which is cheaper than scanning them.
-        let scan =
-            status == 200 && self.request.is_batch() && self.scenario.response_bytes_min == 0;
-        let mut bytes = 0;
-        while let Some(frame) = body.frame().await {
-            let Ok(frame) = frame else {
-                return Outcome::Disconnected;
-            };
-            let Some(data) = frame.data_ref() else {
-                continue;
-            };
-            bytes += data.len();
-            if scan && String::from_utf8_lossy(data).contains(FAILED_OPERATION_MARKER) {
-                return Outcome::FailedOperation;
-            }
-            if last_revision.is_some() && last_event_revision(data) >= last_revision {
-                break;
-            }
-        }
+        let status = response.status().as_u16();
+        let Ok(body) = response.into_body().collect().await else {
+            return Outcome::Disconnected;
+        };
         if status != self.scenario.status {
             Outcome::Status(status)
-        } else if bytes < self.scenario.response_bytes_min {
-            Outcome::ShortResponse
+        } else if status == 200
+            && self.scenario.request.is_batch()
+            && String::from_utf8_lossy(&body.to_bytes()).contains(FAILED_OPERATION_MARKER)
+        {
+            Outcome::FailedOperation
         } else {
             Outcome::Expected
         }
     }
-}
-
-/// Does the unmeasured part of `action` and returns the request to measure.
-async fn prepare(api: &ApiClient, action: &Action) -> Result<Request> {
-    Ok(match action {
-        Action::Repeat(request) | Action::Unread(request) => request.clone(),
-        Action::DeletePrefix => {
-            api.put_keys(PREFIX_DELETE_KEYS_MAX, SMALL_VALUE_BYTES, String::new)
-                .await?;
-            scenarios::delete_prefix()
-        }
-        Action::CloseSession => {
-            let session = api.create_session("ttl=1d").await?;
-            // Single puts, because earlier releases cannot attach keys in a batch.
-            for key in 0..SESSION_KEYS {
-                api.send_for_json(&Request::put(
-                    format!("v1/kv/{session}/{key}?session={session}"),
-                    "v",
-                ))
-                .await?;
-            }
-            Request::delete(format!("v1/sessions/{session}"))
-        }
-        Action::ReplayWatch => {
-            let response = api.open(&Request::get("v1/watch?after=1")).await?;
-            let after = match response.headers().get("hearth-oldest-revision") {
-                Some(oldest) => oldest.to_str()?.parse::<u64>()? + REPLAY_MARGIN,
-                None => 1,
-            };
-            Request::get(format!("v1/watch?after={after}"))
-        }
-        Action::AcquireLock => {
-            let session = api.create_session("ttl=1d").await?;
-            Request::put(format!("v1/locks/queue?session={session}&wait=1ms"), "")
-        }
-    })
-}
-
-/// The last event ID in a chunk of a watch stream, if that ID completes a revision.
-fn last_event_revision(chunk: &[u8]) -> Option<u64> {
-    let id = chunk
-        .rsplit(|byte| *byte == b'\n')
-        .find_map(|line| line.strip_prefix(b"id: "))?;
-    String::from_utf8_lossy(id).parse().ok()
 }
