@@ -38,7 +38,7 @@ COPY . .
 # Cargo compares modification times: workspace sources must look new, and patched dependencies must
 # not. Line tables make up most of an executable, and backtraces can read them compressed.
 RUN find client-cli monitoring node raft/src -name '*.rs' -exec touch {} + \
- && find raft/patches -exec touch -d 2000-01-01 {} + \
+ && find raft/patches .cargo/patches -exec touch -d 2000-01-01 {} + \
  && cargo build --profile $PROFILE --locked \
  && mkdir /programs \
  && mv target/*/hearthd target/*/hearth target/*/very_important_value /programs/ \
