@@ -1,7 +1,7 @@
 //! Benchmarks, one per subcommand. `docs/benchmarks.md` has the results.
 //!
 //! ```text
-//! cargo run --release -p hearth-testing --bin bench -- --help
+//! cargo run --release -p hearth-testing -F programs --bin bench -- --help
 //! ```
 
 mod compute;

@@ -1,7 +1,7 @@
 //! Long-running fault tests, one per subcommand. `docs/internals/testing.md` describes them.
 //!
 //! ```text
-//! cargo run --release -p hearth-testing --bin chaos -- --help
+//! cargo run --release -p hearth-testing -F programs --bin chaos -- --help
 //! ```
 
 mod churn;
