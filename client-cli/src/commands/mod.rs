@@ -151,7 +151,7 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
         Command::Backup(command) => command.run(connection, output).await,
         Command::Migrate(command) => command.run(connection, output).await,
         Command::Token(command) => command.run(&connection.client(output)?, output).await,
-        Command::Bench(command) => command.run(connection, output).await,
+        Command::Bench(command) => command.run(&connection.client(output)?, output).await,
         Command::Check(command) => command.run(connection, output).await,
         Command::Security(command) => command.run(output),
         Command::Context(command) => command.run(connection, output),

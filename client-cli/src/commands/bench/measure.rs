@@ -14,7 +14,6 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::ctrl_c;
 use tokio::time::{MissedTickBehavior, interval_at};
 
-use super::hdr_log::HdrLog;
 use super::report::{IntervalStats, Measurements, Report, Settings};
 use super::workload::{RequestSpec, Workload};
 use super::{LoadArgs, html};
@@ -56,8 +55,7 @@ async fn measure_workload(
     client: &Client,
     endpoints: &[Endpoint],
 ) -> Result<Report, Failure> {
-    // Open the output files first, so that an invalid path does not waste a run.
-    let mut log = load.hdr_log.as_deref().map(HdrLog::create).transpose()?;
+    // An invalid path must not waste a run.
     if let Some(path) = &load.html {
         html::check_writable(path)?;
     }
@@ -102,7 +100,7 @@ async fn measure_workload(
         .iter()
         .map(|request| request.name)
         .collect();
-    let measurements = collect_measurements(runner, begin..end, &names, log.as_mut()).await?;
+    let measurements = collect_measurements(runner, begin..end, names.len()).await;
     let settings = Settings::new(load, workload.data.as_ref(), endpoints);
     Ok(Report::new(
         workload.name,
@@ -226,37 +224,18 @@ fn create_requesters(
         .collect()
 }
 
-/// A running benchmark whose statistics can be collected.
-pub(super) trait Observable {
-    /// Returns the samples recorded since the previous call.
-    fn take(&self) -> Samples;
-    /// Waits for the run to finish and returns [`Measurements::busy`].
-    fn ended(&mut self) -> impl Future<Output = Option<f64>>;
-}
-
-impl Observable for LoadRunner {
-    fn take(&self) -> Samples {
-        LoadRunner::take_samples(self)
-    }
-
-    async fn ended(&mut self) -> Option<f64> {
-        Some(LoadRunner::join(self).await)
-    }
-}
-
 /// Collects statistics from `runner` until it finishes or is interrupted. `window` is the
 /// measurement window, which excludes the warm-up.
-pub(super) async fn collect_measurements(
-    mut runner: impl Observable,
+async fn collect_measurements(
+    mut runner: LoadRunner,
     window: Range<Instant>,
-    names: &[&'static str],
-    mut log: Option<&mut HdrLog>,
-) -> Result<Measurements, Failure> {
+    request_types: usize,
+) -> Measurements {
     let bar = ProgressBar::new((window.end - window.start).as_secs())
         .with_style(progress_style("{bar:30} {msg}"));
     bar.set_message("warming up");
     let mut measurements = Measurements {
-        samples: Samples::new(names.len()),
+        samples: Samples::new(request_types),
         intervals: Vec::new(),
         elapsed: Duration::ZERO,
         busy: None,
@@ -267,21 +246,13 @@ pub(super) async fn collect_measurements(
     while !is_finished {
         tokio::select! {
             _ = ticks.tick() => {}
-            busy = runner.ended() => (measurements.busy, is_finished) = (busy, true),
+            busy = runner.join() => (measurements.busy, is_finished) = (Some(busy), true),
             _ = ctrl_c() => is_finished = true,
         }
-        let samples = runner.take();
+        let samples = runner.take_samples();
         let until = Instant::now()
             .min(window.end)
             .saturating_duration_since(window.start);
-        if let Some(log) = &mut log {
-            log.write(
-                &samples,
-                names,
-                measurements.elapsed,
-                until.saturating_sub(measurements.elapsed),
-            )?;
-        }
         // Late responses count toward the last second.
         if until > measurements.elapsed {
             let second = IntervalStats::new(&samples, measurements.elapsed, until);
@@ -293,7 +264,7 @@ pub(super) async fn collect_measurements(
         measurements.elapsed = until;
     }
     bar.finish_and_clear();
-    Ok(measurements)
+    measurements
 }
 
 fn progress_style(template: &str) -> ProgressStyle {

@@ -7,20 +7,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
+use hearth_client::client::Client;
 use hearth_workload::load::request::KEYS_MAX;
 
 use crate::support::arguments::ConsistencyArgs;
-use crate::support::connection::ConnectionArgs;
 use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
-mod compare;
-mod hdr_log;
 mod html;
 mod measure;
 mod report;
-mod watch;
 mod workload;
 
 /// Maximum value size that a node accepts, in bytes.
@@ -103,8 +100,6 @@ pub enum Bench {
         #[command(flatten)]
         data: DataArgs,
     },
-    /// Write keys watched by many streams, and measure the latency from each write to its event
-    Watch(watch::Watch),
     /// Call the /cpu endpoint, which sums random numbers
     Cpu {
         /// Load options.
@@ -123,8 +118,6 @@ pub enum Bench {
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Compare two runs saved with -o json
-    Compare(compare::Compare),
 }
 
 /// Options for the intensity and duration of the load.
@@ -160,10 +153,6 @@ pub struct LoadArgs {
     /// Write an HTML report with charts to this file
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Write an HdrHistogram interval log to this file: one histogram per second and request type,
-    /// with latencies in nanoseconds
-    #[arg(long, value_name = "FILE")]
-    pub hdr_log: Option<PathBuf>,
 }
 
 /// Options for the data set.
@@ -194,14 +183,8 @@ pub struct DataArgs {
 
 impl Bench {
     /// Runs the benchmark and prints the report.
-    pub async fn run(
-        self,
-        connection: ConnectionArgs,
-        output: &mut Output<'_>,
-    ) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let (workload, load) = match self {
-            Self::Compare(command) => return command.run(output),
-            Self::Watch(command) => return command.run(&connection.client(output)?, output).await,
             Self::Put { load, data } => (workload::put(data), load),
             Self::Batch {
                 operations,
@@ -228,7 +211,7 @@ impl Bench {
             }
             Self::Ping { load } => (workload::simple("ping", "/livez"), load),
         };
-        measure::run(workload?, load, &connection.client(output)?, output).await
+        measure::run(workload?, load, client, output).await
     }
 }
 

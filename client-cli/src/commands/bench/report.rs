@@ -1,5 +1,4 @@
-//! The results of a benchmark run, printed as a table or as JSON that `hearth bench compare` can
-//! read.
+//! The results of a benchmark run, printed as a table or as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use hdrhistogram::Histogram;
 use hearth_client::endpoint::Endpoint;
 use hearth_workload::load::Samples;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::{DataArgs, LoadArgs};
 use crate::support::failure::Failure;
@@ -31,7 +30,7 @@ pub(super) struct Measurements {
 }
 
 /// The report of one benchmark run.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 pub(super) struct Report {
     /// Workload name, such as `put` or `mixed`.
     pub(super) workload: String,
@@ -55,7 +54,7 @@ pub(super) struct Report {
 }
 
 /// The settings of a run.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 pub(super) struct Settings {
     pub(super) endpoints: Vec<String>,
     pub(super) connections: u32,
@@ -70,7 +69,7 @@ pub(super) struct Settings {
 }
 
 /// The results for one request type.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 pub(super) struct RequestStats {
     pub(super) name: String,
     /// Number of successful responses.
@@ -80,7 +79,7 @@ pub(super) struct RequestStats {
 }
 
 /// Latency statistics. All fields are null if there were no responses.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 pub(super) struct Latency {
     pub(super) mean: Option<f64>,
     pub(super) p50: Option<f64>,
@@ -91,7 +90,7 @@ pub(super) struct Latency {
 }
 
 /// Statistics for one second of the run. The last interval may be shorter.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 pub(super) struct IntervalStats {
     /// End of the interval, in seconds since the start of the measurement.
     pub(super) at_s: f64,
@@ -103,7 +102,7 @@ pub(super) struct IntervalStats {
 }
 
 /// One point of the latency distribution.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 pub(super) struct QuantilePoint {
     /// Fraction of requests that took at most `ms`, such as 0.999.
     pub(super) quantile: f64,

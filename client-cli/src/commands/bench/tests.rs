@@ -2,8 +2,7 @@
 
 use hearth_client::mock_server::{MockServer, json, problem};
 
-use super::report::Report;
-use crate::commands::tests::{hearth, hearth_with_stderr};
+use crate::commands::tests::hearth_with_stderr;
 
 /// Runs a short benchmark against a mock server that sends the given replies.
 async fn run(
@@ -75,57 +74,28 @@ async fn aborts_if_cluster_rejects_first_request() {
 
 #[tokio::test]
 async fn unwritable_report_path_fails_before_run() {
-    for flag in ["--html", "--hdr-log"] {
-        let (server, text, _, is_ok) =
-            run(&["ping", flag, "/nowhere/report"], vec![json("{}")]).await;
-        assert!(
-            !is_ok && text.is_empty() && server.request_lines().len() == 1,
-            "{flag}: {text}"
-        );
-    }
+    let (server, text, _, is_ok) =
+        run(&["ping", "--html", "/nowhere/report"], vec![json("{}")]).await;
+    assert!(
+        !is_ok && text.is_empty() && server.request_lines().len() == 1,
+        "{text}"
+    );
 }
 
 #[tokio::test]
-async fn saves_renders_and_compares_runs() {
+async fn reports_run_as_json_and_html() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (html, log) = (path("run.html"), path("run.hlog"));
-    let args = ["ping", "--html", &html, "--hdr-log", &log, "-o", "json"];
-    let (_, text, _, _) = run(&args, vec![json("{}"); 100_000]).await;
-    let report: Report = serde_json::from_str(&text).unwrap();
+    let html = dir.path().join("run.html");
+    let args = ["ping", "--html", html.to_str().unwrap(), "-o", "json"];
+    let (_, text, _, is_ok) = run(&args, vec![json("{}"); 100_000]).await;
+    let report: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert!(
-        report.requests[0].answers > 10 && report.errors.is_empty(),
+        is_ok && report["requests"][0]["answers"].as_u64() > Some(10),
         "{text}"
     );
     let page = std::fs::read_to_string(html).unwrap();
     assert!(
         page.matches("<svg").count() == 3 && page.contains("ping") && !page.contains("NaN"),
         "{page}"
-    );
-    assert!(std::fs::read_to_string(&log).unwrap().contains("Tag=ping,"));
-
-    let saved = path("run.json");
-    std::fs::write(&saved, &text).unwrap();
-    let (compared, result) = hearth("127.0.0.1:1", &["bench", "compare", &saved, &saved]).await;
-    result.unwrap();
-    assert!(
-        compared.starts_with("REQUEST  MEASURE") && compared.matches("1.00\n").count() == 7,
-        "{compared}"
-    );
-    let other = path("other.json");
-    std::fs::write(&other, text.replace(r#""threads":1"#, r#""threads":4"#)).unwrap();
-    let (_, notes, result) =
-        hearth_with_stderr("127.0.0.1:1", &["bench", "compare", &saved, &other]).await;
-    result.unwrap();
-    assert!(
-        notes.contains("; 1 thread)") && notes.contains("; 4 threads)"),
-        "{notes}"
-    );
-    let (_, result) = hearth("127.0.0.1:1", &["bench", "compare", &saved, &log]).await;
-    assert!(
-        result
-            .unwrap_err()
-            .to_string()
-            .contains("is not a benchmark report")
     );
 }

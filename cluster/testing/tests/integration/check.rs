@@ -75,14 +75,7 @@ async fn detects_stale_reads_and_cleans_up_keys() {
     let first = verdict["violations"][0]["what"].as_str().unwrap();
     assert!(first.starts_with("stale: "), "{verdict:#}");
 
-    for workload in [
-        "put",
-        "mixed --reads 50",
-        "txn",
-        "age",
-        "watch",
-        "ping --rate 100",
-    ] {
+    for workload in ["put", "mixed --reads 50", "txn", "age", "ping --rate 100"] {
         // An election, or a disk that stalls, can take most of a second.
         let measured = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
             let (code, report) = hearth(&endpoints, &format!("bench {workload} --duration 1s"))?;
