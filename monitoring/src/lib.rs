@@ -28,7 +28,6 @@
 //! - Two processes with different values of `log.files_max` must not share a log directory, because
 //!   each deletes the oldest `hearthd.*.log` files according to its own limit.
 
-pub mod exemplars;
 pub mod logs;
 pub mod registry;
 mod sys;

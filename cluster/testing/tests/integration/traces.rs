@@ -11,10 +11,6 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
-const OPENMETRICS: (&str, &str) = (
-    "accept",
-    "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;q=0.2",
-);
 
 async fn start(nodes: usize, collector: &Collector, percent: &str) -> Result<Cluster> {
     let mut flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
@@ -130,30 +126,6 @@ async fn traces_write_from_follower_to_leader_disk() {
     assert!(!format!("{spans:?}").contains("secret"), "{spans:?}");
     // At 0% sampling, only requests that the client marks as sampled are traced.
     assert_eq!(collector.spans(None).len(), spans.len());
-
-    let metrics = client
-        .request(Method::GET, "metrics", &[OPENMETRICS], "")
-        .await
-        .unwrap();
-    assert!(
-        metrics
-            .header("content-type")
-            .starts_with("application/openmetrics-text")
-    );
-    let text = metrics.text();
-    let exemplar = text
-        .lines()
-        .find(|line| line.contains(TRACE_ID))
-        .expect(&text);
-    assert!(
-        exemplar.starts_with("hearth_http_request_duration_seconds_bucket{"),
-        "{exemplar}"
-    );
-    assert!(
-        exemplar.contains("method=\"PUT\"") && exemplar.contains("route=\"/v1/kv/{*key}\""),
-        "{exemplar}"
-    );
-    assert!(text.ends_with("\n# EOF\n"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

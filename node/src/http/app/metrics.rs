@@ -1,11 +1,9 @@
 //! Request count and latency metrics.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use axum::http::{Method, StatusCode};
-use hearth_monitoring::exemplars::Exemplars;
-use hearth_monitoring::traces::TraceContext;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
@@ -35,8 +33,6 @@ pub(crate) struct HttpMetrics {
     requests: IntCounterVec,
     responses: [IntCounter; CLASSES.len()],
     duration_seconds: HistogramVec,
-    /// Trace exemplars for the latency histogram.
-    pub(crate) exemplars: Arc<Exemplars>,
     pub(crate) in_flight: IntGauge,
     pub(crate) connections: IntGauge,
     pub(crate) rejections: RejectionCounters,
@@ -65,7 +61,6 @@ impl HttpMetrics {
         registry.register(Box::new(responses.clone()))?;
         let responses = CLASSES.map(|class| responses.with_label_values(&[class]));
         let buckets = prometheus::exponential_buckets(0.000_1, 2.0, 18)?;
-        let exemplars = Exemplars::new(DURATION_SECONDS, &["method", "route"], buckets.clone());
         let duration_seconds = HistogramVec::new(
             HistogramOpts::new(
                 DURATION_SECONDS,
@@ -96,12 +91,10 @@ impl HttpMetrics {
         registry.register(Box::new(duration_seconds.clone()))?;
         registry.register(Box::new(in_flight.clone()))?;
         let rejections = RejectionCounters::register(registry)?;
-        let exemplars = Arc::new(exemplars);
         Ok(Self {
             requests,
             responses,
             duration_seconds,
-            exemplars,
             in_flight,
             connections,
             rejections,
@@ -125,7 +118,6 @@ impl HttpMetrics {
             requests: self.requests.clone(),
             responses: (!PROBE_ROUTES.contains(&template)).then(|| self.responses.clone()),
             duration_seconds: self.duration_seconds.clone(),
-            exemplars: Arc::clone(&self.exemplars),
             handles: Default::default(),
         }
     }
@@ -138,7 +130,6 @@ pub(crate) struct RouteMetrics {
     requests: IntCounterVec,
     responses: Option<[IntCounter; CLASSES.len()]>,
     duration_seconds: HistogramVec,
-    exemplars: Arc<Exemplars>,
     /// Handles, indexed by method.
     handles: [OnceLock<MethodHandles>; METHODS.len()],
 }
@@ -164,28 +155,14 @@ impl RouteMetrics {
         })
     }
 
-    /// Records one response. `method` is `None` if the request could not be parsed that far, and
-    /// `trace` is `None` if it is not traced.
-    pub(crate) fn record(
-        &self,
-        method: Option<&Method>,
-        status: StatusCode,
-        elapsed: Duration,
-        trace: Option<TraceContext>,
-    ) {
+    /// Records one response. `method` is `None` if the request could not be parsed that far.
+    pub(crate) fn record(&self, method: Option<&Method>, status: StatusCode, elapsed: Duration) {
         let method = method_index(method);
         let handles = self.handles(method);
         if let Some(responses) = &self.responses {
             responses[class_index(status)].inc();
         }
         handles.duration_seconds.observe(elapsed.as_secs_f64());
-        if let Some(trace) = trace {
-            self.exemplars.record(
-                &[METHODS[method], &self.template],
-                elapsed.as_secs_f64(),
-                trace,
-            );
-        }
         let look_up = || {
             self.requests.with_label_values(&[
                 METHODS[method],
@@ -240,14 +217,9 @@ mod tests {
             .for_route("/v1/kv/{*key}");
         let custom = Method::from_bytes(b"BREW").unwrap();
         for method in [Some(&Method::GET), Some(&Method::GET), Some(&custom), None] {
-            route.record(method, StatusCode::OK, Duration::from_millis(1), None);
+            route.record(method, StatusCode::OK, Duration::from_millis(1));
         }
-        route.record(
-            Some(&Method::GET),
-            StatusCode::IM_A_TEAPOT,
-            Duration::ZERO,
-            None,
-        );
+        route.record(Some(&Method::GET), StatusCode::IM_A_TEAPOT, Duration::ZERO);
         let text = registry::encode(&registry).unwrap();
         for line in [
             r#"hearth_http_requests_total{method="GET",route="/v1/kv/{*key}",status="200"} 2"#,

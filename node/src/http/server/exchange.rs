@@ -172,7 +172,7 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
         });
     let elapsed = started.elapsed().saturating_sub(requested_wait);
     let status = response.status();
-    metrics.record(Some(&method), status, elapsed, trace);
+    metrics.record(Some(&method), status, elapsed);
     log_request(
         &request_id,
         client,

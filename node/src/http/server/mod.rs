@@ -267,7 +267,7 @@ impl HttpServer {
         let id = request_id.to_str().unwrap_or_default();
         let body = problem.to_json(id);
         self.unknown_route_metrics
-            .record(None, status, Duration::ZERO, None);
+            .record(None, status, Duration::ZERO);
         self.record_rejection(problem.limit());
         tracing::debug!(
             request_id = id,
