@@ -29,7 +29,7 @@ pub struct ExitReport {
 }
 
 /// JSON output for a failure.
-#[derive(Default, Serialize)]
+#[derive(Serialize)]
 struct ErrorOutput<'a> {
     code: &'a str,
     message: String,
@@ -130,29 +130,9 @@ impl ExitReport {
                 .filter(|id| !id.is_empty()),
             retryable: problem.map(|problem| problem.retryable),
         };
-        json_line(&output)
+        // Serializing strings and numbers cannot fail.
+        serde_json::to_string(&output).unwrap_or_default() + "\n"
     }
-}
-
-/// Prints a command-line usage error in the same format as a command failure.
-pub(crate) fn print_usage_error(format: Format, error: &str, hint: &str) {
-    match format {
-        Format::Table => print_error(&format_error(error, Some(hint))),
-        Format::Json => {
-            let (message, hint) = (error.to_owned(), Some(hint.to_owned()));
-            print_error(&json_line(&ErrorOutput {
-                code: "usage",
-                message,
-                hint,
-                ..ErrorOutput::default()
-            }));
-        }
-    }
-}
-
-fn json_line(value: &impl Serialize) -> String {
-    // Serializing strings and numbers cannot fail.
-    serde_json::to_string(value).unwrap_or_default() + "\n"
 }
 
 fn print_error(text: &str) {

@@ -42,7 +42,7 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
         is lost and is applied only once.\n\
         Exit codes: 0 success, 1 failure, 2 usage error, 3 key not found, 4 the write may have \
         been applied, 5 the revision has been compacted, 6 the revision does not exist yet.\n\
-        With -o json, an error is one line of JSON on stderr: \
+        With -o json, a failure of the command is one line of JSON on stderr: \
         {\"code\",\"message\",\"hint\",\"outcome\",\"idempotency_key\",\"status\",\"request_id\",\
         \"retryable\"}. Fields that do not apply are omitted."
 )]
