@@ -32,3 +32,13 @@ pub mod recovery;
 pub mod runtime;
 mod security;
 mod sys;
+
+// The store does not depend on the API crate, so each declares these limits.
+const _: () = {
+    use hearth_api::limits;
+    assert!(limits::KEY_BYTES_MAX == hearth_raft::KEY_BYTES_MAX);
+    assert!(limits::VALUE_BYTES_MAX == hearth_raft::VALUE_BYTES_MAX);
+    assert!(limits::CONTENT_TYPE_BYTES_MAX == hearth_raft::CONTENT_TYPE_BYTES_MAX);
+    assert!(limits::NAME_BYTES_MAX == hearth_raft::NAME_BYTES_MAX);
+    assert!(limits::TTL_MS_MAX == hearth_raft::TTL_MS_MAX);
+};

@@ -22,7 +22,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use hearth_api::batch::BatchResponse;
 pub use hearth_api::batch::{BODY_BYTES_MAX, BatchOpResult, OPERATIONS_MAX};
-use hearth_api::encoding::Base64;
 use hearth_api::headers::IDEMPOTENCY_KEY_AGE;
 use hyper::Method;
 use hyper::header::HeaderValue;
@@ -35,53 +34,29 @@ use crate::error::{Error, Outcome};
 use crate::idempotency::IdempotencyKey;
 use crate::kv::Condition;
 use crate::retry::{self, RequestKind};
+use crate::txn::json::Op;
 use crate::wire::format_ms;
 
 /// An operation in a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Operation(OperationBody);
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(tag = "op", rename_all = "lowercase")]
-enum OperationBody {
-    Put {
-        key: String,
-        value: Base64<Bytes>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        content_type: Option<String>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        ttl: Option<String>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        session: Option<u64>,
-        #[serde(flatten)]
-        only_if: WireCondition,
-    },
-    Delete {
-        key: String,
-        #[serde(flatten)]
-        only_if: WireCondition,
-    },
-    Add {
-        key: String,
-        by: i64,
-        #[serde(flatten)]
-        only_if: WireCondition,
-    },
-    Age {
-        name: String,
-        age: u8,
-    },
-    Get {
-        key: String,
-    },
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-struct WireCondition {
+pub struct Operation {
+    #[serde(flatten)]
+    body: Body,
     #[serde(skip_serializing_if = "Option::is_none")]
     exists: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+enum Body {
+    Key(Op),
+    Age {
+        op: &'static str,
+        name: String,
+        age: u8,
+    },
 }
 
 #[derive(Serialize)]
@@ -90,39 +65,40 @@ struct BatchRequest<'a> {
 }
 
 impl Operation {
+    fn new(body: Body) -> Self {
+        Self {
+            body,
+            exists: None,
+            revision: None,
+        }
+    }
+
     /// Sets a key unconditionally.
     pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> Self {
-        let (key, value) = (key.into(), Base64(value.into()));
-        Self(OperationBody::Put {
-            key,
-            value,
-            content_type: None,
-            ttl: None,
-            session: None,
-            only_if: WireCondition::default(),
-        })
+        Self::new(Body::Key(Op::put(
+            key.into(),
+            value.into(),
+            None,
+            None,
+            None,
+        )))
     }
 
     /// Deletes a key.
     pub fn delete(key: impl Into<String>) -> Self {
-        Self(OperationBody::Delete {
-            key: key.into(),
-            only_if: WireCondition::default(),
-        })
+        Self::new(Body::Key(Op::Delete { key: key.into() }))
     }
 
     /// Adds `by` to the integer value of a key.
     pub fn add(key: impl Into<String>, by: i64) -> Self {
-        Self(OperationBody::Add {
-            key: key.into(),
-            by,
-            only_if: WireCondition::default(),
-        })
+        let key = key.into();
+        Self::new(Body::Key(Op::Add { key, by }))
     }
 
     /// Appends an age to a list.
     pub fn append_age(name: impl Into<String>, age: u8) -> Self {
-        Self(OperationBody::Age {
+        Self::new(Body::Age {
+            op: "age",
             name: name.into(),
             age,
         })
@@ -130,30 +106,18 @@ impl Operation {
 
     /// Reads a key.
     pub fn get(key: impl Into<String>) -> Self {
-        Self(OperationBody::Get { key: key.into() })
+        Self::new(Body::Key(Op::Get { key: key.into() }))
     }
 
     /// Applies the operation only if the key satisfies `condition`. Has no effect on age appends
     /// and reads.
     #[must_use]
     pub fn only_if(mut self, condition: Condition) -> Self {
-        if let OperationBody::Put { only_if, .. }
-        | OperationBody::Delete { only_if, .. }
-        | OperationBody::Add { only_if, .. } = &mut self.0
-        {
-            *only_if = match condition {
-                Condition::Absent => WireCondition {
-                    exists: Some(false),
-                    revision: None,
-                },
-                Condition::Exists => WireCondition {
-                    exists: Some(true),
-                    revision: None,
-                },
-                Condition::Revision(revision) => WireCondition {
-                    exists: None,
-                    revision: Some(revision),
-                },
+        if let Body::Key(Op::Put { .. } | Op::Delete { .. } | Op::Add { .. }) = self.body {
+            (self.exists, self.revision) = match condition {
+                Condition::Absent => (Some(false), None),
+                Condition::Exists => (Some(true), None),
+                Condition::Revision(revision) => (None, Some(revision)),
             };
         }
         self
@@ -162,7 +126,7 @@ impl Operation {
     /// Sets the TTL of a put. Has no effect on other operations.
     #[must_use]
     pub fn ttl(mut self, duration: Duration) -> Self {
-        if let OperationBody::Put { ttl, .. } = &mut self.0 {
+        if let Body::Key(Op::Put { ttl, .. }) = &mut self.body {
             *ttl = Some(format_ms(duration));
         }
         self
@@ -172,7 +136,7 @@ impl Operation {
     /// server rejects a put that also has a TTL. Has no effect on other operations.
     #[must_use]
     pub fn session(mut self, id: u64) -> Self {
-        if let OperationBody::Put { session, .. } = &mut self.0 {
+        if let Body::Key(Op::Put { session, .. }) = &mut self.body {
             *session = Some(id);
         }
         self
@@ -181,7 +145,7 @@ impl Operation {
     /// Sets the media type of a put. Has no effect on other operations.
     #[must_use]
     pub fn content_type(mut self, media_type: impl Into<String>) -> Self {
-        if let OperationBody::Put { content_type, .. } = &mut self.0 {
+        if let Body::Key(Op::Put { content_type, .. }) = &mut self.body {
             *content_type = Some(media_type.into());
         }
         self

@@ -85,3 +85,5 @@ pub mod txn;
 pub mod verification;
 pub mod watch;
 pub mod wire;
+
+pub use hearth_api::limits;

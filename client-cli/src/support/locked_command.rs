@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use hearth_client::client::Client;
 use hearth_client::error::{Code, Error};
+use hearth_client::limits::SESSION_NAME_BYTES_MAX;
 use hearth_client::locks::{AcquiredLock, LockRequest};
 use hearth_client::retry;
 use hearth_client::sessions::{NewSession, Session, default_grace_period};
@@ -30,7 +31,6 @@ const EXIT_SIGNAL_BASE: i32 = 128;
 const EXIT_NOT_FOUND: u8 = 127;
 const EXIT_NOT_EXECUTABLE: u8 = 126;
 
-const SESSION_NAME_BYTES_MAX: usize = 256;
 const DEFAULT_GRACE_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between SIGKILL and the earliest expiry of the session.
 const KILL_MARGIN_MIN: Duration = Duration::from_millis(200);

@@ -8,7 +8,6 @@ pub(crate) mod duration;
 pub mod failure;
 pub(crate) mod hearthd;
 pub(crate) mod import;
-pub(crate) mod limits;
 pub(crate) mod locked_command;
 pub mod output;
 pub(crate) mod private_files;

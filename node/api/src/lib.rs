@@ -14,6 +14,7 @@ pub mod encoding;
 pub mod error;
 pub mod headers;
 pub mod kv;
+pub mod limits;
 pub mod locks;
 pub mod membership;
 mod open_enum;

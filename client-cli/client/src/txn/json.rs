@@ -37,10 +37,10 @@ pub(super) struct Condition {
     text: Option<String>,
 }
 
-/// An operation.
+/// An operation on a key, in a transaction or a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
-pub(super) enum Op {
+pub(crate) enum Op {
     /// Exactly one of `value` and `text` must be set.
     Put {
         key: String,
@@ -130,7 +130,7 @@ impl Condition {
 }
 
 impl Op {
-    pub(super) fn put(
+    pub(crate) fn put(
         key: String,
         value: Bytes,
         content_type: Option<String>,

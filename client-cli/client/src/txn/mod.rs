@@ -26,7 +26,7 @@ use crate::client::{Call, Client};
 use crate::error::Error;
 use crate::idempotency::{IdempotencyKey, WriteResult};
 
-mod json;
+pub(crate) mod json;
 
 /// A transaction. It applies the `then` operations if all conditions hold, and the `or_else`
 /// operations otherwise.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
 use hearth_client::client::Client;
+use hearth_client::limits::VALUE_BYTES_MAX;
 use hearth_workload::load::request::KEYS_MAX;
 
 use crate::support::arguments::ConsistencyArgs;
@@ -19,9 +20,6 @@ mod html;
 mod measure;
 mod report;
 mod workload;
-
-/// Maximum value size that a node accepts, in bytes.
-const VALUE_BYTES_MAX: u64 = 1536 << 10;
 
 /// Subcommands of `hearth bench`.
 #[derive(Debug, clap::Subcommand)]
@@ -173,7 +171,7 @@ pub struct DataArgs {
     #[arg(
         long,
         default_value_t = 256,
-        value_parser = RangedU64ValueParser::<usize>::new().range(..=VALUE_BYTES_MAX)
+        value_parser = RangedU64ValueParser::<usize>::new().range(..=VALUE_BYTES_MAX as u64)
     )]
     pub value_bytes: usize,
     /// Key prefix. The benchmark's keys are removed after the run

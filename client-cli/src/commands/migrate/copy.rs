@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
+use hearth_client::limits::{KEY_BYTES_MAX, RESERVED_PREFIX, VALUE_BYTES_MAX};
 use hearth_etcd::proto::{ImportRequest, KeyValue, RangeRequest};
 use hearth_etcd::{Client, Code, IMPORT_BYTES_MAX, IMPORT_KEYS_MAX, Status};
 
@@ -13,7 +14,6 @@ use super::leases::{Leases, is_lease_not_found};
 use super::progress::Progress;
 use super::scan::{PAGE_BYTES, PAGE_KEYS_MAX, Scan, size_bytes};
 use crate::support::failure::Failure;
-use crate::support::limits::{KEY_BYTES_MAX, RESERVED_PREFIX, VALUE_BYTES_MAX};
 
 /// Maximum number of times that an import is sent with a newer revision of the target.
 const IMPORT_ATTEMPTS_MAX: usize = 20;

@@ -7,6 +7,7 @@ use axum::Json;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use hearth_api::limits::SESSION_NAME_BYTES_MAX;
 use hearth_api::schema::TimeToLive;
 use hearth_api::sessions::{OpenedSession, SessionInfo, SessionPage};
 use hearth_raft::{Op, Rejection, Reply, SESSION_TTL_MS, State, Store};
@@ -24,8 +25,6 @@ use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::response::{data_headers, json_string_bytes, take_page};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
-/// Maximum length of a session name, in bytes.
-const NAME_BYTES_MAX: usize = 256;
 /// Maximum and default number of sessions per page.
 const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
@@ -165,9 +164,9 @@ pub(crate) async fn open(
     let ttl_ms =
         ttl_ms.ok_or_else(|| invalid_parameter("ttl: must be between 1s and 1d".to_owned()))?;
     let name = query.get("name").unwrap_or_default().to_owned();
-    if name.len() > NAME_BYTES_MAX {
+    if name.len() > SESSION_NAME_BYTES_MAX {
         return Err(invalid_parameter(format!(
-            "name: {} bytes; the limit is {NAME_BYTES_MAX}",
+            "name: {} bytes; the limit is {SESSION_NAME_BYTES_MAX}",
             name.len()
         )));
     }

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read};
 
 use csv::{ReaderBuilder, StringRecord};
+use hearth_client::limits::NAME_BYTES_MAX;
 
 use crate::commands::age::put::parse_age;
 use crate::support::import::{Input, quote};
 
-/// The server's maximum length of a name.
-const NAME_BYTES_MAX: usize = 256;
 const COLUMNS: [&str; 2] = ["name", "age"];
 
 /// The ages of each name, in input order.

@@ -6,17 +6,17 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Seek, Write};
 use std::time::{Duration, SystemTime};
 
+use hearth_client::limits::{
+    CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, RESERVED_PREFIX, TTL_MS_MAX, VALUE_BYTES_MAX,
+};
 use serde_json::Deserializer;
 
 use super::{consul, etcd, json, lines};
 use crate::commands::kv::export_format::{Entry, Line};
 use crate::support::import::{Input, quote};
-use crate::support::limits::{KEY_BYTES_MAX, RESERVED_PREFIX, VALUE_BYTES_MAX};
 
-/// The server's maximum length of a content type.
-const CONTENT_TYPE_BYTES_MAX: usize = 256;
 /// The server's maximum TTL.
-const TTL_MAX: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
+const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
 
 /// Options that accept input which is otherwise rejected.
 #[derive(Debug, Default, clap::Args)]

@@ -1,0 +1,17 @@
+//! The server's limits, for clients that check their input before they write. The state machine
+//! enforces most of them, and the server does not compile if its values differ.
+
+/// Maximum key length.
+pub const KEY_BYTES_MAX: usize = 1024;
+/// Maximum value size.
+pub const VALUE_BYTES_MAX: usize = 1536 * 1024;
+/// Maximum length of a content type.
+pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
+/// Maximum length of the name of an age list.
+pub const NAME_BYTES_MAX: usize = 256;
+/// Maximum length of the name of a session.
+pub const SESSION_NAME_BYTES_MAX: usize = 256;
+/// Maximum TTL of a key.
+pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
+/// The prefix of the server's internal keys.
+pub const RESERVED_PREFIX: &[u8] = b"\0hearth/";
