@@ -1,11 +1,11 @@
-//! Repeatedly kills the leader, a follower or all nodes with SIGKILL, at a random moment under
-//! load.
+//! Repeatedly kills the leader, a follower or all nodes with SIGKILL, or pauses the leader, at a
+//! random moment under load.
 //!
 //! After each round, all replicas must have the same log index and state hash. At the end, every
 //! acknowledged write must be present exactly once. `HEARTH_CRASH_ROUNDS` sets the number of
 //! rounds.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use hearth_testing::http::Outcome;
@@ -13,8 +13,20 @@ use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
 
-const ROUNDS_DEFAULT: usize = 8;
+const ROUNDS_DEFAULT: usize = 12;
 const WRITES_TIMEOUT: Duration = Duration::from_secs(60);
+/// The failover guarantee: maximum time from the leader's death until a new leader responds.
+const FAILOVER_TIME_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    KillLeader,
+    KillFollower,
+    /// If followers persisted entries that the leader had not, the restarted leader must not
+    /// continue leading from the end of its own shorter log.
+    KillAll,
+    PauseLeader,
+}
 
 fn rounds() -> Result<usize> {
     match std::env::var("HEARTH_CRASH_ROUNDS") {
@@ -25,6 +37,8 @@ fn rounds() -> Result<usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_kills_cause_no_data_loss_or_divergence() {
+    use Fault::{KillAll, KillFollower, KillLeader, PauseLeader};
+
     // Use small limits, so that checkpoints, purges and snapshots happen within a round.
     let flags = [
         "--storage-checkpoint-commands=200",
@@ -38,35 +52,50 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
     let clients = cluster.clients();
     let mut random = seed::rng(0);
     let mut write_histories = Vec::new();
-    for round in 1..=rounds().unwrap() {
+    let mut fastest_failover = Duration::MAX;
+    let faults = [
+        KillLeader,
+        KillAll,
+        KillFollower,
+        KillLeader,
+        KillAll,
+        PauseLeader,
+    ];
+    for (round, fault) in (1..=rounds().unwrap()).zip(faults.into_iter().cycle()) {
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
-        writes
-            .wait_acknowledged(&[0, 1, 2], random.random_range(1..60), WRITES_TIMEOUT)
-            .await
-            .unwrap();
-        let leader = cluster.leader().await.unwrap();
-        let victim = match random.random_range(0..3) {
-            0 => {
-                cluster.kill(leader).unwrap();
-                "the leader"
-            }
-            1 => {
-                cluster
-                    .kill((leader + random.random_range(1..3)) % 3)
-                    .unwrap();
-                "a follower"
-            }
-            _ => {
-                cluster.kill_all().unwrap();
-                "all nodes"
-            }
+        let acknowledged = async |nodes: &[usize], count| {
+            writes
+                .wait_acknowledged(nodes, count, WRITES_TIMEOUT)
+                .await
+                .unwrap();
         };
+        acknowledged(&[0, 1, 2], random.random_range(1..60)).await;
+        let leader = cluster.leader().await.unwrap();
+        let followers = [(leader + 1) % 3, (leader + 2) % 3];
+        match fault {
+            KillLeader => {
+                cluster.kill(leader).unwrap();
+                let killed = Instant::now();
+                cluster.leader_among(&followers).await.unwrap();
+                fastest_failover = fastest_failover.min(killed.elapsed());
+                acknowledged(&followers, 20).await;
+            }
+            KillFollower => cluster.kill(followers[random.random_range(0..2)]).unwrap(),
+            KillAll => cluster.kill_all().unwrap(),
+            PauseLeader => {
+                cluster.pause(leader).unwrap();
+                cluster.leader_among(&followers).await.unwrap();
+                acknowledged(&followers, 20).await;
+                cluster.resume(leader).unwrap();
+                acknowledged(&[0, 1, 2], 20).await;
+            }
+        }
         let write_history = writes.stop().await.unwrap();
         cluster.restart_all().await.unwrap();
         let (index, hash) = cluster.wait_replicas_equal().await.unwrap();
         let acknowledged = write_history.count(Outcome::Acknowledged);
         println!(
-            "round {round}: killed {victim}, {acknowledged} acknowledged; all nodes at index \
+            "round {round}: {fault:?}, {acknowledged} acknowledged; all nodes at index \
              {index}, hash {hash}"
         );
         write_history
@@ -78,4 +107,6 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
     for write_history in &write_histories {
         write_history.verify(&clients[0]).await.unwrap();
     }
+    // The machine may be busy, so only the fastest election must meet the limit.
+    assert!(fastest_failover < FAILOVER_TIME_MAX, "{fastest_failover:?}");
 }

@@ -25,7 +25,6 @@ mod credentials;
 mod diagnostics;
 mod disaster;
 mod discovery;
-mod durability;
 mod etcd;
 mod exactly_once;
 #[cfg(target_os = "linux")]
