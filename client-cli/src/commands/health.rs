@@ -18,7 +18,7 @@ use crate::support::text::escape_control_chars;
 /// clusters.
 ///
 /// Prints one line per endpoint, in the order given. An unreachable endpoint fails the check named
-/// `answer`.
+/// `reachable`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With -o json: \
     [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}]}]. \
@@ -26,7 +26,7 @@ use crate::support::text::escape_control_chars;
 pub struct Health {}
 
 /// Name of the check that an unreachable endpoint fails.
-const REACHABILITY_CHECK: &str = "answer";
+const REACHABILITY_CHECK: &str = "reachable";
 
 /// The probe result for one endpoint.
 #[derive(Serialize)]

@@ -455,7 +455,7 @@ async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     assert_eq!(
         list[2],
         serde_json::json!({"endpoint": down.to_string(), "healthy": false,
-            "failing": [{"name": "answer", "reason": "connection refused"}]})
+            "failing": [{"name": "reachable", "reason": "connection refused"}]})
     );
 
     hearth(&good.to_string(), &["health"]).await.1.unwrap();
