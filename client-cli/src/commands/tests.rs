@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{CommandFactory, Parser};
 use hearth_client::mock_server::{MockServer, Reply, closed_endpoint, json, text_reply};
 
-use super::{Cli, run};
+use super::Cli;
 use crate::exit_report::ExitReport;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -32,7 +32,7 @@ pub(crate) fn parser_without_env() -> clap::Command {
 pub(crate) async fn run_parsed(cli: Cli) -> (String, String, Result<(), Failure>) {
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let mut output = Output::to_writers(cli.output, &mut stdout, &mut stderr);
-    let result = run(cli, &mut output).await;
+    let result = super::run(cli, &mut output).await;
     drop(output);
     (
         String::from_utf8(stdout).unwrap(),
@@ -47,13 +47,35 @@ pub(crate) async fn hearth(endpoints: &str, args: &[&str]) -> (String, Result<()
     (stdout, result)
 }
 
-/// Runs a command against a server that sends `reply`, asserts that it succeeds, and returns
-/// stdout.
-pub(crate) async fn stdout_of(reply: Reply, args: &[&str]) -> String {
-    let server = MockServer::start(vec![reply]).await;
-    let (text, result) = hearth(&server.endpoint.to_string(), args).await;
-    result.unwrap();
-    text
+/// The output and the requests of one command.
+pub(crate) struct Run {
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+    /// The method and target of each request.
+    pub(crate) requests: Vec<String>,
+    pub(crate) server: MockServer,
+    pub(crate) result: Result<(), Failure>,
+}
+
+/// Runs `hearth LINE`, split at spaces, against a server that sends `replies`.
+pub(crate) async fn run(line: &str, replies: Vec<Reply>) -> Run {
+    let server = MockServer::start(replies).await;
+    let args: Vec<&str> = line.split(' ').collect();
+    let (stdout, stderr, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
+    Run {
+        stdout,
+        stderr,
+        requests: server.request_lines(),
+        server,
+        result,
+    }
+}
+
+/// Runs a command that must succeed against a server that sends `reply`, and returns stdout.
+pub(crate) async fn stdout_of(reply: Reply, line: &str) -> String {
+    let run = run(line, vec![reply]).await;
+    run.result.unwrap();
+    run.stdout
 }
 
 /// A record of the requests and output of a sequence of commands, for golden-file tests.
@@ -240,42 +262,35 @@ fn no_argument_id_collides_with_a_global_option() {
 
 #[test]
 fn rejects_invalid_arguments() {
-    for args in [
-        &["kv", "put", "k"][..],
-        &["kv", "put", "k", "v", "--file", "f"],
-        &["age", "put", "n", "151"],
-        &["age", "put", "n", "x"],
-        &["status", "--timeout", "soon"],
-        &["status", "-o", "xml"],
-        &["status", "--endpoints", "localhost"],
-        &["kv", "get", "k", "--consistency", "eventual"],
-        &[
-            "kv",
-            "get",
-            "k",
-            "--consistency",
-            "local",
-            "--max-staleness",
-            "1s",
-        ],
-        &["kv", "put", "k", "v", "--if-absent", "--if-match", "7"],
-        &["kv", "put", "k", "v", "--if-match", "x"],
-        &["kv", "put", "k", "v", "--ttl", "0s"],
-        &["kv", "put", "k", "v", "--idempotency-key", "a b"],
-        &["kv", "delete"],
-        &["kv", "delete", "k", "--prefix", "p"],
-        &["kv", "delete", "--prefix", "p", "--if-match", "7"],
-        &["kv", "list", "--limit", "0"],
-        &["kv", "list", "--delimiter", ""],
-        &["kv", "list", "--delimiter", "/", "--start", "a"],
-        &["kv", "watch", "--initial", "--after", "5"],
-        &["kv", "list", "--limit", "5", "--all"],
-        &["kv", "watch", "--limit", "0"],
-        &["cpu", "--count", "1001"],
-        &[],
+    for line in [
+        "kv put k",
+        "kv put k v --file f",
+        "age put n 151",
+        "age put n x",
+        "status --timeout soon",
+        "status -o xml",
+        "status --endpoints localhost",
+        "kv get k --consistency eventual",
+        "kv get k --consistency local --max-staleness 1s",
+        "kv put k v --if-absent --if-match 7",
+        "kv put k v --if-match x",
+        "kv put k v --ttl 0s",
+        "kv put k v --idempotency-key a\tb",
+        "kv delete",
+        "kv delete k --prefix p",
+        "kv delete --prefix p --if-match 7",
+        "kv list --limit 0",
+        "kv list --delimiter=",
+        "kv list --delimiter / --start a",
+        "kv watch --initial --after 5",
+        "kv list --limit 5 --all",
+        "kv watch --limit 0",
+        "cpu --count 1001",
+        "",
     ] {
-        let error = Cli::try_parse_from(["hearth"].iter().chain(args)).unwrap_err();
-        assert_eq!(error.exit_code(), 2, "{args:?}");
+        let error =
+            Cli::try_parse_from(format!("hearth {line}").split_terminator(' ')).unwrap_err();
+        assert_eq!(error.exit_code(), 2, "{line}");
     }
 }
 
@@ -307,7 +322,7 @@ n3    voter    unreachable  -               -
 n4    learner  learner      127.0.0.1:8083  1
 ";
     assert_eq!(
-        stdout_of(json(CLUSTER), &["status"]).await,
+        stdout_of(json(CLUSTER), "status").await,
         format!("{table}{footer}")
     );
     let wide = "\
@@ -318,17 +333,16 @@ n3    3   voter    unreachable  -               127.0.0.1:7082  -        -     -
 n4    4   learner  learner      127.0.0.1:8083  127.0.0.1:7083  0.1.0    3     8    8        1    3     1.5 KiB  40.0 GiB
 ";
     assert_eq!(
-        stdout_of(json(CLUSTER), &["status", "--wide"]).await,
+        stdout_of(json(CLUSTER), "status --wide").await,
         format!("{wide}{footer}")
     );
 }
 
 /// Runs `hearth status` with this response, asserts that it fails, and returns the output.
 async fn failed_status(response: &str) -> String {
-    let server = MockServer::start(vec![json(response)]).await;
-    let (text, result) = hearth(&server.endpoint.to_string(), &["status"]).await;
+    let Run { stdout, result, .. } = run("status", vec![json(response)]).await;
     assert!(matches!(result, Err(Failure::Reported)), "{result:?}");
-    text
+    stdout
 }
 
 #[tokio::test]
@@ -354,7 +368,7 @@ async fn status_shows_joining_and_removed_members() {
         {"id":109,"name":"n2","role":"learner","wanted_role":"voter","awaited":true,"state":"unreachable","peer":"b:1",
          "error":"connection refused"},
         {"id":112,"name":"n3","role":"learner","wanted_role":"voter","replaces":"n1","awaited":false,"state":"learner","peer":"c:1"}]}"#;
-    let text = stdout_of(json(joining), &["cluster", "status"]).await;
+    let text = stdout_of(json(joining), "cluster status").await;
     let cells = |line: &str| {
         line.split("  ")
             .map(str::trim)
@@ -385,7 +399,7 @@ async fn status_shows_joining_and_removed_members() {
 
 #[tokio::test]
 async fn status_json_matches_server_response() {
-    let text = stdout_of(json(CLUSTER), &["status", "-o", "json"]).await;
+    let text = stdout_of(json(CLUSTER), "status -o json").await;
     let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
     assert_eq!(value(&text), value(CLUSTER));
 }
@@ -501,8 +515,7 @@ async fn prints_ages_and_numbers() {
         (json("[1,2]"), "cpu --count 2 -o json", "[1,2]\n"),
         (json("42"), "local-program -o json", "42\n"),
     ] {
-        let args: Vec<&str> = line.split(' ').collect();
-        assert_eq!(stdout_of(reply, &args).await, expected, "{line}");
+        assert_eq!(stdout_of(reply, line).await, expected, "{line}");
     }
 }
 

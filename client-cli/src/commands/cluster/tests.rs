@@ -88,190 +88,139 @@ fn dev_status() -> Reply {
     reply(&cluster.to_string())
 }
 
-/// Returns the command lines, each with its scripted responses.
-fn cases() -> Vec<(&'static str, Vec<Reply>)> {
-    let three = ["n1 voter", "n2 voter", "n3 voter"];
-    let with_fourth = ["n1 voter", "n2 voter", "n3 voter", "n4 learner unreachable"];
-    let all = [Some(5); 3];
+const THREE: [&str; 3] = ["n1 voter", "n2 voter", "n3 voter"];
+const LEVELS: [Option<u16>; 3] = [Some(5); 3];
+
+/// Command lines, each with its scripted responses.
+type Cases = Vec<(&'static str, Vec<Reply>)>;
+
+fn rejected(code: &str, detail: &str) -> Vec<Reply> {
+    vec![rejection(code, detail, None)]
+}
+
+fn add_and_remove_cases() -> Cases {
+    let four = ["n1 voter", "n2 voter", "n3 voter", "n4 learner unreachable"];
+    let add = |status| vec![change_reply("add n4", &THREE, &four), status];
+    let replace = change_reply("replace n3 by n4", &THREE, &four);
+    let remove = |before: &[&str], after: &[&str]| vec![change_reply("remove n3", before, after)];
+    let risk = "n3 is unreachable, and this change removes a reachable voter";
+    let forced = change_reply("remove n2", &THREE, &["n1 voter", "n3 voter unreachable"]);
     vec![
         (
             "add n4 --peer host4:7080 --yes",
-            vec![
-                change_reply("add n4", &three, &with_fourth),
-                status_reply(5, &all, "host"),
-            ],
+            add(status_reply(5, &LEVELS, "host")),
         ),
         (
             "add n4 --peer host4:7080 --http host4:80 --learner --yes -o json",
-            vec![
-                change_reply("add n4", &three, &with_fourth),
-                status_reply(5, &all, "host"),
-            ],
+            add(status_reply(5, &LEVELS, "host")),
         ),
-        (
-            "add n4 --peer 127.0.0.1:7083 --yes",
-            vec![change_reply("add n4", &three, &with_fourth), dev_status()],
-        ),
-        (
-            "add n4 --peer host4:7080 --yes",
-            vec![change_reply("add n4", &three, &with_fourth), dev_status()],
-        ),
+        ("add n4 --peer 127.0.0.1:7083 --yes", add(dev_status())),
+        ("add n4 --peer host4:7080 --yes", add(dev_status())),
         (
             "replace n3 n4 --peer 127.0.0.4:7080 --yes",
-            vec![
-                change_reply("replace n3 by n4", &three, &with_fourth),
-                status_reply(5, &all, "127.0.0."),
-            ],
+            vec![replace, status_reply(5, &LEVELS, "127.0.0.")],
         ),
         (
             "remove n3 --yes",
-            vec![change_reply(
-                "remove n3",
+            remove(
                 &["n1 voter", "n2 voter", "n3 voter unreachable"],
-                &three[..2],
-            )],
+                &THREE[..2],
+            ),
         ),
-        (
-            "remove n3 --dry-run",
-            vec![change_reply("remove n3", &three, &three[..2])],
-        ),
+        ("remove n3 --dry-run", remove(&THREE, &THREE[..2])),
         (
             "remove n3 --dry-run -o json",
-            vec![change_reply("remove n3", &three[..1], &three[..1])],
+            remove(&THREE[..1], &THREE[..1]),
         ),
         ("remove n3", vec![]),
         (
             "remove n2 --yes",
-            vec![rejection(
-                "risky_change",
-                "n3 is unreachable, and this change removes a reachable voter",
-                Some("quorum"),
-            )],
+            vec![rejection("risky_change", risk, Some("quorum"))],
         ),
-        (
-            "remove n2 --force quorum --yes",
-            vec![change_reply(
-                "remove n2",
-                &three,
-                &["n1 voter", "n3 voter unreachable"],
-            )],
-        ),
+        ("remove n2 --force quorum --yes", vec![forced]),
         (
             "remove n9 --yes",
-            vec![rejection("member_not_found", "member n9 not found", None)],
+            rejected("member_not_found", "member n9 not found"),
         ),
         ("remove n2 --yes", vec![Reply::Close]),
+    ]
+}
+
+fn role_and_upgrade_cases() -> Cases {
+    let learner = ["n1 voter", "n2 voter", "n3 learner"];
+    let four = |last| ["n1 voter", "n2 voter", "n3 voter", last];
+    let transfer = |to, after: [&str; 3]| {
+        change_reply(&format!("transfer leadership to {to}"), &THREE, &after)
+    };
+    let to_n3 = transfer("n3", ["n3 voter", "n1 voter", "n2 voter"]);
+    let upgraded = change_reply("upgrade", &THREE, &THREE);
+    let outdated = rejection(
+        "level_too_low",
+        "n2, n3: unreachable or running an older release",
+        None,
+    );
+    let latest = rejection(
+        "pointless_change",
+        "the cluster is already at the latest feature level, 5",
+        None,
+    );
+    vec![
         (
             "promote n3 --yes",
-            vec![change_reply(
-                "promote n3",
-                &["n1 voter", "n2 voter", "n3 learner"],
-                &three,
-            )],
+            vec![change_reply("promote n3", &learner, &THREE)],
         ),
         (
             "promote n4 --yes",
             vec![change_reply(
                 "promote n4",
-                &["n1 voter", "n2 voter", "n3 voter", "n4 learner"],
-                &["n1 voter", "n2 voter", "n3 voter", "n4 voter"],
+                &four("n4 learner"),
+                &four("n4 voter"),
             )],
         ),
         (
             "promote n3 --yes",
-            vec![rejection(
-                "not_caught_up",
-                "n3 lags by 5000 log entries",
-                None,
-            )],
+            rejected("not_caught_up", "n3 lags by 5000 log entries"),
         ),
         (
             "promote n3 --yes",
-            vec![rejection(
+            rejected(
                 "change_underway",
                 "another membership change is in progress: add n4",
-                None,
-            )],
+            ),
         ),
         (
             "demote n3 --yes",
-            vec![change_reply(
-                "demote n3",
-                &three,
-                &["n1 voter", "n2 voter", "n3 learner"],
-            )],
+            vec![change_reply("demote n3", &THREE, &learner)],
         ),
         (
             "transfer n2 --yes",
-            vec![change_reply(
-                "transfer leadership to n2",
-                &three,
-                &["n2 voter", "n1 voter", "n3 voter"],
-            )],
+            vec![transfer("n2", ["n2 voter", "n1 voter", "n3 voter"])],
         ),
-        (
-            "transfer --yes",
-            vec![change_reply(
-                "transfer leadership to n3",
-                &three,
-                &["n3 voter", "n1 voter", "n2 voter"],
-            )],
-        ),
-        (
-            "transfer --dry-run",
-            vec![
-                dev_status(),
-                change_reply(
-                    "transfer leadership to n3",
-                    &three,
-                    &["n3 voter", "n1 voter", "n2 voter"],
-                ),
-            ],
-        ),
+        ("transfer --yes", vec![to_n3.clone()]),
+        ("transfer --dry-run", vec![dev_status(), to_n3]),
         (
             "update-address n3 --peer host9:7080 --yes",
-            vec![change_reply("update the address of n3", &three, &three)],
+            vec![change_reply("update the address of n3", &THREE, &THREE)],
         ),
         (
             "upgrade",
-            vec![
-                status_reply(4, &all, "host"),
-                change_reply("upgrade", &three, &three),
-            ],
+            vec![status_reply(4, &LEVELS, "host"), upgraded.clone()],
         ),
         (
             "upgrade",
-            vec![
-                status_reply(4, &[Some(5), Some(4), None], "host"),
-                rejection(
-                    "level_too_low",
-                    "n2, n3: unreachable or running an older release",
-                    None,
-                ),
-            ],
+            vec![status_reply(4, &[Some(5), Some(4), None], "host"), outdated],
         ),
         (
             "upgrade -o json",
-            vec![
-                status_reply(5, &[Some(5)], "host"),
-                rejection(
-                    "pointless_change",
-                    "the cluster is already at the latest feature level, 5",
-                    None,
-                ),
-            ],
+            vec![status_reply(5, &[Some(5)], "host"), latest],
         ),
+        ("upgrade --commit --yes", vec![upgraded]),
         (
             "upgrade --commit --yes",
-            vec![change_reply("upgrade", &three, &three)],
-        ),
-        (
-            "upgrade --commit --yes",
-            vec![rejection(
+            rejected(
                 "pointless_change",
                 "the cluster is already at feature level 5",
-                None,
-            )],
+            ),
         ),
     ]
 }
@@ -279,7 +228,10 @@ fn cases() -> Vec<(&'static str, Vec<Reply>)> {
 #[tokio::test]
 async fn output_matches_transcript() {
     let mut transcript = Transcript::default();
-    for (line, replies) in cases() {
+    for (line, replies) in add_and_remove_cases()
+        .into_iter()
+        .chain(role_and_upgrade_cases())
+    {
         transcript.add(&format!("cluster {line}"), replies).await;
     }
     transcript.assert_matches_golden("cluster/transcript.txt", include_str!("transcript.txt"));

@@ -122,11 +122,8 @@ n2    2   not compared  -                 h:1: connection refused
 
 all members that could be compared hold the same data (at log index 7)
 ";
-        assert_eq!(
-            stdout_of(json(partial), &["cluster", "verify"]).await,
-            expected
-        );
-        let output = stdout_of(json(partial), &["cluster", "verify", "-o", "json"]).await;
+        assert_eq!(stdout_of(json(partial), "cluster verify").await, expected);
+        let output = stdout_of(json(partial), "cluster verify -o json").await;
         let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
         assert_eq!(value(&output), value(partial));
     }

@@ -1,17 +1,8 @@
 //! Tests of past revisions, ranges, counts and compaction in the `hearth kv` commands.
 
-use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, text_reply};
+use hearth_client::mock_server::{Reply, StreamEnd, json, text_reply};
 
-use crate::commands::tests::hearth;
-
-/// Runs a command line that must succeed. Returns its output and the request lines.
-async fn run(line: &str, replies: Vec<Reply>) -> (String, Vec<String>) {
-    let server = MockServer::start(replies).await;
-    let args: Vec<&str> = line.split(' ').collect();
-    let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
-    result.unwrap();
-    (text, server.request_lines())
-}
+use crate::commands::tests::{Run, run};
 
 #[tokio::test]
 async fn sends_revision_and_range() {
@@ -49,9 +40,10 @@ async fn sends_revision_and_range() {
             "compacted: the oldest readable revision is 8\n",
         ),
     ] {
-        let (text, requests) = run(line, vec![reply]).await;
-        assert_eq!(text, output, "{line}");
-        assert_eq!(requests, [request]);
+        let run = run(line, vec![reply]).await;
+        run.result.unwrap();
+        assert_eq!(run.stdout, output, "{line}");
+        assert_eq!(run.requests, [request]);
     }
 }
 
@@ -61,9 +53,10 @@ async fn export_reads_all_pages_at_one_revision() {
         json(r#"{"revision":7,"items":[],"next":"a"}"#),
         json(r#"{"revision":7,"items":[],"next":null}"#),
     ];
-    let (_, requests) = run("kv export", pages).await;
+    let exported = run("kv export", pages).await;
+    exported.result.unwrap();
     assert_eq!(
-        requests[1],
+        exported.requests[1],
         "GET /v1/kv?prefix=&after=a&limit=1000&values=true&revision=7"
     );
 }
@@ -76,11 +69,9 @@ async fn unavailable_revision_has_no_hint_that_repeats_the_detail() {
     ] {
         let body = format!(r#"{{"code":"{code}","oldest_revision":4,"newest_revision":9}}"#);
         let reply = text_reply(status, "application/problem+json", &body);
-        let server = MockServer::start(vec![reply]).await;
-        let args = ["kv", "get", "k", "--revision", "2"];
-        let failure = hearth(&server.endpoint.to_string(), &args)
+        let failure = run("kv get k --revision 2", vec![reply])
             .await
-            .1
+            .result
             .unwrap_err();
         assert_eq!(failure.code(), code);
         assert_eq!(failure.hint(), None);
@@ -95,12 +86,20 @@ async fn watch_prints_previous_values() {
          {{\"key\":\"a\",\"revision\":6,\"previous\":{{{previous},\"value\":\"b2xk\"}}}}\n\n"
     );
     let stream = || vec![Reply::Stream(vec![event.clone()], StreamEnd::Hang)];
-    let (text, requests) = run("kv watch a --exact --previous --limit 1 -o json", stream()).await;
+    let Run {
+        stdout: text,
+        requests,
+        ..
+    } = run("kv watch a --exact --previous --limit 1 -o json", stream()).await;
     assert_eq!(requests, ["GET /v1/watch?key=a&previous=true"]);
     let expected = format!("\"previous\":{{{previous},\"value\":\"old\"}}}}\n");
     assert!(text.ends_with(&expected), "{text}");
 
-    let (text, requests) = run("kv watch --start a --end b --previous --limit 1", stream()).await;
+    let Run {
+        stdout: text,
+        requests,
+        ..
+    } = run("kv watch --start a --end b --previous --limit 1", stream()).await;
     assert_eq!(requests, ["GET /v1/watch?start=a&end=b&previous=true"]);
     assert!(
         text.contains(" PREVIOUS\n") && text.ends_with(" old\n"),

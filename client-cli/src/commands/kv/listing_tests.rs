@@ -1,29 +1,10 @@
 //! Tests of `hearth kv list --delimiter`, the listed revision, and `hearth kv watch --initial`.
 
-use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, text_reply};
+use hearth_client::mock_server::{Reply, StreamEnd, json, text_reply};
 use serde_json::{Value, json};
 
-use crate::commands::tests::hearth_with_stderr;
+use crate::commands::tests::run;
 use crate::support::failure::Failure;
-
-struct Run {
-    stdout: String,
-    stderr: String,
-    requests: Vec<String>,
-    result: Result<(), Failure>,
-}
-
-async fn run(line: &str, replies: Vec<Reply>) -> Run {
-    let server = MockServer::start(replies).await;
-    let args: Vec<&str> = line.split(' ').collect();
-    let (stdout, stderr, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
-    Run {
-        stdout,
-        stderr,
-        requests: server.request_lines(),
-        result,
-    }
-}
 
 /// Returns a page at revision 7 with `keys` and the other `fields`.
 fn page(keys: &[&str], mut fields: Value) -> Reply {

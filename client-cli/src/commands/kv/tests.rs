@@ -2,7 +2,7 @@
 
 use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, problem};
 
-use crate::commands::tests::{hearth, hearth_with_stderr, stdout_of};
+use crate::commands::tests::{Run, hearth, run, stdout_of};
 use crate::support::failure::Failure;
 
 fn value_reply(bytes: &[u8]) -> Reply {
@@ -15,58 +15,47 @@ fn value_reply(bytes: &[u8]) -> Reply {
 }
 
 #[tokio::test]
-async fn kv_get_prints_value() {
-    assert_eq!(
-        stdout_of(value_reply(b"text"), &["kv", "get", "k"]).await,
-        "text"
-    );
-    assert_eq!(
-        stdout_of(value_reply(b"text"), &["kv", "get", "k", "-o", "json"]).await,
-        "{\"key\":\"k\",\"revision\":5,\"version\":2,\"content_type\":\"text/plain\",\"size\":4,\"value\":\"text\"}\n\
-         "
-    );
-    assert_eq!(
-        stdout_of(value_reply(&[0, 255]), &["kv", "get", "k", "-o", "json"]).await,
-        "{\"key\":\"k\",\"revision\":5,\"version\":2,\"content_type\":\"text/plain\",\"size\":2,\"value_base64\":\"AP8=\"}\n\
-         "
-    );
-}
-
-#[tokio::test]
-async fn kv_get_writes_a_file() {
+async fn kv_get_prints_value_or_writes_a_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("value");
-    let file = path.to_str().unwrap();
-    let text = stdout_of(
-        value_reply(&[0, 255]),
-        &["kv", "get", "k", "--out-file", file],
-    )
-    .await;
-    assert_eq!(text, format!("wrote 2 bytes of revision 5 to {file}\n"));
+    let file = path.display();
+    let fields = r#""key":"k","revision":5,"version":2,"content_type":"text/plain""#;
+    let json_line = |rest: &str| format!("{{{fields},{rest}}}\n");
+    for (value, flags, expected) in [
+        (&b"text"[..], "", "text".to_owned()),
+        (b"text", " -o json", json_line(r#""size":4,"value":"text""#)),
+        (
+            &[0, 255],
+            " -o json",
+            json_line(r#""size":2,"value_base64":"AP8=""#),
+        ),
+        (b"x", " --out-file -", "x".to_owned()),
+        (
+            b"x",
+            &format!(" --out-file {file} -o json"),
+            json_line(r#""size":1"#),
+        ),
+        (
+            &[0, 255],
+            &format!(" --out-file {file}"),
+            format!("wrote 2 bytes of revision 5 to {file}\n"),
+        ),
+    ] {
+        assert_eq!(
+            stdout_of(value_reply(value), &format!("kv get k{flags}")).await,
+            expected
+        );
+    }
     assert_eq!(std::fs::read(&path).unwrap(), [0, 255]);
-    let text = stdout_of(
-        value_reply(b"x"),
-        &["kv", "get", "k", "--out-file", file, "-o", "json"],
-    )
-    .await;
-    assert_eq!(
-        text,
-        "{\"key\":\"k\",\"revision\":5,\"version\":2,\"content_type\":\"text/plain\",\"size\":1}\n"
-    );
-    assert_eq!(
-        stdout_of(value_reply(b"x"), &["kv", "get", "k", "--out-file", "-"]).await,
-        "x"
-    );
 }
 
 #[tokio::test]
 async fn missing_key_is_an_error() {
-    for command in ["get", "delete"] {
+    for line in ["kv get k", "kv delete k"] {
         let reply = problem("404 Not Found", "key_not_found", false, "not_applied");
-        let server = MockServer::start(vec![reply]).await;
-        let (text, result) = hearth(&server.endpoint.to_string(), &["kv", command, "a b"]).await;
-        assert_eq!(text, "");
-        assert_eq!(result.unwrap_err().to_string(), "key \"a b\" not found");
+        let run = run(line, vec![reply]).await;
+        assert_eq!(run.stdout, "");
+        assert_eq!(run.result.unwrap_err().to_string(), "key \"k\" not found");
     }
 }
 
@@ -75,57 +64,39 @@ async fn kv_put_reads_value_from_argument_or_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("value");
     std::fs::write(&path, [0, 255]).unwrap();
-    let file = path.to_str().unwrap();
     let created = || json(r#"{"key":"k","revision":7,"created":true}"#);
+    let text = "text/plain; charset=utf-8";
     for (args, body, content_type) in [
+        ("text", &b"text"[..], text),
+        ("-5", b"-5", text),
+        ("", b"", text),
+        ("-- --x", b"--x", text),
         (
-            &["kv", "put", "k", "text"][..],
-            &b"text"[..],
-            "text/plain; charset=utf-8",
-        ),
-        (
-            &["kv", "put", "k", "-5"],
-            b"-5",
-            "text/plain; charset=utf-8",
-        ),
-        (&["kv", "put", "k", ""], b"", "text/plain; charset=utf-8"),
-        (
-            &["kv", "put", "k", "--", "--x"],
-            b"--x",
-            "text/plain; charset=utf-8",
-        ),
-        (
-            &["kv", "put", "k", "--file", file],
+            &format!("--file {}", path.display()),
             &[0, 255],
             "application/octet-stream",
         ),
         (
-            &["kv", "put", "k", "{}", "--content-type", "application/json"],
+            "{} --content-type application/json",
             b"{}",
             "application/json",
         ),
     ] {
-        let server = MockServer::start(vec![created()]).await;
-        let (text, result) = hearth(&server.endpoint.to_string(), args).await;
-        result.unwrap();
-        assert_eq!(text, "created, revision 7\n");
-        let requests = server.requests();
-        assert_eq!(requests[0].body, body, "{args:?}");
-        assert!(
-            requests[0]
-                .headers
-                .contains(&format!("content-type: {content_type}")),
-            "{:?}",
-            requests[0]
-        );
+        let run = run(&format!("kv put k {args}"), vec![created()]).await;
+        run.result.unwrap();
+        assert_eq!(run.stdout, "created, revision 7\n");
+        let request = &run.server.requests()[0];
+        assert_eq!(request.body, body, "{args}");
+        let header = format!("content-type: {content_type}");
+        assert!(request.headers.contains(&header), "{request:?}");
     }
     assert_eq!(
-        stdout_of(created(), &["kv", "put", "k", "v", "-o", "json"]).await,
+        stdout_of(created(), "kv put k v -o json").await,
         "{\"key\":\"k\",\"revision\":7,\"created\":true}\n"
     );
     let updated = json(r#"{"key":"k","revision":8,"created":false}"#);
     assert_eq!(
-        stdout_of(updated, &["kv", "put", "k", "v"]).await,
+        stdout_of(updated, "kv put k v").await,
         "updated, revision 8\n"
     );
 }
@@ -153,10 +124,9 @@ async fn kv_get_sends_consistency_and_prints_ttl() {
         } else {
             value_reply(b"x")
         };
-        let server = MockServer::start(vec![reply]).await;
-        let args: Vec<&str> = args.split(' ').collect();
-        hearth(&server.endpoint.to_string(), &args).await.1.unwrap();
-        assert_eq!(server.request_lines(), [line]);
+        let run = run(args, vec![reply]).await;
+        run.result.unwrap();
+        assert_eq!(run.requests, [line]);
     }
     let headers = vec![
         "ETag: \"5\"".to_owned(),
@@ -165,7 +135,7 @@ async fn kv_get_sends_consistency_and_prints_ttl() {
     ];
     let text = stdout_of(
         Reply::Response("200 OK", headers, vec![]),
-        &["kv", "get", "k", "-o", "json"],
+        "kv get k -o json",
     )
     .await;
     let expected = r#"{"key":"k","revision":5,"version":2,"content_type":null,"size":0,"expires_in_ms":1500,"value":""}"#;
@@ -247,20 +217,12 @@ async fn sends_preconditions_and_ttl() {
             false,
             "not_applied",
         );
-        let server = MockServer::start(vec![failed]).await;
-        let args: Vec<&str> = args.split(' ').collect();
-        let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
+        let run = run(args, vec![failed]).await;
+        assert_eq!((&*run.stdout, run.requests), ("", vec![line.to_owned()]));
+        let request = &run.server.requests()[0];
+        assert!(request.headers.contains(&header.to_owned()), "{request:?}");
         assert_eq!(
-            (text.as_str(), server.request_lines()),
-            ("", vec![line.to_owned()])
-        );
-        assert!(
-            server.requests()[0].headers.contains(&header.to_owned()),
-            "{:?}",
-            server.requests()
-        );
-        assert_eq!(
-            result.unwrap_err().to_string(),
+            run.result.unwrap_err().to_string(),
             "Title: why (status 412, precondition_failed, request r1)"
         );
     }
@@ -277,44 +239,41 @@ async fn if_absent_reports_existing_key() {
         panic!()
     };
     headers.push("ETag: \"6\"".to_owned());
-    let server = MockServer::start(vec![Reply::Response(status, headers, body)]).await;
-    let args = ["kv", "put", "lease", "you", "--if-absent", "--ttl", "500ms"];
-    let (_, result) = hearth(&server.endpoint.to_string(), &args).await;
+    let replies = vec![Reply::Response(status, headers, body)];
+    let run = run("kv put lease you --if-absent --ttl 500ms", replies).await;
     assert_eq!(
-        result.unwrap_err().to_string(),
+        run.result.unwrap_err().to_string(),
         "key \"lease\" already exists (revision 6)"
     );
-    assert_eq!(server.request_lines(), ["PUT /v1/kv/lease?ttl=500ms"]);
+    assert_eq!(run.requests, ["PUT /v1/kv/lease?ttl=500ms"]);
+    let request = &run.server.requests()[0];
     assert!(
-        server.requests()[0]
-            .headers
-            .contains(&"if-none-match: *".to_owned()),
-        "{:?}",
-        server.requests()
+        request.headers.contains(&"if-none-match: *".to_owned()),
+        "{request:?}"
     );
 }
 
 #[tokio::test]
 async fn kv_delete_prefix_prompts_and_prints_count() {
-    let deleted_reply = |count| json(&format!(r#"{{"deleted":{count},"revision":9}}"#));
-    let args = ["kv", "delete", "--prefix", "a/", "--yes"];
-    assert_eq!(
-        stdout_of(deleted_reply(1), &args).await,
-        "deleted 1 key, revision 9\n"
-    );
-    assert_eq!(
-        stdout_of(deleted_reply(0), &args).await,
-        "deleted 0 keys, revision 9\n"
-    );
-    let json_args = [&args[..], &["-o", "json"]].concat();
-    let expected = "{\"prefix\":\"a/\",\"deleted\":2,\"revision\":9}\n";
-    assert_eq!(stdout_of(deleted_reply(2), &json_args).await, expected);
+    for (count, format, expected) in [
+        (1, "table", "deleted 1 key, revision 9\n"),
+        (0, "table", "deleted 0 keys, revision 9\n"),
+        (
+            2,
+            "json",
+            "{\"prefix\":\"a/\",\"deleted\":2,\"revision\":9}\n",
+        ),
+    ] {
+        let reply = json(&format!(r#"{{"deleted":{count},"revision":9}}"#));
+        let line = format!("kv delete --prefix a/ --yes -o {format}");
+        assert_eq!(stdout_of(reply, &line).await, expected);
+    }
 
     // Tests have no terminal.
-    let server = MockServer::start(vec![json(r#"{"revision":9,"items":[],"count":1500}"#)]).await;
-    let (_, result) = hearth(&server.endpoint.to_string(), &args[..4]).await;
-    let Err(Failure::Usage(text)) = result else {
-        panic!("{result:?}")
+    let count = json(r#"{"revision":9,"items":[],"count":1500}"#);
+    let run = run("kv delete --prefix a/", vec![count]).await;
+    let Err(Failure::Usage(text)) = run.result else {
+        panic!("{}", run.stdout)
     };
     let question = "Delete the 1500 keys that begin with \"a/\"?";
     assert_eq!(
@@ -323,10 +282,7 @@ async fn kv_delete_prefix_prompts_and_prints_count() {
             "{question} Cannot ask for confirmation because stdin is not a terminal: pass --yes"
         )
     );
-    assert_eq!(
-        server.request_lines(),
-        ["GET /v1/kv?prefix=a%2F&limit=1&count=true"]
-    );
+    assert_eq!(run.requests, ["GET /v1/kv?prefix=a%2F&limit=1&count=true"]);
 }
 
 fn page_reply(keys: &[&str], next: Option<&str>) -> Reply {
@@ -342,13 +298,13 @@ fn page_reply(keys: &[&str], next: Option<&str>) -> Reply {
 
 #[tokio::test]
 async fn kv_list_prints_table() {
-    let server = MockServer::start(vec![page_reply(&["a", "long/key"], Some("long/key"))]).await;
-    let (text, notes, result) = hearth_with_stderr(
-        &server.endpoint.to_string(),
-        &["kv", "list", "--limit", "2"],
-    )
-    .await;
-    result.unwrap();
+    let page = page_reply(&["a", "long/key"], Some("long/key"));
+    let Run {
+        stdout: text,
+        stderr: notes,
+        requests,
+        ..
+    } = run("kv list --limit 2", vec![page]).await;
     let expected = "\
 KEY       REVISION  CREATED  SIZE     EXPIRES IN  CONTENT TYPE
 a         12        3        2.0 KiB              text/plain
@@ -360,20 +316,20 @@ long/key  12        3        2.0 KiB              text/plain
         "hearth: revision 20\n\
          hearth: more keys are available: continue with --after \"long/key\", or use --all\n"
     );
-    assert_eq!(server.request_lines(), ["GET /v1/kv?prefix=&limit=2"]);
+    assert_eq!(requests, ["GET /v1/kv?prefix=&limit=2"]);
 }
 
 #[tokio::test]
 async fn kv_list_paginates_up_to_limit() {
     for (args, replies, keys, has_more) in [
         (
-            &["--limit", "3"][..],
+            "--limit 3",
             vec![page_reply(&["a", "b", "c"], None)],
             "abc",
             false,
         ),
         (
-            &["--limit", "3"],
+            "--limit 3",
             vec![
                 page_reply(&["a", "b"], Some("b")),
                 page_reply(&["c", "d"], None),
@@ -382,13 +338,13 @@ async fn kv_list_paginates_up_to_limit() {
             true,
         ),
         (
-            &["--limit", "3"],
+            "--limit 3",
             vec![page_reply(&["a", "b"], Some("b")), page_reply(&["c"], None)],
             "abc",
             false,
         ),
         (
-            &["--all"],
+            "--all",
             vec![
                 page_reply(&["a", "b"], Some("b")),
                 page_reply(&["c", "d"], None),
@@ -396,11 +352,14 @@ async fn kv_list_paginates_up_to_limit() {
             "abcd",
             false,
         ),
-        (&["--all"], vec![page_reply(&[], None)], "", false),
+        ("--all", vec![page_reply(&[], None)], "", false),
     ] {
-        let server = MockServer::start(replies).await;
-        let args = [&["kv", "list", "-o", "json"], args].concat();
-        let (text, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
+        let Run {
+            stdout: text,
+            stderr: notes,
+            result,
+            ..
+        } = run(&format!("kv list -o json {args}"), replies).await;
         result.unwrap();
         let key = |line| {
             serde_json::from_str::<serde_json::Value>(line).unwrap()["key"]
@@ -425,10 +384,10 @@ async fn kv_list_paginates_up_to_limit() {
 async fn kv_list_keys_only() {
     let keys = || page_reply(&["a", "long/key"], None);
     assert_eq!(
-        stdout_of(keys(), &["kv", "list", "--keys-only"]).await,
+        stdout_of(keys(), "kv list --keys-only").await,
         "a\nlong/key\n"
     );
-    let text = stdout_of(keys(), &["kv", "list", "--keys-only", "-o", "json"]).await;
+    let text = stdout_of(keys(), "kv list --keys-only -o json").await;
     assert_eq!(text, "\"a\"\n\"long/key\"\n");
 }
 
@@ -437,18 +396,14 @@ async fn kv_list_with_values() {
     let items = r#"{"revision":20,"items":[
         {"key":"t","revision":12,"created_revision":3,"version":2,"size":4,"content_type":null,"expires_in_ms":29512,"value":"dGV4dA=="},
         {"key":"b","revision":12,"created_revision":3,"version":2,"size":2,"content_type":null,"expires_in_ms":null,"value":"AP8="}],"next":null}"#;
-    let text = stdout_of(
-        json(items),
-        &["kv", "list", "x", "--values", "--reverse", "--after", "z"],
-    )
-    .await;
+    let text = stdout_of(json(items), "kv list x --values --reverse --after z").await;
     let expected = "\
 KEY  REVISION  CREATED  SIZE  EXPIRES IN  CONTENT TYPE  VALUE
 t    12        3        4 B   29.5 s                    text
 b    12        3        2 B                             (2 B, binary)
 ";
     assert_eq!(text, expected);
-    let text = stdout_of(json(items), &["kv", "list", "--values", "-o", "json"]).await;
+    let text = stdout_of(json(items), "kv list --values -o json").await;
     let expected = r#"{"key":"t","revision":12,"created_revision":3,"version":2,"size":4,"content_type":null,"expires_in_ms":29512,"value":"text"}
 {"key":"b","revision":12,"created_revision":3,"version":2,"size":2,"content_type":null,"expires_in_ms":null,"value_base64":"AP8="}
 "#;
@@ -460,7 +415,7 @@ async fn kv_txn_prints_results() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("txn.json");
     std::fs::write(&file, r#"{"then":[{"op":"add","key":"n"}]}"#).unwrap();
-    let args = ["kv", "txn", file.to_str().unwrap()];
+    let line = format!("kv txn {}", file.display());
     let response = r#"{"succeeded":true,"revision":4,"results":[{"op":"put","key":"lock","created":true},{"op":"put","key":"p","created":false},{"op":"delete","key":"d","deleted":true},{"op":"delete","key":"e","deleted":false},{"op":"add","key":"n","result":-5},{"op":"get","key":"g","found":true,"revision":3,"created_revision":3,"version":2,"content_type":"text/plain","expires_in_ms":null,"value":"aGVsbG8="},{"op":"get","key":"h","found":false}]}"#;
     let expected = "\
 conditions met: applied `then`, revision 4
@@ -473,30 +428,25 @@ add     n     -5
 get     g     revision 3: hello
 get     h     no such key
 ";
-    assert_eq!(stdout_of(json(response), &args).await, expected);
+    assert_eq!(stdout_of(json(response), &line).await, expected);
     assert_eq!(
-        stdout_of(json(response), &[&args[..], &["-o", "json"]].concat()).await,
+        stdout_of(json(response), &format!("{line} -o json")).await,
         format!("{response}\n")
     );
     let none = r#"{"succeeded":false,"revision":4,"results":[]}"#;
     assert_eq!(
-        stdout_of(json(none), &args).await,
+        stdout_of(json(none), &line).await,
         "conditions not met: applied `else`, revision 4\n"
     );
 
     std::fs::write(&file, r#"{"then":[{"op":"add","key":"n"},{"op":"cas"}]}"#).unwrap();
-    let server = MockServer::start(vec![]).await;
-    let (_, result) = hearth(&server.endpoint.to_string(), &args).await;
+    let invalid = run(&line, vec![]).await;
     let expected = "then[1]: unknown variant `cas`, expected one of `put`, `delete`, `get`, `add`";
-    assert_eq!(result.unwrap_err().to_string(), expected);
-    assert!(server.request_lines().is_empty());
-    let (_, result) = hearth(
-        &server.endpoint.to_string(),
-        &["kv", "txn", "/no/such/file"],
-    )
-    .await;
+    assert_eq!(invalid.result.unwrap_err().to_string(), expected);
+    assert!(invalid.requests.is_empty());
+    let missing = run("kv txn /no/such/file", vec![]).await;
     assert_eq!(
-        result.unwrap_err().to_string(),
+        missing.result.unwrap_err().to_string(),
         "cannot open /no/such/file: No such file or directory (os error 2)"
     );
 }
@@ -518,16 +468,18 @@ async fn kv_watch_streams_table_and_reports_reconnects() {
         event: expire\n\
         id: 8\n\
         data: {\"key\":\"a longer key\",\"revision\":8}\n\n";
-    for command in [
-        &["kv", "watch", "--limit", "3"][..],
-        &["watch", "--limit", "3"],
-    ] {
+    for line in ["kv watch --limit 3", "watch --limit 3"] {
         let replies = vec![
             Reply::Stream(vec![EVENTS.to_owned()], StreamEnd::Close),
             Reply::Stream(vec![second.to_owned()], StreamEnd::Hang),
         ];
-        let server = MockServer::start(replies).await;
-        let (text, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), command).await;
+        let Run {
+            stdout: text,
+            stderr: notes,
+            server,
+            result,
+            ..
+        } = run(line, replies).await;
         result.unwrap();
         let expected = "\
 REVISION  EVENT   KEY                               VALUE
@@ -547,21 +499,18 @@ REVISION  EVENT   KEY                               VALUE
 
 #[tokio::test]
 async fn kv_watch_prints_one_json_line_per_event() {
-    let server = MockServer::start(vec![Reply::Stream(
-        vec![EVENTS.to_owned()],
-        StreamEnd::Hang,
-    )])
-    .await;
-    let args = "kv watch a/ --after 5 --no-values --limit 2 -o json";
-    let args: Vec<&str> = args.split(' ').collect();
-    let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
+    let stream = Reply::Stream(vec![EVENTS.to_owned()], StreamEnd::Hang);
+    let line = "kv watch a/ --after 5 --no-values --limit 2 -o json";
+    let Run {
+        stdout: text,
+        requests,
+        result,
+        ..
+    } = run(line, vec![stream]).await;
     result.unwrap();
     let expected = r#"{"event":"put","id":"6","key":"a","revision":6,"created":true,"created_revision":6,"version":1,"content_type":"text/plain","size":4,"expires_in_ms":1500,"value":"text"}
 {"event":"delete","id":"7","key":"a","revision":7}
 "#;
     assert_eq!(text, expected);
-    assert_eq!(
-        server.request_lines(),
-        ["GET /v1/watch?prefix=a%2F&after=5&values=false"]
-    );
+    assert_eq!(requests, ["GET /v1/watch?prefix=a%2F&after=5&values=false"]);
 }

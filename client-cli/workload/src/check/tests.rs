@@ -157,10 +157,12 @@ fn both_checkers_detect_stale_read() {
 
 #[test]
 fn reports_each_kind_of_violation() {
-    let (single_put, applied) = (
-        |response| vec![op(0, 1, put(1), response)],
-        |revision| Response::Applied { revision },
-    );
+    let single_put = |response| vec![op(0, 1, put(1), response)];
+    let applied = |revision| Response::Applied { revision };
+    let failed = Response::ConditionFailed {
+        revision: 10,
+        current: Some(9),
+    };
     let changes_at = |revisions: &[u64]| {
         revisions
             .iter()
@@ -237,15 +239,7 @@ fn reports_each_kind_of_violation() {
             "its condition did not hold",
         ),
         (
-            vec![op(
-                0,
-                1,
-                if_absent,
-                Response::ConditionFailed {
-                    revision: 10,
-                    current: Some(9),
-                },
-            )],
+            vec![op(0, 1, if_absent, failed)],
             vec![],
             "rejected with current revision Some(9)",
         ),
@@ -275,14 +269,8 @@ fn reports_each_kind_of_violation() {
         );
     }
     let expiring = vec![op(5, 6, expiring, applied(10))];
-    assert_eq!(
-        check_history(
-            &expiring,
-            &[change(10, K, Some(1)), expiry(105)],
-            &BTreeMap::new()
-        ),
-        []
-    );
+    let changes = [change(10, K, Some(1)), expiry(105)];
+    assert_eq!(check_history(&expiring, &changes, &BTreeMap::new()), []);
 }
 
 #[test]

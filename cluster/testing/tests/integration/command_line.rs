@@ -189,6 +189,12 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
 async fn list_txn_age_and_compute_commands_work() {
     let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
     let hearth = CliRunner::new(&cluster.endpoints());
+    check_lists(&hearth).await;
+    check_transactions(&hearth).await;
+    check_ages_compute_and_status(&hearth).await;
+}
+
+async fn check_lists(hearth: &CliRunner) {
     for n in 0..5 {
         hearth
             .expect_success(&format!("kv put list/{n} v{n}"))
@@ -250,7 +256,9 @@ async fn list_txn_age_and_compute_commands_work() {
             .unwrap(),
         ""
     );
+}
 
+async fn check_transactions(hearth: &CliRunner) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("txn.json");
     let txn = r#"{"if":[{"key":"lock","exists":false}],
@@ -275,7 +283,9 @@ async fn list_txn_age_and_compute_commands_work() {
         error.contains("then[0]: add: the value is not a decimal 64-bit integer"),
         "{error}"
     );
+}
 
+async fn check_ages_compute_and_status(hearth: &CliRunner) {
     for _ in 0..2 {
         let added = hearth
             .run_json("age put Ann 41 --idempotency-key a-1")
