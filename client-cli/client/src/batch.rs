@@ -294,12 +294,13 @@ pub fn build_request(
 
 fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<BatchOpResult>, Error> {
     let BatchResponse { results } = response.json()?;
-    match results.len() == operations {
-        true => Ok(results),
-        false => Err(response.protocol_error(format!(
+    if results.len() == operations {
+        Ok(results)
+    } else {
+        Err(response.protocol_error(format!(
             "{} results for {operations} operations",
             results.len()
-        ))),
+        )))
     }
 }
 

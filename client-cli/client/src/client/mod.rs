@@ -584,9 +584,10 @@ impl HttpResponse {
             .headers
             .get(CONTENT_TYPE)
             .is_some_and(|content_type| content_type == CBOR);
-        let decoded = match is_cbor {
-            true => cbor4ii::serde::from_slice(&self.body).map_err(|error| error.to_string()),
-            false => serde_json::from_slice(&self.body).map_err(|error| error.to_string()),
+        let decoded = if is_cbor {
+            cbor4ii::serde::from_slice(&self.body).map_err(|error| error.to_string())
+        } else {
+            serde_json::from_slice(&self.body).map_err(|error| error.to_string())
         };
         decoded.map_err(|error| self.protocol_error(format!("invalid response body: {error}")))
     }

@@ -126,9 +126,10 @@ impl Save {
         mut write: impl AsyncFnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<Header, Failure> {
         let consistency = self.read_args.consistency();
-        let mut download = match self.omit_damaged {
-            true => client.backup_omitting_damaged(consistency).await?,
-            false => client.backup(consistency).await?,
+        let mut download = if self.omit_damaged {
+            client.backup_omitting_damaged(consistency).await?
+        } else {
+            client.backup(consistency).await?
         };
         let (mut verifier, progress) = (
             BackupVerifier::default(),

@@ -129,9 +129,10 @@ impl List {
                     .to_owned(),
             ));
         }
-        let mut remaining = match self.all {
-            true => u64::MAX,
-            false => self.limit.unwrap_or(LIMIT_DEFAULT),
+        let mut remaining = if self.all {
+            u64::MAX
+        } else {
+            self.limit.unwrap_or(LIMIT_DEFAULT)
         };
         let page_keys = u16::try_from(remaining)
             .unwrap_or(PAGE_KEYS_MAX)
@@ -171,9 +172,10 @@ impl List {
             let has_more = page.next.is_some() || remaining < entries.len() as u64;
             entries.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
             remaining -= entries.len() as u64;
-            match self.keys_only {
-                true => write_names(&entries, output)?,
-                false => write_page(&entries, &mut table, output)?,
+            if self.keys_only {
+                write_names(&entries, output)?;
+            } else {
+                write_page(&entries, &mut table, output)?;
             }
             last = entries.pop().or(last);
             if has_more && remaining > 0 {

@@ -115,9 +115,10 @@ struct PutEventOutput<'a> {
 impl Watch {
     /// Watches until Ctrl-C, the limit, or an unrecoverable error.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let (prefix, key) = match self.exact {
-            true => (String::new(), Some(self.keys.prefix)),
-            false => (self.keys.prefix, None),
+        let (prefix, key) = if self.exact {
+            (String::new(), Some(self.keys.prefix))
+        } else {
+            (self.keys.prefix, None)
         };
         let mut options = WatchOptions {
             prefix,

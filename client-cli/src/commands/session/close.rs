@@ -17,15 +17,14 @@ pub struct Close {
 impl Close {
     /// Closes the session.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        match client.close_session(self.session).await? {
-            true => {
-                output.note(&format!("session {} closed", self.session));
-                Ok(())
-            }
-            false => Err(Failure::Failed(format!(
+        if client.close_session(self.session).await? {
+            output.note(&format!("session {} closed", self.session));
+            Ok(())
+        } else {
+            Err(Failure::Failed(format!(
                 "session {} not found",
                 self.session
-            ))),
+            )))
         }
     }
 }

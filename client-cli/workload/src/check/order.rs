@@ -42,15 +42,16 @@ pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Vi
         };
         let is_write = !operation.is_observation();
         if revision < highest_revision || is_write && revision == highest_revision {
-            let description = match is_write {
-                true => format!(
+            let description = if is_write {
+                format!(
                     "a write got revision {revision} after revision {highest_revision} had \
                      already been returned"
-                ),
-                false => format!(
+                )
+            } else {
+                format!(
                     "stale: a request saw revision {revision} after revision {highest_revision} \
                      had already been returned"
-                ),
+                )
             };
             violations.push(Violation {
                 description,

@@ -200,9 +200,10 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
         members.len() == 3 && members.iter().all(|member| member["role"] == "voter")
     };
     wait::until(WAIT_TIMEOUT, "three voters", async || {
-        match three_voters(&clients[victim]).await {
-            true => Ok(()),
-            false => Err("the membership differs".to_owned()),
+        if three_voters(&clients[victim]).await {
+            Ok(())
+        } else {
+            Err("the membership differs".to_owned())
         }
     })
     .await

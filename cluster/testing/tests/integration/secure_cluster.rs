@@ -136,14 +136,13 @@ impl SecureCluster {
             let before = reload_count();
             step(&self.node_dir("first", i), &self.node_dir("second", i));
             self.processes[i].signal(Signal::HUP).unwrap();
-            wait::until(
-                READY_TIMEOUT,
-                "the node reloads its files",
-                async || match reload_count() > before {
-                    true => Ok(()),
-                    false => Err(std::fs::read_to_string(&log).unwrap()),
-                },
-            )
+            wait::until(READY_TIMEOUT, "the node reloads its files", async || {
+                if reload_count() > before {
+                    Ok(())
+                } else {
+                    Err(std::fs::read_to_string(&log).unwrap())
+                }
+            })
             .await
             .unwrap();
         }
@@ -239,9 +238,10 @@ impl BackgroundLoad {
     async fn stop(self) {
         let before = self.written.load(Ordering::Relaxed);
         wait::until(READY_TIMEOUT, "more writes", async || {
-            match self.written.load(Ordering::Relaxed) > before + 10 {
-                true => Ok(()),
-                false => Err("no progress".to_owned()),
+            if self.written.load(Ordering::Relaxed) > before + 10 {
+                Ok(())
+            } else {
+                Err("no progress".to_owned())
             }
         })
         .await

@@ -205,14 +205,13 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
                 .unwrap()
                 .signal(Signal::HUP)
                 .unwrap();
-            wait::until(
-                WAIT_TIMEOUT,
-                "the node reloads its files",
-                async || match reload_count(cluster, i) > before {
-                    true => Ok(()),
-                    false => Err(format!("n{} has not reloaded its files", i + 1)),
-                },
-            )
+            wait::until(WAIT_TIMEOUT, "the node reloads its files", async || {
+                if reload_count(cluster, i) > before {
+                    Ok(())
+                } else {
+                    Err(format!("n{} has not reloaded its files", i + 1))
+                }
+            })
             .await
             .unwrap();
             if i == restarted {

@@ -299,9 +299,10 @@ async fn no_descendant_survives_external_release() {
             .last()
             .unwrap()
             .session;
-        let released = match close_session {
-            true => fixture.client.close_session(session).await,
-            false => fixture.client.release_lock("job", session).await,
+        let released = if close_session {
+            fixture.client.close_session(session).await
+        } else {
+            fixture.client.release_lock("job", session).await
         };
         assert!(released.unwrap());
         assert_eq!(wait_for_exit(holder).await.code(), Some(75));

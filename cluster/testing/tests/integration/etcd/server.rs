@@ -297,9 +297,10 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
         body.send_data(Bytes::from_static(b"\0\0\x10\0\0start"), false)
             .unwrap();
         let (head, mut response) = response.await.unwrap().into_parts();
-        let trailers = match head.headers.contains_key("grpc-status") {
-            true => head.headers,
-            false => response.trailers().await.unwrap().unwrap(),
+        let trailers = if head.headers.contains_key("grpc-status") {
+            head.headers
+        } else {
+            response.trailers().await.unwrap().unwrap()
         };
         let status = Status::from_header_map(&trailers).unwrap();
         assert!(
@@ -405,9 +406,10 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
             })
             .filter(|line| line.contains(" etcd "))
             .collect();
-        match found == expected {
-            true => Ok(log),
-            false => Err(format!("{found:#?}")),
+        if found == expected {
+            Ok(log)
+        } else {
+            Err(format!("{found:#?}"))
         }
     });
     assert!(!log.await.unwrap().contains(&secret));

@@ -89,9 +89,10 @@ fn describe(response: &WatchResponse) -> String {
     parts.extend(Some(response.cancel_reason.clone()).filter(|reason| !reason.is_empty()));
     for event in &response.events {
         let kv = event.kv.as_ref().unwrap();
-        parts.push(match event.kind == i32::from(EventType::Put) {
-            true => format!("{}={}", text(&kv.key), text(&kv.value)),
-            false => format!("-{}", text(&kv.key)),
+        parts.push(if event.kind == i32::from(EventType::Put) {
+            format!("{}={}", text(&kv.key), text(&kv.value))
+        } else {
+            format!("-{}", text(&kv.key))
         });
         let previous = event.prev_kv.as_ref();
         parts.extend(previous.map(|previous| format!("(was {})", text(&previous.value))));
