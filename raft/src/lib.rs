@@ -79,7 +79,7 @@ pub use command::context::{FENCES_MAX, Fence, Principal, WriteContext, principal
 pub use command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 pub use command::nesting::TXN_DEPTH_MAX;
 pub use command::op::{
-    AGE_YEARS_MAX, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, Condition,
+    AGE_YEARS_MAX, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, Condition, Expiry,
     IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX,
     NAME_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition, Predicate, SESSION_METADATA_BYTES_MAX,
     SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp,

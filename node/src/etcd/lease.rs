@@ -45,11 +45,8 @@ pub(super) async fn grant(
         return Err(EtcdError::LeaseTtlTooLarge.into());
     }
     let op = match request.id.cast_unsigned() {
-        0 => Op::OpenSession {
-            ttl_ms,
-            metadata: Bytes::new(),
-        },
-        id if is_valid_session_id(id) => Op::OpenSessionWithId { id, ttl_ms },
+        0 => Op::open_session(None, ttl_ms),
+        id if is_valid_session_id(id) => Op::open_session(Some(id), ttl_ms),
         _ => {
             let message = format!(
                 "ID: {} is among the 2^46 lowest 64-bit integers, which are reserved. Choose \
@@ -91,8 +88,7 @@ pub(super) async fn revoke(
             call.authorize(Role::Write, &KeyRange::single(key))?;
         }
     }
-    let expired = false;
-    let written = call.write(&Op::EndSession { session, expired }).await?;
+    let written = call.write(&Op::end_session(session)).await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok(LeaseRevokeResponse {
             header: call.header(written.revision),

@@ -135,7 +135,7 @@ mod tests {
     use crate::command::op::Op;
 
     fn commands() -> [Command; 3] {
-        ["a", "bb", "ccc"].map(|key| Command::encode(&Op::Delete { key: key.into() }).unwrap())
+        ["a", "bb", "ccc"].map(|key| Command::encode(&Op::delete(key)).unwrap())
     }
 
     #[test]

@@ -454,13 +454,15 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::command::op::{Condition, Op, Predicate, Txn, TxnOp};
+    use crate::command::op::{Condition, Expiry, Op, Predicate, Txn, TxnOp};
 
     fn put(key_bytes: usize, value_bytes: usize, content_type: &str) -> Op {
         Op::Put {
             key: "k".repeat(key_bytes).into(),
             value: vec![0; value_bytes].into(),
             content_type: content_type.to_owned(),
+            expiry: Expiry::Never,
+            only_if: vec![],
         }
     }
 
@@ -499,7 +501,7 @@ mod tests {
                 or_else: vec![],
             })
         };
-        let only_if = |only_if| Op::DeleteIf {
+        let only_if = |only_if| Op::Delete {
             key: "k".into(),
             only_if,
         };
@@ -511,10 +513,11 @@ mod tests {
             })
         };
         let session = |ttl_ms, metadata_bytes| Op::OpenSession {
+            id: None,
             ttl_ms,
             metadata: vec![0; metadata_bytes].into(),
         };
-        let with_id = |id, ttl_ms| Op::OpenSessionWithId { id, ttl_ms };
+        let with_id = |id, ttl_ms| Op::open_session(Some(id), ttl_ms);
         let acquire = |lock: &str, permits, value: usize| Op::AcquireLock {
             lock: lock.into(),
             session: 1,
@@ -543,14 +546,14 @@ mod tests {
                 "level 7",
             ),
             (
-                Op::AgeDeleteIf {
+                Op::AgeDelete {
                     name: "n".into(),
                     only_if: vec![],
                 },
                 "level 7",
             ),
             (
-                Op::AgeDeleteIf {
+                Op::AgeDelete {
                     name: String::new(),
                     only_if: vec![],
                 },
@@ -685,7 +688,7 @@ mod tests {
     #[test]
     fn names_the_undecodable_part() {
         let corrupt = |at: usize, byte: u8| {
-            let op = Op::Delete { key: "k".into() };
+            let op = Op::delete("k");
             let command = Command::encode_idempotent(
                 &Default::default(),
                 &op,

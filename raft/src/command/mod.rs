@@ -44,11 +44,6 @@ use crate::command::wire::OpV1;
 
 /// The command format. Formats 1 to 3 are retired.
 const FORMAT: u8 = 4;
-/// The hash-check operation. It changes nothing except what is already due, and the end of its
-/// entry gives all replicas a common point at which to compare state. Clients cannot submit it.
-pub(crate) const HASH_CHECK: Op = Op::Expire { keys_max: 0 };
-/// Encoded form of the hash-check operation: the format, the operation tag and a key count of zero.
-const HASH_CHECK_RECORD: [u8; 9] = [FORMAT_V1, 8, 0, 0, 0, 0, 0, 0, 0];
 /// Start of an encoded transaction: the format and the operation tag.
 const TXN_RECORD_PREFIX: [u8; 5] = [FORMAT_V1, 7, 0, 0, 0];
 const CLOCK_RANGE: std::ops::Range<usize> = 1..9;
@@ -153,11 +148,6 @@ impl Command {
     /// Returns the encoded form.
     pub(crate) fn bytes(&self) -> &Bytes {
         &self.0
-    }
-
-    /// Returns whether this command is [`HASH_CHECK`].
-    pub(crate) fn is_hash_check(&self) -> bool {
-        self.0[HEADER_BYTES..] == HASH_CHECK_RECORD
     }
 
     /// Returns the ranges whose values may affect the state after this command, whichever branches
@@ -270,7 +260,7 @@ mod tests {
     use std::num::NonZeroU64;
 
     use super::*;
-    use crate::command::op::{Condition, Precondition, Predicate, Txn, TxnOp};
+    use crate::command::op::{Condition, Expiry, Precondition, Predicate, Txn, TxnOp};
 
     fn ops() -> Vec<Op> {
         vec![
@@ -278,25 +268,23 @@ mod tests {
                 key: "a/b".into(),
                 value: Bytes::from_static(b"\0\xff"),
                 content_type: "x/y".into(),
+                expiry: Expiry::Never,
+                only_if: vec![],
             },
-            Op::Delete {
-                key: "ключ".into()
-            },
+            Op::delete("ключ"),
             Op::AgeAppend {
                 name: "Robert'); DROP TABLE ages;--".into(),
                 age: 31,
             },
-            Op::AgeDelete {
-                name: "🔥".into()
-            },
-            Op::PutWithOptions {
+            Op::age_delete("🔥"),
+            Op::Put {
                 key: "k".into(),
                 value: Bytes::from_static(b"v"),
                 content_type: String::new(),
-                ttl_ms: NonZeroU64::new(1500),
+                expiry: Expiry::new(None, NonZeroU64::new(1500)),
                 only_if: vec![Precondition::Exists, Precondition::Revisions(vec![3])],
             },
-            Op::DeleteIf {
+            Op::Delete {
                 key: "k".into(),
                 only_if: vec![Precondition::Absent, Precondition::NotRevisions(vec![])],
             },
@@ -333,21 +321,23 @@ mod tests {
                 ],
             }),
             Op::Expire { keys_max: 7 },
-            Op::AgeDeleteIf {
+            Op::HashCheck,
+            Op::AgeDelete {
                 name: "n".into(),
                 only_if: vec![Precondition::Revisions(vec![3])],
             },
-            Op::PutInSession {
+            Op::Put {
                 key: "k".into(),
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
-                session: 7,
+                expiry: Expiry::Session(7),
                 only_if: vec![Precondition::LockHeld {
                     lock: "l".into(),
                     token: 9,
                 }],
             },
             Op::OpenSession {
+                id: None,
                 ttl_ms: 10_000,
                 metadata: Bytes::from_static(b"{}"),
             },
@@ -445,19 +435,9 @@ mod tests {
     }
 
     #[test]
-    fn recognizes_hash_check_by_its_bytes() {
-        assert!(
-            Command::encode(&HASH_CHECK)
-                .unwrap()
-                .with_clock(77)
-                .is_hash_check()
-        );
-        assert!(!idempotent(&HASH_CHECK).is_hash_check());
-        assert!(
-            ops()
-                .iter()
-                .all(|op| !Command::encode(op).unwrap().is_hash_check())
-        );
+    fn hash_check_is_encoded_as_an_expiry_of_no_keys() {
+        let command = Command::encode(&Op::HashCheck).unwrap();
+        assert_eq!(command.bytes()[HEADER_BYTES..], [1, 8, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     #[test]

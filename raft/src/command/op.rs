@@ -80,7 +80,7 @@ pub fn is_valid_session_id(id: u64) -> bool {
 /// An operation that modifies the store. The leader rejects operations that exceed a limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// Sets `key` to `value`, unconditionally and without a TTL.
+    /// Sets `key` to `value`.
     Put {
         /// The key: 1..=[`KEY_BYTES_MAX`] bytes.
         key: Key,
@@ -88,11 +88,17 @@ pub enum Op {
         value: Bytes,
         /// The media type that the client specified, or empty.
         content_type: String,
+        /// When the key is removed.
+        expiry: Expiry,
+        /// Preconditions on the key, all of which must hold.
+        only_if: Vec<Precondition>,
     },
     /// Removes `key`. A missing key is not an error.
     Delete {
         /// The key to remove.
         key: Key,
+        /// Preconditions on the key, all of which must hold.
+        only_if: Vec<Precondition>,
     },
     /// Appends `age` to the age list `name`.
     AgeAppend {
@@ -105,25 +111,7 @@ pub enum Op {
     AgeDelete {
         /// The list name.
         name: String,
-    },
-    /// Like [`Op::Put`], with an optional TTL and preconditions.
-    PutWithOptions {
-        /// The key to set.
-        key: Key,
-        /// The new value.
-        value: Bytes,
-        /// The media type, or empty.
-        content_type: String,
-        /// The TTL, in milliseconds.
-        ttl_ms: Option<NonZeroU64>,
-        /// Preconditions on the key, all of which must hold.
-        only_if: Vec<Precondition>,
-    },
-    /// Like [`Op::Delete`], with preconditions.
-    DeleteIf {
-        /// The key to remove.
-        key: Key,
-        /// Preconditions on the key, all of which must hold.
+        /// Preconditions on the list, all of which must hold.
         only_if: Vec<Precondition>,
     },
     /// Removes every key that starts with `prefix`. Removes nothing if more than
@@ -136,35 +124,22 @@ pub enum Op {
     Txn(Txn),
     /// Removes expired keys. Only the leader submits this operation.
     Expire {
-        /// Maximum number of keys to remove.
+        /// Maximum number of keys to remove: at least 1.
         keys_max: u32,
     },
-    /// Like [`Op::AgeDelete`], with preconditions.
-    AgeDeleteIf {
-        /// The list name.
-        name: String,
-        /// Preconditions on the list, all of which must hold.
-        only_if: Vec<Precondition>,
-    },
-    /// Like [`Op::PutWithOptions`], but the key is removed when its session ends.
-    PutInSession {
-        /// The key to set.
-        key: Key,
-        /// The new value.
-        value: Bytes,
-        /// The media type, or empty.
-        content_type: String,
-        /// The session ID.
-        session: u64,
-        /// Preconditions on the key, all of which must hold.
-        only_if: Vec<Precondition>,
-    },
-    /// Opens a session. Its ID is the revision of the command.
+    /// Changes no key. The end of its entry is a common point at which the replicas compare their
+    /// state. Clients cannot submit it.
+    HashCheck,
+    /// Opens a session.
     OpenSession {
+        /// The ID that the client chose, which must be unused; see [`is_valid_session_id`]. By
+        /// default, the ID is the revision of the command.
+        id: Option<u64>,
         /// Time without a keepalive after which the session expires: 1 second to
         /// [`SESSION_TTL_MS_MAX`].
         ttl_ms: u64,
-        /// Opaque metadata of up to [`SESSION_METADATA_BYTES_MAX`] bytes.
+        /// Opaque metadata of up to [`SESSION_METADATA_BYTES_MAX`] bytes. Must be empty if `id` is
+        /// set.
         metadata: Bytes,
     },
     /// Closes a session and removes its keys and lock queue entries.
@@ -237,13 +212,6 @@ pub enum Op {
         /// The oldest revision that stays readable.
         revision: u64,
     },
-    /// Like [`Op::OpenSession`], with an ID that the client chose. Fails if the ID is in use.
-    OpenSessionWithId {
-        /// The session ID. See [`is_valid_session_id`].
-        id: u64,
-        /// The TTL: 1 second to [`SESSION_TTL_MS_MAX`].
-        ttl_ms: u64,
-    },
     /// Ends a session that was not renewed. Only the leader submits this operation.
     ExpireSession {
         /// The revision that opened the session. Its ID may belong to a newer session by now.
@@ -264,25 +232,92 @@ pub enum Op {
         /// The keys to remove.
         deletes: Vec<Key>,
     },
-    /// Like [`Op::PutWithOptions`], but the key keeps its expiry time or session. A missing key is
-    /// created without either. No key is newly attached, so the session may have any owner.
-    PutKeepingExpiry {
-        /// The key to set.
-        key: Key,
-        /// The new value.
-        value: Bytes,
-        /// The media type, or empty.
-        content_type: String,
-        /// Preconditions on the key, all of which must hold.
-        only_if: Vec<Precondition>,
-    },
+}
+
+/// When a key is removed after an [`Op::Put`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expiry {
+    /// The key does not expire.
+    Never,
+    /// After this TTL, in milliseconds: up to [`TTL_MS_MAX`].
+    Ttl(NonZeroU64),
+    /// When the session with this ID ends.
+    Session(u64),
+    /// The key keeps its expiry time or session. A missing key is created without either. No key is
+    /// newly attached, so the session may have any owner.
+    Keep,
+}
+
+impl Expiry {
+    /// Returns the expiry for a session or else a TTL in milliseconds, if either is given.
+    pub fn new(session: Option<u64>, ttl_ms: Option<NonZeroU64>) -> Self {
+        session
+            .map(Self::Session)
+            .or(ttl_ms.map(Self::Ttl))
+            .unwrap_or(Self::Never)
+    }
+
+    /// Returns the TTL in milliseconds, if there is one.
+    pub fn ttl_ms(self) -> Option<NonZeroU64> {
+        match self {
+            Self::Ttl(ttl_ms) => Some(ttl_ms),
+            _ => None,
+        }
+    }
 }
 
 impl Op {
+    /// Returns an [`Op::Put`] without a media type, expiry or preconditions.
+    pub fn put(key: impl Into<Key>, value: impl Into<Bytes>) -> Self {
+        Self::Put {
+            key: key.into(),
+            value: value.into(),
+            content_type: String::new(),
+            expiry: Expiry::Never,
+            only_if: Vec::new(),
+        }
+    }
+
+    /// Returns an [`Op::Delete`] without preconditions.
+    pub fn delete(key: impl Into<Key>) -> Self {
+        Self::Delete {
+            key: key.into(),
+            only_if: Vec::new(),
+        }
+    }
+
+    /// Returns an [`Op::AgeDelete`] without preconditions.
+    pub fn age_delete(name: impl Into<String>) -> Self {
+        Self::AgeDelete {
+            name: name.into(),
+            only_if: Vec::new(),
+        }
+    }
+
+    /// Returns an [`Op::OpenSession`] without metadata.
+    pub fn open_session(id: Option<u64>, ttl_ms: u64) -> Self {
+        Self::OpenSession {
+            id,
+            ttl_ms,
+            metadata: Bytes::new(),
+        }
+    }
+
+    /// Returns an [`Op::EndSession`] that closes the session on request.
+    pub fn end_session(session: u64) -> Self {
+        Self::EndSession {
+            session,
+            expired: false,
+        }
+    }
+
     /// Returns the IDs of the sessions that the operation names, in either branch of a transaction.
     pub(crate) fn session_ids(&self) -> Vec<u64> {
         match self {
-            Self::PutInSession { session, .. }
+            Self::Put {
+                expiry: Expiry::Session(session),
+                ..
+            }
             | Self::EndSession { session, .. }
             | Self::AcquireLock { session, .. }
             | Self::ReleaseLock { session, .. }
@@ -293,18 +328,14 @@ impl Op {
             }
             Self::Import { puts, .. } => puts.iter().filter_map(|put| put.session).collect(),
             Self::Put { .. }
-            | Self::PutWithOptions { .. }
-            | Self::PutKeepingExpiry { .. }
             | Self::Add { .. }
             | Self::Delete { .. }
-            | Self::DeleteIf { .. }
             | Self::DeletePrefix { .. }
             | Self::AgeAppend { .. }
             | Self::AgeDelete { .. }
-            | Self::AgeDeleteIf { .. }
             | Self::Expire { .. }
+            | Self::HashCheck
             | Self::OpenSession { .. }
-            | Self::OpenSessionWithId { .. }
             | Self::ExpireSession { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }

@@ -1,4 +1,8 @@
 //! Frozen wire layouts of operations. Variants and fields may only be appended.
+//!
+//! Several variants can encode one [`Op`]. The choice among them is frozen too, because the
+//! fingerprint of an idempotent write is a hash of these bytes, and a retry may reach another
+//! release.
 
 use std::num::NonZeroU64;
 
@@ -6,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::key::Key;
-use crate::command::op::{Op, Precondition};
+use crate::command::op::{Expiry, Op, Precondition};
 use crate::command::query::KeyValue;
 use crate::command::txn_wire::TxnV1;
 
@@ -140,40 +144,47 @@ impl<'a> From<&'a Op> for OpV1<'a> {
                 key,
                 value,
                 content_type,
-            } => Self::Put {
+                expiry,
+                only_if,
+            } => {
+                let only_if = only_if.clone();
+                match *expiry {
+                    Expiry::Never if only_if.is_empty() => Self::Put {
+                        key,
+                        value,
+                        content_type,
+                    },
+                    Expiry::Never | Expiry::Ttl(_) => Self::PutWith {
+                        key,
+                        value,
+                        content_type,
+                        ttl_ms: expiry.ttl_ms(),
+                        only_if,
+                    },
+                    Expiry::Session(session) => Self::PutInSession {
+                        key,
+                        value,
+                        content_type,
+                        session,
+                        only_if,
+                    },
+                    Expiry::Keep => Self::PutKeepingExpiry {
+                        key,
+                        value,
+                        content_type,
+                        only_if,
+                    },
+                }
+            }
+            Op::Delete { key, only_if } if only_if.is_empty() => Self::Delete { key },
+            Op::Delete { key, only_if } => Self::DeleteIf {
                 key,
-                value,
-                content_type,
+                only_if: only_if.clone(),
             },
-            Op::Delete { key } => Self::Delete { key },
             Op::AgeAppend { name, age } => Self::AgeAppend { name, age: *age },
-            Op::AgeDelete { name } => Self::AgeDelete { name },
-            Op::PutWithOptions {
-                key,
-                value,
-                content_type,
-                ttl_ms,
-                only_if,
-            } => Self::PutWith {
-                key,
-                value,
-                content_type,
-                ttl_ms: *ttl_ms,
-                only_if: only_if.clone(),
-            },
-            Op::PutKeepingExpiry {
-                key,
-                value,
-                content_type,
-                only_if,
-            } => Self::PutKeepingExpiry {
-                key,
-                value,
-                content_type,
-                only_if: only_if.clone(),
-            },
-            Op::DeleteIf { key, only_if } => Self::DeleteIf {
-                key,
+            Op::AgeDelete { name, only_if } if only_if.is_empty() => Self::AgeDelete { name },
+            Op::AgeDelete { name, only_if } => Self::AgeDeleteIf {
+                name,
                 only_if: only_if.clone(),
             },
             Op::DeletePrefix { prefix } => Self::DeletePrefix { prefix },
@@ -189,36 +200,21 @@ impl<'a> From<&'a Op> for OpV1<'a> {
                 puts: puts.clone(),
                 deletes: deletes.clone(),
             },
-            Op::Expire { keys_max } => Self::Expire {
-                keys_max: *keys_max,
+            &Op::Expire { keys_max } => Self::Expire { keys_max },
+            Op::HashCheck => Self::Expire { keys_max: 0 },
+            &Op::OpenSession {
+                id,
+                ttl_ms,
+                ref metadata,
+            } => match id {
+                None => Self::OpenSession { ttl_ms, metadata },
+                Some(id) => {
+                    debug_assert!(metadata.is_empty(), "the layout has no metadata");
+                    Self::OpenSessionWithId { id, ttl_ms }
+                }
             },
-            Op::AgeDeleteIf { name, only_if } => Self::AgeDeleteIf {
-                name,
-                only_if: only_if.clone(),
-            },
-            Op::PutInSession {
-                key,
-                value,
-                content_type,
-                session,
-                only_if,
-            } => Self::PutInSession {
-                key,
-                value,
-                content_type,
-                session: *session,
-                only_if: only_if.clone(),
-            },
-            Op::OpenSession { ttl_ms, metadata } => Self::OpenSession {
-                ttl_ms: *ttl_ms,
-                metadata,
-            },
-            &Op::OpenSessionWithId { id, ttl_ms } => Self::OpenSessionWithId { id, ttl_ms },
             &Op::ExpireSession { created_revision } => Self::ExpireSession { created_revision },
-            Op::EndSession { session, expired } => Self::EndSession {
-                session: *session,
-                expired: *expired,
-            },
+            &Op::EndSession { session, expired } => Self::EndSession { session, expired },
             Op::AcquireLock {
                 lock,
                 session,
@@ -262,9 +258,7 @@ impl<'a> From<&'a Op> for OpV1<'a> {
                 data,
             },
             Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
-            Op::Compact { revision } => Self::Compact {
-                revision: *revision,
-            },
+            &Op::Compact { revision } => Self::Compact { revision },
         }
     }
 }
@@ -273,50 +267,51 @@ impl OpV1<'_> {
     /// Converts to an operation whose values are slices of `command`, the buffer that `self`
     /// borrows from.
     pub(super) fn into_op(self, command: &Bytes) -> Op {
+        let put = |key: &[u8], value: &[u8], content_type: &str, expiry, only_if| Op::Put {
+            key: key.into(),
+            value: command.slice_ref(value),
+            content_type: content_type.to_owned(),
+            expiry,
+            only_if,
+        };
         match self {
             Self::Put {
                 key,
                 value,
                 content_type,
-            } => Op::Put {
-                key: key.into(),
-                value: command.slice_ref(value),
-                content_type: content_type.to_owned(),
-            },
-            Self::Delete { key } => Op::Delete { key: key.into() },
-            Self::AgeAppend { name, age } => Op::AgeAppend {
-                name: name.to_owned(),
-                age,
-            },
-            Self::AgeDelete { name } => Op::AgeDelete {
-                name: name.to_owned(),
-            },
+            } => put(key, value, content_type, Expiry::Never, Vec::new()),
             Self::PutWith {
                 key,
                 value,
                 content_type,
                 ttl_ms,
                 only_if,
-            } => Op::PutWithOptions {
-                key: key.into(),
-                value: command.slice_ref(value),
-                content_type: content_type.to_owned(),
-                ttl_ms,
+            } => put(key, value, content_type, Expiry::new(None, ttl_ms), only_if),
+            Self::PutInSession {
+                key,
+                value,
+                content_type,
+                session,
                 only_if,
-            },
+            } => put(key, value, content_type, Expiry::Session(session), only_if),
             Self::PutKeepingExpiry {
                 key,
                 value,
                 content_type,
                 only_if,
-            } => Op::PutKeepingExpiry {
+            } => put(key, value, content_type, Expiry::Keep, only_if),
+            Self::Delete { key } => Op::delete(key),
+            Self::DeleteIf { key, only_if } => Op::Delete {
                 key: key.into(),
-                value: command.slice_ref(value),
-                content_type: content_type.to_owned(),
                 only_if,
             },
-            Self::DeleteIf { key, only_if } => Op::DeleteIf {
-                key: key.into(),
+            Self::AgeAppend { name, age } => Op::AgeAppend {
+                name: name.to_owned(),
+                age,
+            },
+            Self::AgeDelete { name } => Op::age_delete(name),
+            Self::AgeDeleteIf { name, only_if } => Op::AgeDelete {
+                name: name.to_owned(),
                 only_if,
             },
             Self::DeletePrefix { prefix } => Op::DeletePrefix {
@@ -334,29 +329,14 @@ impl OpV1<'_> {
                 puts,
                 deletes,
             },
+            Self::Expire { keys_max: 0 } => Op::HashCheck,
             Self::Expire { keys_max } => Op::Expire { keys_max },
-            Self::AgeDeleteIf { name, only_if } => Op::AgeDeleteIf {
-                name: name.to_owned(),
-                only_if,
-            },
-            Self::PutInSession {
-                key,
-                value,
-                content_type,
-                session,
-                only_if,
-            } => Op::PutInSession {
-                key: key.into(),
-                value: command.slice_ref(value),
-                content_type: content_type.to_owned(),
-                session,
-                only_if,
-            },
             Self::OpenSession { ttl_ms, metadata } => Op::OpenSession {
+                id: None,
                 ttl_ms,
                 metadata: command.slice_ref(metadata),
             },
-            Self::OpenSessionWithId { id, ttl_ms } => Op::OpenSessionWithId { id, ttl_ms },
+            Self::OpenSessionWithId { id, ttl_ms } => Op::open_session(Some(id), ttl_ms),
             Self::ExpireSession { created_revision } => Op::ExpireSession { created_revision },
             Self::EndSession { session, expired } => Op::EndSession { session, expired },
             Self::AcquireLock {
@@ -365,16 +345,13 @@ impl OpV1<'_> {
                 permits,
                 value,
                 wait,
-            } => {
-                let value = command.slice_ref(value);
-                Op::AcquireLock {
-                    lock: lock.to_owned(),
-                    session,
-                    permits,
-                    value,
-                    wait,
-                }
-            }
+            } => Op::AcquireLock {
+                lock: lock.to_owned(),
+                session,
+                permits,
+                value: command.slice_ref(value),
+                wait,
+            },
             Self::ReleaseLock { lock, session } => Op::ReleaseLock {
                 lock: lock.to_owned(),
                 session,

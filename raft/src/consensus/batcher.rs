@@ -391,11 +391,7 @@ mod tests {
     use crate::consensus::write_cost::WriteCost;
 
     fn push(queue: &mut Queue, count: usize, value_bytes: usize) {
-        let command = Command::encode(&Op::Put {
-            key: "k".into(),
-            value: vec![0; value_bytes].into(),
-            content_type: String::new(),
-        });
+        let command = Command::encode(&Op::put("k", vec![0; value_bytes]));
         let (command, now) = (command.unwrap(), Instant::now());
         for _ in 0..count {
             queue.push(Proposal {

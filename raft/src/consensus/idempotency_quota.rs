@@ -206,7 +206,7 @@ mod tests {
             for accepted in [
                 // This response is already cached.
                 write("a"),
-                Command::encode(&Op::Delete { key: "k".into() }).unwrap(),
+                Command::encode(&Op::delete("k")).unwrap(),
             ] {
                 full.check(&state_handle, &clock, &accepted).unwrap();
             }

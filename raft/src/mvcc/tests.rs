@@ -326,10 +326,7 @@ fn random_op(rng: &mut StdRng, state: &State) -> Op {
             prefix: random_key(rng),
         },
         (4..10, _) => Op::Expire { keys_max: 100 },
-        (10..20, None) => Op::OpenSession {
-            ttl_ms: 1000,
-            metadata: Bytes::new(),
-        },
+        (10..20, None) => Op::open_session(None, 1000),
         (10..13, Some(session)) => Op::EndSession {
             session,
             expired: true,

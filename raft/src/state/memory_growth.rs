@@ -1,6 +1,6 @@
 //! The memory that an operation would add to the state, by the sizes in [`crate::state::memory`].
 
-use crate::command::op::{Attachment, Op, TxnOp};
+use crate::command::op::{Attachment, Expiry, Op, TxnOp};
 use crate::state::contents::State;
 use crate::state::memory::{age_list_bytes, key_bytes, record_bytes};
 use crate::state::record::Record;
@@ -33,31 +33,12 @@ pub(crate) fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
             key,
             value,
             content_type,
-        } => put(key, Some(value.len()), content_type.len(), Some(false)),
-        Op::PutWithOptions {
-            key,
-            value,
-            content_type,
-            ttl_ms,
+            expiry,
             ..
-        } => put(
-            key,
-            Some(value.len()),
-            content_type.len(),
-            Some(ttl_ms.is_some()),
-        ),
-        Op::PutInSession {
-            key,
-            value,
-            content_type,
-            ..
-        } => put(key, Some(value.len()), content_type.len(), Some(true)),
-        Op::PutKeepingExpiry {
-            key,
-            value,
-            content_type,
-            ..
-        } => put(key, Some(value.len()), content_type.len(), None),
+        } => {
+            let expires = (*expiry != Expiry::Keep).then_some(*expiry != Expiry::Never);
+            put(key, Some(value.len()), content_type.len(), expires)
+        }
         Op::Add { key, .. } => add(key),
         Op::AgeAppend { name, .. } => {
             let list = state.and_then(|state| state.ages.get(name.as_str()));
@@ -65,18 +46,6 @@ pub(crate) fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
             // An append within a chunk is free, but a full store accepts none.
             (age_list_bytes(name, ages + 1) - age_list_bytes(name, ages)).max(1)
         }
-        // A retry must be able to learn that the lock was granted.
-        Op::AcquireLock { lock, session, .. }
-            if state.is_some_and(|state| state.lock_entry_of(lock, *session).is_some()) =>
-        {
-            0
-        }
-        Op::OpenSession {
-            metadata: value, ..
-        }
-        | Op::AcquireLock { value, .. }
-        | Op::CreateToken { data: value, .. } => INTERNAL_RECORD_BYTES + value.len() as u64,
-        Op::OpenSessionWithId { .. } => INTERNAL_RECORD_BYTES,
         Op::Txn(txn) => {
             let growth = txn.all_ops().into_iter().map(|op| match op {
                 TxnOp::Put {
@@ -122,17 +91,41 @@ pub(crate) fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
             .iter()
             .map(|it| put(&it.key, Some(it.value.len()), 0, Some(it.session.is_some())))
             .sum(),
+        _ => {
+            internal_value_bytes(op, state).map_or(0, |bytes| INTERNAL_RECORD_BYTES + bytes as u64)
+        }
+    }
+}
+
+/// Returns the size of the value in the session, lock entry or token that `op` adds to `state`.
+pub(super) fn internal_value_bytes(op: &Op, state: Option<&State>) -> Option<usize> {
+    // No wildcard, so that a new operation is not left out of the quotas.
+    match op {
+        // A retry must be able to learn that the lock was granted.
+        Op::AcquireLock { lock, session, .. }
+            if state.is_some_and(|state| state.lock_entry_of(lock, *session).is_some()) =>
+        {
+            None
+        }
+        Op::OpenSession {
+            metadata: value, ..
+        }
+        | Op::AcquireLock { value, .. }
+        | Op::CreateToken { data: value, .. } => Some(value.len()),
+        // The callers count these.
+        Op::Put { .. } | Op::Add { .. } | Op::AgeAppend { .. } | Op::Txn(_) | Op::Import { .. } => {
+            None
+        }
         Op::Delete { .. }
-        | Op::DeleteIf { .. }
         | Op::DeletePrefix { .. }
         | Op::AgeDelete { .. }
-        | Op::AgeDeleteIf { .. }
         | Op::EndSession { .. }
         | Op::ExpireSession { .. }
         | Op::ReleaseLock { .. }
         | Op::CancelWait { .. }
         | Op::RevokeToken { .. }
         | Op::Compact { .. }
-        | Op::Expire { .. } => 0,
+        | Op::Expire { .. }
+        | Op::HashCheck => None,
     }
 }

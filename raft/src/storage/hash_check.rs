@@ -1,7 +1,7 @@
 //! Hash checks: recomputes the hash of the entire state at a log index common to all replicas.
 //!
 //! **Design.** [`State::hash`] is maintained incrementally, so it cannot detect memory corruption.
-//! A *hash-check entry* ([`HASH_CHECK`](crate::command::HASH_CHECK)) is a log entry that changes
+//! A *hash-check entry* ([`Op::HashCheck`](crate::Op::HashCheck)) is a log entry that changes
 //! nothing. Each replica takes a view right after applying it and hashes the view's contents. Two
 //! replicas are equal if both hashes match at the same entry.
 //!

@@ -32,7 +32,7 @@ fn small_file(disk: &Disk) -> ValueLog {
         put("k", b"1"),
         put("k", &STORED_VALUE),
         put("k", b"2"),
-        Op::Delete { key: "k".into() },
+        Op::delete("k"),
     ]);
     disk.persist(&mut state);
     state.history.log
@@ -167,7 +167,7 @@ fn newer_format_is_not_corruption() {
 fn copy_restores_patched_values_and_the_index() {
     let disk = Disk::new();
     let value = vec![7; 3 * BLOCK_BYTES];
-    let ops = [put("gone", b""), Op::Delete { key: "gone".into() }];
+    let ops = [put("gone", b""), Op::delete("gone")];
     let mut state = state_after(ops.into_iter().chain([put("k", &value)]));
     disk.persist(&mut state);
     let (log, path) = (&state.history.log, disk.directory.path(1));
@@ -288,7 +288,7 @@ fn rewrites_fit_in_the_space_of_a_low_disk() {
 
 #[test]
 fn compacting_the_last_revision_frees_the_last_file() {
-    let ops = [put("k", &STORED_VALUE), Op::Delete { key: "k".into() }];
+    let ops = [put("k", &STORED_VALUE), Op::delete("k")];
     let (mut state, disk) = (state_after(ops), Disk::new());
     disk.persist(&mut state);
     disk.collect(&mut state, 2, false);
@@ -312,7 +312,7 @@ fn dead_files_are_collected_first_and_without_writing() {
     for _ in 0..10 {
         apply_next(&mut state, put("k", &[7; 30_000]));
     }
-    apply_next(&mut state, Op::Delete { key: "k".into() });
+    apply_next(&mut state, Op::delete("k"));
     let revision = compact_all(&disk, &mut state);
     let [mut dead] = <[_; 1]>::try_from(plan(&state, revision, false)).unwrap();
     assert_eq!((dead.live_bytes(), dead.input_files().len()), (0, 3));

@@ -123,11 +123,7 @@ fn remove(member: &str) -> MemberChange {
 }
 
 async fn put(store: &Store, key: &str) {
-    let op = Op::Put {
-        key: key.into(),
-        value: b"value".as_slice().into(),
-        content_type: String::new(),
-    };
+    let op = Op::put(key, b"value".as_slice());
     store.write(&op).await.unwrap();
 }
 

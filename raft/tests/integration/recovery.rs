@@ -43,11 +43,7 @@ fn options(data_dir: &Path, peer: &str) -> StoreOptions {
 async fn write(store: &Store, keys: std::ops::Range<usize>) {
     for number in keys {
         let key = format!("k{number}");
-        let op = Op::Put {
-            key: key.into(),
-            value: vec![b'x'; 500].into(),
-            content_type: String::new(),
-        };
+        let op = Op::put(key, vec![b'x'; 500]);
         store.write(&op).await.unwrap();
     }
 }
@@ -382,11 +378,7 @@ async fn restore_and_recovery_keep_large_values() {
     let [source, backup, restored] = ["source", "backup", "new"].map(|name| dir.path().join(name));
     let store = open(&source).await.unwrap();
     for byte in [1, 2] {
-        let op = Op::Put {
-            key: "large".into(),
-            value: vec![byte; 5000].into(),
-            content_type: String::new(),
-        };
+        let op = Op::put("large", vec![byte; 5000]);
         store.write(&op).await.unwrap();
     }
     let view = store.linearizable_view().await.unwrap();

@@ -58,11 +58,7 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 }
 
 fn put(key: &str, value_bytes: usize) -> Op {
-    Op::Put {
-        key: key.into(),
-        value: vec![b'x'; value_bytes].into(),
-        content_type: String::new(),
-    }
+    Op::put(key, vec![b'x'; value_bytes])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -111,7 +107,7 @@ async fn data_limit_rejects_only_growth() {
     );
     let smaller = store.write(&put("a", 300)).await.unwrap();
     assert_eq!(smaller.reply, Reply::Written { created: false });
-    let deleted = store.write(&Op::Delete { key: "b".into() }).await.unwrap();
+    let deleted = store.write(&Op::delete("b")).await.unwrap();
     assert_eq!(deleted.reply, Reply::Deleted { existed: true });
     store.write(&put("c", 400)).await.unwrap();
     assert!(deleted.revision > smaller.revision);
@@ -294,7 +290,7 @@ async fn write_history(store: &Store) -> KeyHistory {
     let mut history = Vec::new();
     for round in 0..10 {
         for size in [Some(10 + round), Some(2000 + round), None] {
-            let op = size.map_or(Op::Delete { key: "k".into() }, |size| put("k", size));
+            let op = size.map_or(Op::delete("k"), |size| put("k", size));
             history.push((store.write(&op).await.unwrap().revision, size));
         }
     }

@@ -51,11 +51,7 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
     }
     let key = request::put_key(&request)?;
     call.authorize(Role::Write, &KeyRange::single(&key))?;
-    let op = Op::Put {
-        key,
-        value: request.value,
-        content_type: String::new(),
-    };
+    let op = Op::put(key, request.value);
     Ok(PutResponse {
         header: call.header(call.write(&op).await?.revision),
         prev_kv: None,

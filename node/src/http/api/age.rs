@@ -269,12 +269,9 @@ pub(crate) async fn delete(
     let name = path::name(&uri)?;
     reject_query(&uri)?;
     let only_if = preconditions::write_preconditions(&headers)?;
-    let op = match only_if.is_empty() {
-        true => Op::AgeDelete { name: name.clone() },
-        false => Op::AgeDeleteIf {
-            name: name.clone(),
-            only_if,
-        },
+    let op = Op::AgeDelete {
+        name: name.clone(),
+        only_if,
     };
     let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
         .write(&caller, &op)

@@ -12,8 +12,8 @@ use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION, HEARTH_VERSION};
 use hearth_api::kv::PutResponse;
 use hearth_api::schema::{Binary, TimeToLive};
 use hearth_raft::{
-    CONTENT_TYPE_BYTES_MAX, Key, KeyRange, Op, PinnedRecord, RangeRequest, Reply, TTL_MS_MAX,
-    VALUE_BYTES_MAX,
+    CONTENT_TYPE_BYTES_MAX, Expiry, Key, KeyRange, Op, PinnedRecord, RangeRequest, Reply,
+    TTL_MS_MAX, VALUE_BYTES_MAX,
 };
 use utoipa::IntoParams;
 
@@ -282,32 +282,17 @@ pub(crate) async fn put(
         bytes: value,
         reservation,
     } = receive(&caller, "value", &headers, body, VALUE_BYTES_MAX).await?;
-    let op = match (session_id, ttl_ms, only_if.as_slice()) {
-        _ if keeps_expiry => Op::PutKeepingExpiry {
-            key: Key::from(&*key),
-            value,
-            content_type,
-            only_if,
-        },
-        (Some(session), ..) => Op::PutInSession {
-            key: Key::from(&*key),
-            value,
-            content_type,
-            session,
-            only_if,
-        },
-        (None, None, []) => Op::Put {
-            key: Key::from(&*key),
-            value,
-            content_type,
-        },
-        _ => Op::PutWithOptions {
-            key: Key::from(&*key),
-            value,
-            content_type,
-            ttl_ms,
-            only_if,
-        },
+    let expiry = if keeps_expiry {
+        Expiry::Keep
+    } else {
+        Expiry::new(session_id, ttl_ms)
+    };
+    let op = Op::Put {
+        key: Key::from(&*key),
+        value,
+        content_type,
+        expiry,
+        only_if,
     };
     let (written, mut headers) = WriteOptions::new(&caller, &headers, sent)?
         .write(&caller, &op)
@@ -366,14 +351,9 @@ pub(crate) async fn delete(
     let key = path::key(&uri)?;
     reject_query(&uri)?;
     let only_if = preconditions::write_preconditions(&headers)?;
-    let op = match only_if.is_empty() {
-        true => Op::Delete {
-            key: Key::from(&*key),
-        },
-        false => Op::DeleteIf {
-            key: Key::from(&*key),
-            only_if,
-        },
+    let op = Op::Delete {
+        key: Key::from(&*key),
+        only_if,
     };
     let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
         .write(&caller, &op)

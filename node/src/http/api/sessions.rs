@@ -171,6 +171,7 @@ pub(crate) async fn open(
         )));
     }
     let op = Op::OpenSession {
+        id: None,
         ttl_ms,
         metadata: name.into(),
     };
@@ -319,10 +320,7 @@ pub(crate) async fn end(
     let store = caller.store().await?;
     let keys = store.unchecked_view().attached_key_count(id);
     caller.pace(Cost(keys)).await?;
-    let op = Op::EndSession {
-        session: id,
-        expired: false,
-    };
+    let op = Op::end_session(id);
     let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
         .write(&caller, &op)
         .await?;

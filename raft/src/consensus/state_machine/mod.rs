@@ -541,11 +541,7 @@ pub(crate) fn apply_entry(
         EntryPayload::Normal(batch) => {
             outcomes.reserve_exact(batch.len());
             for command in batch.commands() {
-                let mut outcome = state.apply_command(log_id, &command, changes)?;
-                if command.is_hash_check() {
-                    let log_index = log_id.index;
-                    outcome.reply = Reply::HashCheck { log_index };
-                }
+                let outcome = state.apply_command(log_id, &command, changes)?;
                 changes.reads.finish_command(outcomes.len(), &outcome.reply);
                 outcomes.push(outcome);
             }

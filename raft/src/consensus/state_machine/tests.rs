@@ -5,7 +5,7 @@ use openraft::storage::RaftStateMachine;
 
 use super::*;
 use crate::command::Command;
-use crate::command::op::{Attachment, Op, Txn, TxnOp};
+use crate::command::op::{Attachment, Expiry, Op, Txn, TxnOp};
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::write_cost;
 use crate::state::tests::{apply, put};
@@ -236,9 +236,7 @@ async fn frees_overwritten_values() {
         .build_snapshot()
         .await
         .unwrap();
-    let command = Command::encode(&Op::Delete { key: "k1".into() })
-        .unwrap()
-        .with_clock(3);
+    let command = Command::encode(&Op::delete("k1")).unwrap().with_clock(3);
     for index in 3..=4 {
         let log_id = LogId::new_term_index(1, index);
         let entry = Entry {
@@ -262,11 +260,11 @@ async fn frees_overwritten_values() {
 async fn counts_expired_keys_once() {
     let dir = tempfile::TempDir::new().unwrap();
     let mut machine = open_state_machine(dir.path());
-    let put_with_ttl = Op::PutWithOptions {
+    let put_with_ttl = Op::Put {
         key: "k".into(),
         value: Default::default(),
         content_type: Default::default(),
-        ttl_ms: std::num::NonZeroU64::new(1),
+        expiry: Expiry::new(None, std::num::NonZeroU64::new(1)),
         only_if: Default::default(),
     };
     let ops = [put_with_ttl, Op::Expire { keys_max: 10 }].map(|op| Command::encode(&op).unwrap());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::command::context::WriteContext;
 use crate::command::key::Key;
 use crate::command::op::{
-    CACHED_READ_BYTES_MAX, EXPIRY_TIME_MS_MAX, Op, PREFIX_KEYS_MAX, Precondition, TxnOp,
+    CACHED_READ_BYTES_MAX, EXPIRY_TIME_MS_MAX, Expiry, Op, PREFIX_KEYS_MAX, Precondition, TxnOp,
 };
 use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::command::{Command, DecodedCommand};
@@ -18,6 +18,7 @@ use crate::state::hash;
 use crate::state::history::{Changes, Removal};
 use crate::state::locks::LockRequest;
 use crate::state::memory;
+use crate::state::memory_growth::internal_value_bytes;
 use crate::state::record::{Metadata, Record, reuse_content_type};
 use crate::state::txn_budget::TxnBudget;
 use crate::types::raft::{LogId, Membership, StoredMembership};
@@ -51,7 +52,7 @@ impl State {
     ) -> io::Result<CommittedWrite> {
         changes.begin_revision(self.revision + 1);
         let clock_before_ms = self.clock_ms;
-        let result = self.execute(changes, command)?;
+        let result = self.execute(log_id.index, changes, command)?;
         debug_assert!(self.clock_ms >= clock_before_ms, "the clock went backwards");
         debug_assert!(self.compacted_revision() <= self.revision);
         self.mark_applied(log_id);
@@ -79,7 +80,12 @@ impl State {
 
     /// Checks a command's principal, idempotency key, fences and quota, in this order, and applies
     /// it.
-    fn execute(&mut self, changes: &mut Changes, command: &Command) -> io::Result<CommittedWrite> {
+    fn execute(
+        &mut self,
+        log_index: u64,
+        changes: &mut Changes,
+        command: &Command,
+    ) -> io::Result<CommittedWrite> {
         let DecodedCommand {
             clock_ms,
             data_bytes_max,
@@ -102,6 +108,7 @@ impl State {
         }
         changes.reads.is_reply_cached = idempotency.is_some();
         let is_import = matches!(op, Op::Import { .. });
+        let is_hash_check = matches!(op, Op::HashCheck);
         // The branch of a transaction is only estimated until it is applied.
         let may_grow = || matches!(op, Op::Txn(_)) || self.writes_value(&op);
         let growth_bytes_max = command.bytes().len() as u64 + GROWTH_SLACK_BYTES;
@@ -127,6 +134,9 @@ impl State {
             && !matches!(reply, Reply::Rejected(_))
         {
             reply = self.cache_reply(idempotency, reply)?;
+        }
+        if is_hash_check {
+            reply = Reply::HashCheck { log_index };
         }
         Ok(self.outcome(reply))
     }
@@ -195,56 +205,36 @@ impl State {
                 key,
                 value,
                 content_type,
-            } => Reply::Written {
-                created: self.put(changes, key, &value, &content_type, None),
-            },
-            Op::PutWithOptions {
-                key,
-                value,
-                content_type,
-                ttl_ms,
+                expiry,
                 only_if,
             } => {
-                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if)
-                {
+                if let Err(failed) = self.check_key(&key, &only_if) {
                     return failed;
                 }
-                Reply::Written {
-                    created: self.put(changes, key, &value, &content_type, ttl_ms),
-                }
+                let created = match expiry {
+                    Expiry::Never | Expiry::Ttl(_) => {
+                        Ok(self.put(changes, key, &value, &content_type, expiry.ttl_ms()))
+                    }
+                    Expiry::Session(session) => {
+                        self.put_in_session(changes, key, &value, &content_type, session)
+                    }
+                    Expiry::Keep => {
+                        // The field encodes either the expiry time or the session.
+                        let kept = self.keys.get(&key).and_then(|old| old.expires_at_ms);
+                        Ok(self.put_with_expiry(changes, key, &value, &content_type, kept))
+                    }
+                };
+                created.map_or_else(Reply::SessionFailed, |created| Reply::Written { created })
             }
-            Op::PutKeepingExpiry {
-                key,
-                value,
-                content_type,
-                only_if,
-            } => {
-                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if)
-                {
-                    return failed;
-                }
-                // The field encodes either the expiry time or the session.
-                let expiry = self.keys.get(&key).and_then(|old| old.expires_at_ms);
-                Reply::Written {
-                    created: self.put_with_expiry(changes, key, &value, &content_type, expiry),
-                }
-            }
-            Op::Delete { key } => Reply::Deleted {
-                existed: self.remove(changes, &key, Removal::Deleted),
-            },
-            Op::DeleteIf { key, only_if } => {
-                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if)
-                {
-                    return failed;
-                }
-                Reply::Deleted {
+            Op::Delete { key, only_if } => match self.check_key(&key, &only_if) {
+                Ok(()) => Reply::Deleted {
                     existed: self.remove(changes, &key, Removal::Deleted),
-                }
-            }
+                },
+                Err(failed) => failed,
+            },
             Op::DeletePrefix { prefix } => self.delete_prefix(changes, &prefix),
             Op::AgeAppend { name, age } => self.append_age(changes, name, age),
-            Op::AgeDelete { name } => self.delete_age_list(changes, &name),
-            Op::AgeDeleteIf { name, only_if } => {
+            Op::AgeDelete { name, only_if } => {
                 let current = self.ages.get(name.as_str()).map(AgeList::revision);
                 match self.check_preconditions(current, &only_if) {
                     Ok(()) => self.delete_age_list(changes, &name),
@@ -259,33 +249,20 @@ impl State {
                 deletes,
             } => self.import(changes, revision_min, revision_max, puts, &deletes),
             Op::Expire { keys_max } => self.expire(changes, keys_max),
-            Op::PutInSession {
-                key,
-                value,
-                content_type,
-                session,
-                only_if,
-            } => match self.check_preconditions(self.revision_of_key(&key), &only_if) {
-                Ok(()) => self
-                    .put_in_session(changes, key, &value, &content_type, session)
-                    .map_or_else(Reply::SessionFailed, |created| Reply::Written { created }),
-                Err(failed) => failed,
-            },
-            Op::OpenSession { ttl_ms, metadata } => self.open_session(
-                changes,
-                principal.map_or("", |principal| &principal.name),
-                ttl_ms,
-                &metadata,
-            ),
+            Op::HashCheck => self.expire(changes, 0),
             // The ID may be that of another principal's ended session, which would seem alive again.
-            Op::OpenSessionWithId { id, .. }
+            Op::OpenSession { id: Some(id), .. }
                 if id <= self.revision && principal.is_some_and(|it| it.restricted) =>
             {
                 Reply::SessionFailed(SessionError::IdTaken)
             }
-            Op::OpenSessionWithId { id, ttl_ms } => {
+            Op::OpenSession {
+                id,
+                ttl_ms,
+                metadata,
+            } => {
                 let owner = principal.map_or("", |principal| &principal.name);
-                self.open_session_with_id(changes, id, owner, ttl_ms, &[])
+                self.open_session(changes, id, owner, ttl_ms, &metadata)
             }
             Op::ExpireSession { created_revision } => {
                 self.expire_session(changes, created_revision)
@@ -317,8 +294,7 @@ impl State {
                 revision,
             } => self.cancel_wait(changes, &lock, session, revision),
             Op::Add { key, by, only_if } => {
-                if let Err(failed) = self.check_preconditions(self.revision_of_key(&key), &only_if)
-                {
+                if let Err(failed) = self.check_key(&key, &only_if) {
                     return failed;
                 }
                 let rejected = |reason| Reply::TxnFailed {
@@ -353,8 +329,12 @@ impl State {
         Reply::Compacted { revision }
     }
 
-    fn revision_of_key(&self, key: &[u8]) -> Option<u64> {
-        self.keys.get(key).map(|record| record.revision)
+    /// Checks the preconditions on a key. An unconditional write does not pay for a lookup.
+    fn check_key(&self, key: &[u8], only_if: &[Precondition]) -> Result<(), Reply> {
+        if only_if.is_empty() {
+            return Ok(());
+        }
+        self.check_preconditions(self.keys.get(key).map(|record| record.revision), only_if)
     }
 
     fn delete_age_list(&mut self, changes: &mut Changes, name: &str) -> Reply {
@@ -603,40 +583,9 @@ impl State {
                 key,
                 value,
                 content_type,
-            }
-            | Op::PutWithOptions {
-                key,
-                value,
-                content_type,
-                ..
-            }
-            | Op::PutKeepingExpiry {
-                key,
-                value,
-                content_type,
-                ..
-            }
-            | Op::PutInSession {
-                key,
-                value,
-                content_type,
                 ..
             } => self.put_size_delta(key, value.len(), content_type),
             Op::Add { key, .. } => self.add_size_delta(key),
-            // A retry must be able to learn that the lock was granted.
-            Op::AcquireLock { lock, session, .. }
-                if self.lock_entry_of(lock, *session).is_some() =>
-            {
-                0
-            }
-            Op::OpenSession {
-                metadata: value, ..
-            }
-            | Op::AcquireLock { value, .. }
-            | Op::CreateToken { data: value, .. } => {
-                saturating_i64(INTERNAL_ROW_BYTES + value.len())
-            }
-            Op::OpenSessionWithId { .. } => saturating_i64(INTERNAL_ROW_BYTES),
             Op::AgeAppend { name, .. } if self.ages.contains_key(name.as_str()) => 1,
             Op::AgeAppend { name, .. } => saturating_i64(name.len() + 1),
             Op::Txn(txn) => self.txn_size_delta(txn),
@@ -649,34 +598,15 @@ impl State {
                     .filter_map(|key| Some(record_bytes(key, self.get(key)?)));
                 puts.sum::<i64>().saturating_sub_unsigned(deleted.sum())
             }
-            Op::Delete { .. }
-            | Op::DeleteIf { .. }
-            | Op::DeletePrefix { .. }
-            | Op::AgeDelete { .. }
-            | Op::AgeDeleteIf { .. }
-            | Op::EndSession { .. }
-            | Op::ExpireSession { .. }
-            | Op::ReleaseLock { .. }
-            | Op::CancelWait { .. }
-            | Op::RevokeToken { .. }
-            | Op::Compact { .. }
-            | Op::Expire { .. } => 0,
+            _ => internal_value_bytes(op, Some(self))
+                .map_or(0, |bytes| saturating_i64(INTERNAL_ROW_BYTES + bytes)),
         }
     }
 
     /// Returns whether `op` writes a value of any size.
     pub(crate) fn writes_value(&self, op: &Op) -> bool {
         match op {
-            Op::Put { .. }
-            | Op::PutWithOptions { .. }
-            | Op::PutInSession { .. }
-            | Op::PutKeepingExpiry { .. }
-            | Op::OpenSession { .. }
-            | Op::OpenSessionWithId { .. }
-            | Op::AcquireLock { .. }
-            | Op::Add { .. }
-            | Op::CreateToken { .. }
-            | Op::AgeAppend { .. } => true,
+            Op::Put { .. } | Op::Add { .. } | Op::AgeAppend { .. } => true,
             Op::Txn(txn) => self.expected_ops(txn).into_iter().any(|op| {
                 matches!(
                     op,
@@ -684,18 +614,7 @@ impl State {
                 )
             }),
             Op::Import { puts, .. } => !puts.is_empty(),
-            Op::Delete { .. }
-            | Op::DeleteIf { .. }
-            | Op::DeletePrefix { .. }
-            | Op::AgeDelete { .. }
-            | Op::AgeDeleteIf { .. }
-            | Op::EndSession { .. }
-            | Op::ExpireSession { .. }
-            | Op::ReleaseLock { .. }
-            | Op::CancelWait { .. }
-            | Op::RevokeToken { .. }
-            | Op::Compact { .. }
-            | Op::Expire { .. } => false,
+            _ => internal_value_bytes(op, None).is_some(),
         }
     }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::command::Command;
-use crate::command::op::{Condition, Predicate, Txn, TxnOp};
+use crate::command::op::{Condition, Expiry, Predicate, Txn, TxnOp};
 use crate::command::reply::{TxnError, TxnReply, TxnResult};
 use crate::state::event::{Change, EventId};
 use crate::state::tests::{age, apply, apply_at, put, state_after, try_apply, txn_put};
@@ -24,21 +24,21 @@ fn idempotent_command(op: &Op, key: &str) -> Command {
 }
 
 fn put_if(only_if: Vec<Precondition>) -> Op {
-    Op::PutWithOptions {
+    Op::Put {
         key: "k".into(),
         value: Bytes::from_static(b"new"),
         content_type: String::new(),
-        ttl_ms: None,
+        expiry: Expiry::Never,
         only_if,
     }
 }
 
 fn put_with_ttl(key: &str, ttl_ms: u64) -> Op {
-    Op::PutWithOptions {
+    Op::Put {
         key: key.into(),
         value: Bytes::from_static(b"v"),
         content_type: String::new(),
-        ttl_ms: NonZeroU64::new(ttl_ms),
+        expiry: Expiry::new(None, NonZeroU64::new(ttl_ms)),
         only_if: vec![],
     }
 }
@@ -63,7 +63,7 @@ fn failed_precondition_changes_nothing() {
             apply(&mut state, 3, put_if(only_if.clone())),
             Reply::Written { created: false }
         );
-        let delete = Op::DeleteIf {
+        let delete = Op::Delete {
             key: "k".into(),
             only_if: vec![Precondition::Revisions(vec![3])],
         };
@@ -86,7 +86,7 @@ fn failed_precondition_changes_nothing() {
             apply(
                 &mut state,
                 4,
-                Op::DeleteIf {
+                Op::Delete {
                     key: "k".into(),
                     only_if
                 }
@@ -134,13 +134,7 @@ fn prefix_delete_is_atomic() {
         too_large
     );
     assert_eq!(state.keys.len(), PREFIX_KEYS_MAX + 1);
-    apply(
-        &mut state,
-        count + 3,
-        Op::Delete {
-            key: "many/1".into(),
-        },
-    );
+    apply(&mut state, count + 3, Op::delete("many/1"));
     assert_eq!(
         apply(&mut state, count + 4, delete_prefix("many/")),
         Reply::PrefixDeleted { keys: count }
@@ -199,7 +193,7 @@ fn deletes_do_not_count_as_value_writes() {
     for (op, expected) in [
         (put("k", b""), true),
         (age("n", 1), true),
-        (Op::Delete { key: "k".into() }, false),
+        (Op::delete("k"), false),
         (txn(vec![], delete(), vec![add("k", 1)]), false),
         (txn(absent(), delete(), vec![add("k", 1)]), true),
         (txn(vec![], vec![txn_put("k", "")], vec![]), true),
@@ -397,12 +391,7 @@ fn keys_expire_by_command_timestamp() {
         10_000,
         plain_command(&put_with_ttl("n", 100)),
     );
-    apply_at(
-        &mut state,
-        14,
-        10_000,
-        plain_command(&Op::Delete { key: "n".into() }),
-    );
+    apply_at(&mut state, 14, 10_000, plain_command(&Op::delete("n")));
     let counter = TxnOp::Put {
         key: "n".into(),
         value: "1".into(),
@@ -551,7 +540,7 @@ fn cached_responses_expire_in_insertion_order() {
         plain_command(&Op::Expire { keys_max: 1 }),
     );
     assert_eq!(cached_keys(&state), [""; 0]);
-    for (index, delete) in (8..).zip([Op::AgeDelete { name: "n".into() }]) {
+    for (index, delete) in (8..).zip([Op::age_delete("n")]) {
         apply(&mut state, index, delete);
     }
     assert_eq!(state.hash, 0, "the state should be empty");
@@ -561,7 +550,7 @@ fn cached_responses_expire_in_insertion_order() {
 #[test]
 fn cached_responses_of_one_revision_expire_in_insertion_order() {
     let mut state = State::default();
-    let delete = Op::Delete { key: "k".into() };
+    let delete = Op::delete("k");
     for index in 1..=100 {
         let command = idempotent_command(&delete, &(999 - index).to_string());
         apply_at(&mut state, index, 100 * index, command);
@@ -638,10 +627,7 @@ fn records_each_key_change_once() {
         ["k: new"]
     );
     assert_eq!(changes_of(1, plain_command(&age("n", 3))), none);
-    assert_eq!(
-        changes_of(1, plain_command(&Op::Delete { key: "gone".into() })),
-        none
-    );
+    assert_eq!(changes_of(1, plain_command(&Op::delete("gone"))), none);
     let ops = vec![
         txn_put("a", "t"),
         txn_put("a", "t"),
@@ -697,7 +683,7 @@ fn records_each_key_change_once() {
     );
     assert_eq!(changes_of(100, plain_command(&prefix("c"))), none);
     assert_eq!(
-        changes_of(100, plain_command(&Op::Delete { key: "k".into() })),
+        changes_of(100, plain_command(&Op::delete("k"))),
         ["k: Deleted"]
     );
 }
@@ -727,14 +713,7 @@ fn tracks_next_expiry_time() {
         plain_command(&Op::Expire { keys_max: 10 }),
     );
     assert_eq!(state.next_expiry_ms(), 1501);
-    apply_at(
-        &mut state,
-        4,
-        1300,
-        plain_command(&Op::Delete {
-            key: "later".into(),
-        }),
-    );
+    apply_at(&mut state, 4, 1300, plain_command(&Op::delete("later")));
     assert_eq!(state.next_expiry_ms(), u64::MAX);
     // The response is cached for one second.
     apply_at(
@@ -774,10 +753,7 @@ fn commands_cannot_exceed_quota() {
     let state = state_after([
         put("n", b"9"),
         put("old", b"0123456789"),
-        Op::OpenSession {
-            ttl_ms: 1000,
-            metadata: Bytes::new(),
-        },
+        Op::open_session(None, 1000),
     ]);
     let txn = |then| {
         Op::Txn(Txn {
@@ -819,7 +795,7 @@ fn commands_cannot_exceed_quota() {
             true,
         ),
         (put("old", b"9876543210"), true),
-        (Op::Delete { key: "n".into() }, true),
+        (Op::delete("n"), true),
     ] {
         // The second quota was lowered below the size of the data.
         for quota in [state.data_bytes, 1] {

@@ -4,10 +4,11 @@ use bytes::Bytes;
 
 use super::*;
 use crate::command::Command;
-use crate::command::op::{Txn, TxnOp};
+use crate::command::op::{Expiry, Txn, TxnOp};
 use crate::state::tests::{apply, apply_at, create_token, principal_context, put, state_after};
 
 const OPEN_SESSION: Op = Op::OpenSession {
+    id: None,
     ttl_ms: 1000,
     metadata: Bytes::new(),
 };
@@ -102,11 +103,11 @@ fn restricted_principal_can_use_only_own_sessions() {
         session: Some(session),
     };
     for op in [
-        Op::PutInSession {
+        Op::Put {
             key: "k".into(),
             value: Bytes::new(),
             content_type: String::new(),
-            session,
+            expiry: Expiry::Session(session),
             only_if: vec![],
         },
         Op::Txn(Txn {
@@ -118,10 +119,7 @@ fn restricted_principal_can_use_only_own_sessions() {
             lock: "l".into(),
             session,
         },
-        Op::EndSession {
-            session,
-            expired: false,
-        },
+        Op::end_session(session),
     ] {
         assert_eq!(
             apply_as(&mut state, "b", &op),
@@ -176,14 +174,7 @@ fn one_principal_cannot_exhaust_session_limit() {
             Reply::Rejected(Rejection::TooManySessions(limit))
         );
     }
-    apply_as(
-        &mut state,
-        "a",
-        &Op::EndSession {
-            session: 4,
-            expired: false,
-        },
-    );
+    apply_as(&mut state, "a", &Op::end_session(4));
     assert_eq!(
         apply_as(&mut state, "a", &OPEN_SESSION),
         Reply::Written { created: true }

@@ -32,12 +32,12 @@ fn checkpoint_captures_all_changes() {
             let value = vec![7; [0, 10, 512, 513, 9000, 20_000][rng.random_range(0..6)]];
             let op = match rng.random_range(0..20) {
                 0..8 => put(&key, &value),
-                8..12 => Op::Delete { key: key.into() },
+                8..12 => Op::delete(key),
                 12 => Op::DeletePrefix {
                     prefix: "k1".into(),
                 },
                 13..18 => age(&name, 9),
-                18 => Op::AgeDelete { name },
+                18 => Op::age_delete(name),
                 _ => {
                     for _ in 0..1100 {
                         apply(&mut state, index, age(&name, 5));
@@ -115,7 +115,7 @@ fn writes_full_state_without_valid_dirty_set() {
     let (checkpoints, loaded) = reopen(checkpoints);
     assert_eq!(dump_state(&loaded), dump_state(&state));
 
-    apply(&mut state, 10, Op::Delete { key: "a".into() });
+    apply(&mut state, 10, Op::delete("a"));
     state.dirty.abandoned = true;
     apply(&mut state, 11, put("c", b"3"));
     checkpoints.write_blocking(state.freeze()).unwrap();

@@ -227,40 +227,27 @@ impl State {
         Ok(())
     }
 
-    /// Opens a session whose ID is the revision of the command. Skips the revisions whose number a
-    /// client has chosen as an ID.
+    /// Opens a session. The default ID is the revision of the command, which skips the revisions
+    /// whose number a client has chosen as an ID.
     pub(super) fn open_session(
         &mut self,
         changes: &mut Changes,
+        id: Option<u64>,
         owner: &str,
         ttl_ms: u64,
         metadata: &[u8],
     ) -> Reply {
-        // A rejected command would repeat the search, because the revision does not advance.
-        if let Some(limit) = self.sessions.usage.limit_reached(owner, SESSIONS_MAX) {
-            return Reply::Rejected(Rejection::TooManySessions(limit));
-        }
-        while self.session(changes.revision()).is_some() {
-            changes.begin_revision(changes.revision() + 1);
-        }
-        let id = changes.revision();
-        self.open_session_with_id(changes, id, owner, ttl_ms, metadata)
-    }
-
-    pub(super) fn open_session_with_id(
-        &mut self,
-        changes: &mut Changes,
-        id: u64,
-        owner: &str,
-        ttl_ms: u64,
-        metadata: &[u8],
-    ) -> Reply {
-        if self.session(id).is_some() {
+        if id.is_some_and(|id| self.session(id).is_some()) {
             return Reply::SessionFailed(SessionError::IdTaken);
         }
+        // Before the search, which every rejected command would otherwise repeat.
         if let Some(limit) = self.sessions.usage.limit_reached(owner, SESSIONS_MAX) {
             return Reply::Rejected(Rejection::TooManySessions(limit));
         }
+        while id.is_none() && self.session(changes.revision()).is_some() {
+            changes.begin_revision(changes.revision() + 1);
+        }
+        let id = id.unwrap_or(changes.revision());
         let value = Row {
             number: ttl_ms,
             label: owner,

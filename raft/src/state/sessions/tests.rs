@@ -1,7 +1,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::command::op::{Condition, Op, Precondition, Predicate, Txn, TxnOp};
+use crate::command::op::{Condition, Expiry, Op, Precondition, Predicate, Txn, TxnOp};
 use crate::state::event::Change;
 use crate::state::tests::{apply_next, events_of, put};
 
@@ -11,6 +11,7 @@ fn open_session(state: &mut State) -> u64 {
         apply_next(
             state,
             Op::OpenSession {
+                id: None,
                 ttl_ms: 5000,
                 metadata
             }
@@ -30,7 +31,7 @@ fn state_with_sessions(last: u64) -> State {
 }
 
 fn open_with_id(id: u64) -> Op {
-    Op::OpenSessionWithId { id, ttl_ms: 5000 }
+    Op::open_session(Some(id), 5000)
 }
 
 fn acquire(lock: &str, session: u64, permits: u32) -> Op {
@@ -45,11 +46,11 @@ fn acquire(lock: &str, session: u64, permits: u32) -> Op {
 
 fn attach(key: &str, session: u64) -> Op {
     let (value, content_type) = (Bytes::from_static(b"v"), String::new());
-    Op::PutInSession {
+    Op::Put {
         key: key.into(),
         value,
         content_type,
-        session,
+        expiry: Expiry::Session(session),
         only_if: vec![],
     }
 }
@@ -70,11 +71,11 @@ fn put_can_keep_expiry_time_or_session() {
     let mut state = State::default();
     let session = open_session(&mut state);
     apply_next(&mut state, attach("attached", session));
-    let expiring = Op::PutWithOptions {
+    let expiring = Op::Put {
         key: "expiring".into(),
         value: Bytes::new(),
         content_type: String::new(),
-        ttl_ms: std::num::NonZeroU64::new(60_000),
+        expiry: Expiry::new(None, std::num::NonZeroU64::new(60_000)),
         only_if: vec![],
     };
     apply_next(&mut state, expiring);
@@ -86,10 +87,11 @@ fn put_can_keep_expiry_time_or_session() {
         ("expiring", false, (Some(deadline_ms), None)),
         ("missing", true, (None, None)),
     ] {
-        let op = Op::PutKeepingExpiry {
+        let op = Op::Put {
             key: key.into(),
             value: Bytes::from_static(b"new"),
             content_type: "text/plain".into(),
+            expiry: Expiry::Keep,
             only_if: vec![],
         };
         assert_eq!(apply_next(&mut state, op), Reply::Written { created });
@@ -163,7 +165,7 @@ fn attached_keys_are_removed_with_session() {
         Reply::Deleted { existed: false }
     );
     apply_next(&mut state, expire_session(second));
-    apply_next(&mut state, Op::Delete { key: "d".into() });
+    apply_next(&mut state, Op::delete("d"));
     assert_eq!(
         (
             state.keys.len(),
@@ -242,11 +244,11 @@ fn chosen_ids_work_like_generated_ones() {
 #[test]
 fn invalid_id_does_not_select_keys_with_a_ttl() {
     let mut state = State::default();
-    let put = Op::PutWithOptions {
+    let put = Op::Put {
         key: "k".into(),
         value: Bytes::new(),
         content_type: String::new(),
-        ttl_ms: NonZeroU64::new(5000),
+        expiry: Expiry::new(None, NonZeroU64::new(5000)),
         only_if: vec![],
     };
     apply_next(&mut state, put);
@@ -429,11 +431,11 @@ fn rejects_write_with_stale_fencing_token() {
         lock: "l".into(),
         token,
     };
-    let fenced = |token| Op::PutWithOptions {
+    let fenced = |token| Op::Put {
         key: "k".into(),
         value: Bytes::new(),
         content_type: String::new(),
-        ttl_ms: None,
+        expiry: Expiry::Never,
         only_if: vec![held(token)],
     };
     assert_eq!(

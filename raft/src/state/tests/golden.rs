@@ -105,22 +105,22 @@ fn golden_bytes_on_disk() {
     let mut add_case = |name: &str, bytes: Vec<u8>| written.push((name.to_owned(), bytes));
     let ops = [
         ("put", put("a/b", b"\0\xff")),
-        ("delete", Op::Delete { key: "a".into() }),
+        ("delete", Op::delete("a")),
         ("age append", age("n", 9)),
-        ("age delete", Op::AgeDelete { name: "n".into() }),
+        ("age delete", Op::age_delete("n")),
         (
             "put with",
-            Op::PutWithOptions {
+            Op::Put {
                 key: "a".into(),
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
-                ttl_ms: NonZeroU64::new(258),
+                expiry: Expiry::new(None, NonZeroU64::new(258)),
                 only_if: all_preconditions(),
             },
         ),
         (
             "delete if",
-            Op::DeleteIf {
+            Op::Delete {
                 key: "a".into(),
                 only_if: all_preconditions(),
             },
@@ -135,18 +135,18 @@ fn golden_bytes_on_disk() {
         ("expire", Op::Expire { keys_max: 258 }),
         (
             "age delete if",
-            Op::AgeDeleteIf {
+            Op::AgeDelete {
                 name: "n".into(),
                 only_if: all_preconditions(),
             },
         ),
         (
             "put in session",
-            Op::PutInSession {
+            Op::Put {
                 key: "a".into(),
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
-                session: 258,
+                expiry: Expiry::Session(258),
                 only_if: vec![Precondition::LockHeld {
                     lock: "l".into(),
                     token: 258,
@@ -156,6 +156,7 @@ fn golden_bytes_on_disk() {
         (
             "open session",
             Op::OpenSession {
+                id: None,
                 ttl_ms: 1000,
                 metadata: Bytes::from_static(b"{}"),
             },
@@ -167,13 +168,7 @@ fn golden_bytes_on_disk() {
                 expired: true,
             },
         ),
-        (
-            "open session with ID",
-            Op::OpenSessionWithId {
-                id: 258,
-                ttl_ms: 1000,
-            },
-        ),
+        ("open session with ID", Op::open_session(Some(258), 1000)),
         (
             "expire session",
             Op::ExpireSession {
@@ -223,10 +218,11 @@ fn golden_bytes_on_disk() {
         ("compact", Op::Compact { revision: 258 }),
         (
             "put keeping expiry",
-            Op::PutKeepingExpiry {
+            Op::Put {
                 key: "a".into(),
                 value: Bytes::from_static(b"v"),
                 content_type: "t".into(),
+                expiry: Expiry::Keep,
                 only_if: vec![Precondition::Exists],
             },
         ),
@@ -261,13 +257,11 @@ fn golden_bytes_on_disk() {
         // list above.
         match op {
             Op::Put { .. } | Op::Delete { .. } | Op::AgeAppend { .. } | Op::AgeDelete { .. } => {}
-            Op::PutWithOptions { .. } | Op::DeleteIf { .. } | Op::DeletePrefix { .. } => {}
-            Op::Txn(_) | Op::Import { .. } | Op::Expire { .. } | Op::AgeDeleteIf { .. } => {}
-            Op::PutInSession { .. } | Op::OpenSession { .. } | Op::EndSession { .. } => {}
-            Op::OpenSessionWithId { .. } | Op::ExpireSession { .. } => {}
+            Op::DeletePrefix { .. } | Op::Txn(_) | Op::Import { .. } | Op::Compact { .. } => {}
+            Op::OpenSession { .. } | Op::EndSession { .. } | Op::ExpireSession { .. } => {}
             Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
             Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
-            Op::Compact { .. } | Op::PutKeepingExpiry { .. } => {}
+            Op::Expire { .. } | Op::HashCheck => {}
         }
         add_case(
             &format!("command {name}"),

@@ -30,10 +30,7 @@ pub(super) fn import(revision_min: u64, puts: Vec<KeyValue>, deletes: &[&str]) -
 
 #[test]
 fn imported_keys_keep_their_revisions() {
-    let open = Op::OpenSessionWithId {
-        id: 7,
-        ttl_ms: 1000,
-    };
+    let open = Op::open_session(Some(7), 1000);
     let mut state = state_after([open, put("a", &[1; 600]), put("gone", b"")]);
     let entries = vec![
         entry("a", &[2; 600], 2, None),
@@ -49,11 +46,7 @@ fn imported_keys_keep_their_revisions() {
     assert_eq!(dump_state(&rebuild(&state)), dump_state(&state));
 
     // The imported records are the start of each key's history.
-    for op in [
-        put("a", b"1"),
-        put("a", b"2"),
-        Op::Delete { key: "b".into() },
-    ] {
+    for op in [put("a", b"1"), put("a", b"2"), Op::delete("b")] {
         apply_next(&mut state, op);
     }
     let query = RangeQuery {

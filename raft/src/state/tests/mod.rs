@@ -18,7 +18,7 @@ use crate::codec::{decode_v2, encode_v2};
 use crate::command::Command;
 use crate::command::context::{Principal, WriteContext};
 use crate::command::key::Key;
-use crate::command::op::{Op, Txn, TxnOp};
+use crate::command::op::{Expiry, Op, Txn, TxnOp};
 use crate::command::reply::{Rejection, Reply};
 use crate::state::contents::{State, View};
 use crate::state::event::Event;
@@ -119,6 +119,8 @@ pub(crate) fn put(key: &str, value: &[u8]) -> Op {
         key: key.into(),
         value: Bytes::copy_from_slice(value),
         content_type: "text/plain".into(),
+        expiry: Expiry::Never,
+        only_if: vec![],
     }
 }
 
@@ -234,11 +236,11 @@ fn puts_and_deletes() {
     );
     assert_eq!(state.data_bytes, 1 + 5 + 10);
     assert_eq!(
-        apply(&mut state, 3, Op::Delete { key: "k".into() }),
+        apply(&mut state, 3, Op::delete("k")),
         Reply::Deleted { existed: true }
     );
     assert_eq!(
-        apply(&mut state, 4, Op::Delete { key: "k".into() }),
+        apply(&mut state, 4, Op::delete("k")),
         Reply::Deleted { existed: false }
     );
     assert_eq!((state.data_bytes, state.revision()), (0, 3));
@@ -276,7 +278,7 @@ fn ages_keep_their_order() {
         [3, 1, 2]
     );
     assert_eq!(state.data_bytes, 2 + 4);
-    let delete = Op::AgeDelete { name: "n".into() };
+    let delete = Op::age_delete("n");
     assert_eq!(
         apply(&mut state, 5, delete.clone()),
         Reply::Deleted { existed: true }
@@ -324,10 +326,8 @@ fn hash_depends_only_on_contents() {
         put("a", b"2"),
         put("z", &[9; 5000]),
         age("Lukas", 1),
-        Op::Delete { key: "a/b".into() },
-        Op::AgeDelete {
-            name: "Lukas".into(),
-        },
+        Op::delete("a/b"),
+        Op::age_delete("Lukas"),
     ];
     for (index, op) in (8..).zip(ops) {
         apply(&mut state, index, op);
@@ -336,15 +336,9 @@ fn hash_depends_only_on_contents() {
         seen.push(state.hash);
     }
     for (index, key) in (20..).zip(["a", "large", "z"]) {
-        apply(&mut state, index, Op::Delete { key: key.into() });
+        apply(&mut state, index, Op::delete(key));
     }
-    apply(
-        &mut state,
-        30,
-        Op::AgeDelete {
-            name: "Zo\u{eb} \u{1f525}".into(),
-        },
-    );
+    apply(&mut state, 30, Op::age_delete("Zo\u{eb} \u{1f525}"));
     assert_eq!((state.hash, state.data_bytes), (0, 0));
 }
 

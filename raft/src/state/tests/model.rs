@@ -126,28 +126,7 @@ impl Model {
                 key,
                 value,
                 content_type,
-            } => Reply::Written {
-                created: self.put(revision, key, value, content_type, None),
-            },
-            Op::PutWithOptions {
-                key,
-                value,
-                content_type,
-                ttl_ms,
-                only_if,
-            } => {
-                let current = self.keys.get(key).map(|v| v.revision);
-                if let Some(rejection) = self.failed_precondition(only_if, current) {
-                    return rejection;
-                }
-                Reply::Written {
-                    created: self.put(revision, key, value, content_type, *ttl_ms),
-                }
-            }
-            Op::PutKeepingExpiry {
-                key,
-                value,
-                content_type,
+                expiry,
                 only_if,
             } => {
                 let old = self.keys.get(key).cloned();
@@ -155,17 +134,21 @@ impl Model {
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
                 }
-                let created = self.put(revision, key, value, content_type, None);
-                if let Some(old) = old {
-                    let new = self.keys.get_mut(key).unwrap();
-                    (new.expires_at_ms, new.session) = (old.expires_at_ms, old.session);
+                if matches!(expiry, Expiry::Session(id) if !self.sessions.contains_key(id)) {
+                    return Reply::SessionFailed(SessionError::NoSession);
+                }
+                let created = self.put(revision, key, value, content_type, expiry.ttl_ms());
+                let new = self.keys.get_mut(key).unwrap();
+                match (expiry, old) {
+                    (Expiry::Session(id), _) => new.session = Some(*id),
+                    (Expiry::Keep, Some(old)) => {
+                        (new.expires_at_ms, new.session) = (old.expires_at_ms, old.session);
+                    }
+                    _ => {}
                 }
                 Reply::Written { created }
             }
-            Op::Delete { key } => Reply::Deleted {
-                existed: self.keys.remove(key).is_some(),
-            },
-            Op::DeleteIf { key, only_if } => {
+            Op::Delete { key, only_if } => {
                 let current = self.keys.get(key).map(|v| v.revision);
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
@@ -189,10 +172,7 @@ impl Model {
                     created: list.len() == 1,
                 }
             }
-            Op::AgeDelete { name } => Reply::Deleted {
-                existed: self.ages.remove(name).is_some(),
-            },
-            Op::AgeDeleteIf { name, only_if } => {
+            Op::AgeDelete { name, only_if } => {
                 let current = self.ages.get(name).map(|_| self.age_revisions[name]);
                 if let Some(rejection) = self.failed_precondition(only_if, current) {
                     return rejection;
@@ -224,25 +204,9 @@ impl Model {
                     keys: expired.len() as u64,
                 }
             }
-            Op::PutInSession {
-                key,
-                value,
-                content_type,
-                session,
-                only_if,
+            Op::OpenSession {
+                id: None, ttl_ms, ..
             } => {
-                let current = self.keys.get(key).map(|v| v.revision);
-                if let Some(rejection) = self.failed_precondition(only_if, current) {
-                    return rejection;
-                }
-                if !self.sessions.contains_key(session) {
-                    return Reply::SessionFailed(SessionError::NoSession);
-                }
-                let created = self.put(revision, key, value, content_type, None);
-                self.keys.get_mut(key).unwrap().session = Some(*session);
-                Reply::Written { created }
-            }
-            Op::OpenSession { ttl_ms, .. } => {
                 self.sessions.insert(revision, *ttl_ms);
                 Reply::Written { created: true }
             }
@@ -318,7 +282,7 @@ impl Model {
                     revision: self.compacted_revision,
                 }
             }
-            Op::OpenSessionWithId { .. } | Op::ExpireSession { .. } => {
+            Op::OpenSession { .. } | Op::ExpireSession { .. } | Op::HashCheck => {
                 unreachable!("not generated")
             }
             Op::CreateToken { .. } | Op::RevokeToken { .. } | Op::Import { .. } => {
@@ -636,8 +600,10 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
             .unwrap_or(*number);
     };
     match &mut op {
-        Op::PutInSession {
-            session, only_if, ..
+        Op::Put {
+            expiry: Expiry::Session(session),
+            only_if,
+            ..
         } => {
             pick_session(session);
             for precondition in only_if {
@@ -776,31 +742,37 @@ fn condition() -> impl Strategy<Value = Condition> {
     })
 }
 
+fn put_op(
+    expiry: impl Strategy<Value = Expiry>,
+    preconditions_max: usize,
+) -> impl Strategy<Value = Op> {
+    let only_if = vec(precondition(), 0..=preconditions_max);
+    (key(), value(), content_type(), expiry, only_if).prop_map(
+        |(key, value, content_type, expiry, only_if)| Op::Put {
+            key,
+            value,
+            content_type,
+            expiry,
+            only_if,
+        },
+    )
+}
+
 fn op() -> impl Strategy<Value = Op> {
     let name = || prop::sample::select(vec!["p", "q"]).prop_map(String::from);
     prop_oneof![
-        4 => (key(), value(), content_type())
-            .prop_map(|(key, value, content_type)|
-                Op::Put { key, value, content_type }),
-        4 => (key(), value(), content_type(), ttl(), vec(precondition(), 0..2)).prop_map(
-            |(key, value, content_type, ttl_ms, only_if)| Op::PutWithOptions {
-                key, value, content_type, ttl_ms, only_if
-            }
-        ),
-        2 => (key(), value(), content_type(), vec(precondition(), 0..2)).prop_map(
-            |(key, value, content_type, only_if)| Op::PutKeepingExpiry {
-                key, value, content_type, only_if
-            }
-        ),
-        2 => key().prop_map(|key| Op::Delete { key }),
+        4 => put_op(Just(Expiry::Never), 0),
+        4 => put_op(ttl().prop_map(|ttl_ms| Expiry::new(None, ttl_ms)), 1),
+        2 => put_op(Just(Expiry::Keep), 1),
+        2 => key().prop_map(Op::delete),
         2 => (key(), vec(precondition(), 1..3))
-            .prop_map(|(key, only_if)| Op::DeleteIf { key, only_if }),
+            .prop_map(|(key, only_if)| Op::Delete { key, only_if }),
         1 => prop::sample::select(vec!["a", "a/", "b", "zz"])
             .prop_map(|prefix| Op::DeletePrefix { prefix: prefix.into() }),
         2 => (name(), 0..=150u8).prop_map(|(name, age)| Op::AgeAppend { name, age }),
-        1 => name().prop_map(|name| Op::AgeDelete { name }),
+        1 => name().prop_map(Op::age_delete),
         1 => (name(), vec(precondition(), 1..3))
-            .prop_map(|(name, only_if)| Op::AgeDeleteIf { name, only_if }),
+            .prop_map(|(name, only_if)| Op::AgeDelete { name, only_if }),
         4 => (vec(condition(), 0..3), vec(txn_op(), 0..6), vec(txn_op(), 0..6))
             .prop_map(|(conditions, then, or_else)| Op::Txn(Txn { conditions, then, or_else })),
         2 => (1..3u32).prop_map(|keys_max| Op::Expire { keys_max }),
@@ -815,14 +787,10 @@ fn op() -> impl Strategy<Value = Op> {
 fn session_op() -> impl Strategy<Value = Op> {
     let session = || 0..40u64;
     prop_oneof![
-        3 => (1000..5000u64).prop_map(|ttl_ms| Op::OpenSession { ttl_ms, metadata: Bytes::new() }),
+        3 => (1000..5000u64).prop_map(|ttl_ms| Op::open_session(None, ttl_ms)),
         1 => (session(), any::<bool>())
             .prop_map(|(session, expired)| Op::EndSession { session, expired }),
-        3 => (key(), value(), content_type(), session(), vec(precondition(), 0..2)).prop_map(
-            |(key, value, content_type, session, only_if)| Op::PutInSession {
-                key, value, content_type, session, only_if
-            }
-        ),
+        3 => put_op(session().prop_map(Expiry::Session), 1),
         5 => (lock(), session(), 1..3u32, any::<bool>()).prop_map(|(lock, session, permits, wait)| {
             Op::AcquireLock { lock, session, permits, value: Bytes::from_static(b"v"), wait }
         }),

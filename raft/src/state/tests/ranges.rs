@@ -64,10 +64,7 @@ fn nested(conditions: Vec<Condition>, then: Vec<TxnOp>, or_else: Vec<TxnOp>) -> 
 /// attached to [`SESSION`].
 fn sample(disk: &Disk) -> State {
     let mut state = state_after([
-        Op::OpenSessionWithId {
-            id: SESSION,
-            ttl_ms: 1000,
-        },
+        Op::open_session(Some(SESSION), 1000),
         put("a", b"0"),
         put("a", b"1"),
         put("b", &[b'2'; 600]),

@@ -348,7 +348,7 @@ mod tests {
     #[test]
     fn history_is_limited_by_its_memory() {
         let key = "k".repeat(1000);
-        let churn = |_| [put(&key, &[7; 1000]), Op::Delete { key: (&key).into() }];
+        let churn = |_| [put(&key, &[7; 1000]), Op::delete(&key)];
         let mut history = state_after((0..10).flat_map(churn)).history;
         assert_eq!(size_limit(&history, 320), u64::MAX);
         assert_eq!(size_limit(&history, 319), history.bytes() / 2);
@@ -362,7 +362,7 @@ mod tests {
 
     #[test]
     fn compaction_by_deletions_keeps_half_of_the_limit() {
-        let put_and_delete = |_| [put("k", b"v"), Op::Delete { key: "k".into() }];
+        let put_and_delete = |_| [put("k", b"v"), Op::delete("k")];
         let mut history = state_after((0..10).flat_map(put_and_delete)).history;
         assert_eq!(revision_by_deletions(&history, 10), 0);
         assert_eq!(revision_by_deletions(&history, 8), 12);

@@ -38,8 +38,9 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::command::Command;
+use crate::command::op::Op;
 use crate::command::reply::Reply;
-use crate::command::{Command, HASH_CHECK};
 use crate::consensus::state_machine::StateHandle;
 use crate::storage::hash_check::StateDigest;
 use crate::store::errors::WriteError;
@@ -198,7 +199,7 @@ async fn wait_for_other_verification(state: &StateHandle) {
 /// Writes a hash-check command and returns the log index of its entry.
 async fn write_hash_check(router: &LeaderRouter, timeout: Duration) -> Result<u64, WriteError> {
     let command =
-        Command::encode(&HASH_CHECK).map_err(|error| WriteError::Invalid(error.to_string()))?;
+        Command::encode(&Op::HashCheck).map_err(|error| WriteError::Invalid(error.to_string()))?;
     let started = Instant::now();
     let deadline = started + timeout;
     loop {

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use crate::RangeRequest;
 use crate::command::key::KeyRange;
-use crate::command::op::{Op, Txn, TxnOp};
+use crate::command::op::{Expiry, Op, Txn, TxnOp};
 use crate::command::reply::{Reply, TxnResult};
 use crate::store::Store;
 use crate::store::errors::WriteError;
@@ -109,11 +109,7 @@ async fn put(name: &str, started: Duration, store: &Store) -> ClientOp {
     );
     // Half of the values are too large to be stored inline.
     let copies = if with_probability(50) { 100 } else { 1 };
-    let op = Op::Put {
-        key: key.as_str().into(),
-        value: labelled_value(&value, copies),
-        content_type: String::new(),
-    };
+    let op = Op::put(key.as_str(), labelled_value(&value, copies));
     ClientOp::Put {
         key,
         value,
@@ -126,11 +122,14 @@ async fn put_with_ttl(name: &str, started: Duration, store: &Store, world: &Worl
         format!("short/{name}@{}", started.as_nanos()),
         Duration::from_millis(50 + random_below(5000)),
     );
-    let op = Op::PutWithOptions {
+    let op = Op::Put {
         key: key.as_str().into(),
         value: Bytes::new(),
         content_type: String::new(),
-        ttl_ms: NonZeroU64::new(u64::try_from(ttl.as_millis()).unwrap()),
+        expiry: Expiry::new(
+            None,
+            NonZeroU64::new(u64::try_from(ttl.as_millis()).unwrap()),
+        ),
         only_if: Vec::new(),
     };
     let result = classify(store.write(&op).await).map(|written| written.revision);
@@ -143,10 +142,7 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
     let lease = world.leases.borrow().get(name).copied();
     let Some(lease) = lease else {
         let ttl_ms = 1000 + random_below(2000);
-        let op = Op::OpenSession {
-            ttl_ms,
-            metadata: Bytes::new(),
-        };
+        let op = Op::open_session(None, ttl_ms);
         let session = store.write(&op).await.ok()?.revision;
         let lease = Lease {
             session,

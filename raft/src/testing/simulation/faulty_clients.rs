@@ -64,10 +64,7 @@ async fn repeat(world: &World, step: impl AsyncFn() -> Option<()>) {
 /// Requests the lock, sometimes twice, and cancels the first request whether or not it was granted.
 async fn abandon_wait(store: &Store) -> Option<ClientOp> {
     let session = store
-        .write(&Op::OpenSession {
-            ttl_ms: 1000,
-            metadata: Bytes::new(),
-        })
+        .write(&Op::open_session(None, 1000))
         .await
         .ok()?
         .revision;
@@ -97,13 +94,7 @@ async fn abandon_wait(store: &Store) -> Option<ClientOp> {
     );
     let view = store.linearizable_view().await.ok()?;
     view.session(session)?;
-    store
-        .write(&Op::EndSession {
-            session,
-            expired: false,
-        })
-        .await
-        .ok()?;
+    store.write(&Op::end_session(session)).await.ok()?;
     Some(ClientOp::AbandonedWait {
         token,
         was_granted,

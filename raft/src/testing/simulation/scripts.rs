@@ -148,11 +148,7 @@ impl Script {
 }
 
 fn put(key: &str, value: &str) -> Op {
-    Op::Put {
-        key: key.into(),
-        value: value.to_owned().into(),
-        content_type: String::new(),
-    }
+    Op::put(key, value.to_owned())
 }
 
 fn describe_write(written: Result<CommittedWrite, WriteError>) -> String {

@@ -12,7 +12,8 @@ use axum::http::StatusCode;
 use futures_util::future::{join, join_all};
 use hearth_api::batch::BatchOpResult;
 use hearth_raft::{
-    CommittedWrite, IdempotencyKey, Op, Reply, SessionError, TXN_OPS_MAX, Txn, TxnOp, TxnResult,
+    CommittedWrite, Expiry, IdempotencyKey, Op, Reply, SessionError, TXN_OPS_MAX, Txn, TxnOp,
+    TxnResult,
 };
 use tokio::sync::OnceCell;
 
@@ -60,32 +61,25 @@ impl ValidatedOp {
         let Some((op, None)) = &self.write else {
             return None;
         };
-        let (key, value, content_type, ttl_ms) = match op {
+        match op {
             Op::Put {
                 key,
                 value,
                 content_type,
-            } => (key, value, content_type, None),
-            Op::PutWithOptions {
-                key,
-                value,
-                content_type,
-                ttl_ms,
+                expiry: expiry @ (Expiry::Never | Expiry::Ttl(_)),
                 only_if,
-            } if only_if.is_empty() => (key, value, content_type, *ttl_ms),
-            Op::Delete { key } => {
-                return Some(TxnOp::Delete { key: key.clone() });
+            } if only_if.is_empty() => Some(TxnOp::Put {
+                key: key.clone(),
+                value: value.clone(),
+                content_type: content_type.clone(),
+                ttl_ms: expiry.ttl_ms(),
+                session: None,
+            }),
+            Op::Delete { key, only_if } if only_if.is_empty() => {
+                Some(TxnOp::Delete { key: key.clone() })
             }
-            _ => return None,
-        };
-        let (key, value, content_type) = (key.clone(), value.clone(), content_type.clone());
-        Some(TxnOp::Put {
-            key,
-            value,
-            content_type,
-            ttl_ms,
-            session: None,
-        })
+            _ => None,
+        }
     }
 }
 
@@ -285,7 +279,10 @@ impl<'a> BatchExecutor<'a> {
             Reply::PreconditionFailed { current } => Err(precondition_failed(current)),
             Reply::Added(sum) => success(StatusCode::OK, Some(sum)),
             Reply::SessionFailed(rejection) => Err(match op {
-                Op::PutInSession { session, .. } => session::rejection_problem(*session, rejection),
+                Op::Put {
+                    expiry: Expiry::Session(session),
+                    ..
+                } => session::rejection_problem(*session, rejection),
                 _ => session::lock_not_held(),
             }),
             Reply::TxnFailed { reason, .. } => Err(txn::rejection_problem("", reason)),

@@ -21,7 +21,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hearth_api::batch::{BODY_BYTES_MAX, BatchResponse, OPERATIONS_MAX};
 use hearth_api::schema::TimeToLive;
-use hearth_raft::{IdempotencyKey, Op, Precondition, TxnOp};
+use hearth_raft::{Expiry, IdempotencyKey, Op, Precondition, TxnOp};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -374,27 +374,12 @@ impl BatchOperation {
                     return Err(Problem::unexpected_response());
                 };
                 let target = OpTarget::Key(key.to_string());
-                let only_if: Vec<Precondition> = condition.into_iter().collect();
-                let op = match session {
-                    Some(session) => Op::PutInSession {
-                        key,
-                        value,
-                        content_type,
-                        session,
-                        only_if,
-                    },
-                    None if ttl_ms.is_none() && only_if.is_empty() => Op::Put {
-                        key,
-                        value,
-                        content_type,
-                    },
-                    None => Op::PutWithOptions {
-                        key,
-                        value,
-                        content_type,
-                        ttl_ms,
-                        only_if,
-                    },
+                let op = Op::Put {
+                    key,
+                    value,
+                    content_type,
+                    expiry: Expiry::new(session, ttl_ms),
+                    only_if: condition.into_iter().collect(),
                 };
                 (target, Some((op, idempotency_key)))
             }
@@ -406,12 +391,9 @@ impl BatchOperation {
             } => {
                 let key = txn::validate_key(field, key)?;
                 let target = OpTarget::Key(key.clone());
-                let op = match parse_precondition(field, exists, revision)? {
-                    None => Op::Delete { key: key.into() },
-                    Some(condition) => Op::DeleteIf {
-                        key: key.into(),
-                        only_if: vec![condition],
-                    },
+                let op = Op::Delete {
+                    key: key.into(),
+                    only_if: Vec::from_iter(parse_precondition(field, exists, revision)?),
                 };
                 (target, Some((op, idempotency_key)))
             }
@@ -522,12 +504,10 @@ mod tests {
             .iter()
             .filter_map(|task| Some(&task.write.as_ref()?.0))
             .collect();
-        assert!(matches!(ops[0], Op::Put { .. }));
+        assert!(matches!(ops[0], Op::Put { only_if, .. } if only_if.is_empty()));
         let expected = [Precondition::Revisions(vec![7])];
-        assert!(matches!(ops[1], Op::PutWithOptions { only_if, .. } if *only_if == expected));
-        assert!(
-            matches!(ops[2], Op::DeleteIf { only_if, .. } if *only_if == [Precondition::Exists])
-        );
+        assert!(matches!(ops[1], Op::Put { only_if, .. } if *only_if == expected));
+        assert!(matches!(ops[2], Op::Delete { only_if, .. } if *only_if == [Precondition::Exists]));
         assert!(matches!(ops[3], Op::Add { only_if, .. } if *only_if == [Precondition::Absent]));
         assert!(matches!(ops[4], Op::AgeAppend { age: 36, .. }));
         assert_eq!(tasks[0].target, tasks[5].target);

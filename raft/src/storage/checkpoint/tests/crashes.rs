@@ -122,8 +122,8 @@ fn checkpoint_is_atomic() {
         let change = record_change(dir.path(), dump_state(&state), || {
             apply_next(&mut state, put("a", b"new"));
             apply_next(&mut state, put("b", &[3; 4000]));
-            let key = "large".into();
-            apply_next(&mut state, Op::Delete { key });
+            let key = "large";
+            apply_next(&mut state, Op::delete(key));
             apply_next(&mut state, age("Lukas", 9));
             let mut frozen = state.freeze();
             frozen.dirty.abandoned = is_full;

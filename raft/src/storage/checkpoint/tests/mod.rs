@@ -169,10 +169,8 @@ fn checkpoints_round_trip() {
         put("large", &[1; 5000]),
         put("a", &[2; 5000]),
         put("a/b", b"x"),
-        Op::Delete { key: "a/b".into() },
-        Op::AgeDelete {
-            name: "Lukas".into(),
-        },
+        Op::delete("a/b"),
+        Op::age_delete("Lukas"),
         age("Lukas", 1),
     ];
     for (index, op) in (8..).zip(ops) {
@@ -240,7 +238,7 @@ fn journals_stay_bounded_under_random_writes() {
             index += 1;
             let key = format!("{:03}", rng.random_range(0..400 + round));
             match rng.random_range(0..10) {
-                0 => drop(apply(&mut state, index, Op::Delete { key: key.into() })),
+                0 => drop(apply(&mut state, index, Op::delete(key))),
                 1 => drop(apply(&mut state, index, age("long", 3))),
                 _ => drop(apply(&mut state, index, put(&key, &[1; 300]))),
             }
@@ -406,13 +404,7 @@ fn compaction_stops_at_already_compacted_range() {
             .unwrap()
     );
     for key in 0..30 {
-        apply(
-            &mut state,
-            2001 + key,
-            Op::Delete {
-                key: format!("{key:03}").into(),
-            },
-        );
+        apply(&mut state, 2001 + key, Op::delete(format!("{key:03}")));
     }
     checkpoints.write_blocking(state.freeze()).unwrap();
     checkpoints.compact_all(&state);
@@ -438,7 +430,7 @@ fn partial_compaction_loses_no_data() {
             for key in keys.map(|key| format!("{key:03}")) {
                 let index = state.applied_index() + 1;
                 let op = if is_removed {
-                    Op::Delete { key: key.into() }
+                    Op::delete(key)
                 } else {
                     put(&key, &[8; 300])
                 };
@@ -598,8 +590,8 @@ fn golden_bytes() {
     let initial_manifest = fs::read(manifest::path(dir.path())).unwrap();
     let mut state = state_after([put("a", b"1"), put("b", b"2"), age("n", 9), age("m", 1)]);
     checkpoints.write_blocking(state.freeze()).unwrap();
-    apply(&mut state, 5, Op::Delete { key: "b".into() });
-    apply(&mut state, 6, Op::AgeDelete { name: "m".into() });
+    apply(&mut state, 5, Op::delete("b"));
+    apply(&mut state, 6, Op::age_delete("m"));
     apply(&mut state, 7, age("n", 8));
     checkpoints.write_blocking(state.freeze()).unwrap();
     let base = |from, journal, number| BaseV1 {
@@ -671,7 +663,7 @@ fn postponed_checkpoint_is_merged_into_the_next_and_omits_compacted_history() {
         postpone(&mut state);
     }
     for key in ["garbage", "old"] {
-        apply_next(&mut state, Op::Delete { key: key.into() });
+        apply_next(&mut state, Op::delete(key));
     }
     postpone(&mut state);
     let revision = state.revision();

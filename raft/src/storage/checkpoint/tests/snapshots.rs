@@ -121,7 +121,7 @@ fn received_snapshot_takes_effect_only_when_installed() {
 fn installed_snapshot_includes_history() {
     let (mut leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
     let revision = leader.state.revision() - 1;
-    leader.checkpoint(Op::Delete { key: "a".into() });
+    leader.checkpoint(Op::delete("a"));
     leader.checkpoint(Op::Compact { revision });
     let (checkpoints, _) = open(dir.path()).unwrap();
     checkpoints.install(leader.transfer(&checkpoints)).unwrap();

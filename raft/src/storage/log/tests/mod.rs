@@ -75,11 +75,7 @@ async fn openraft_suite() {
 }
 
 fn put_entry(index: u64, value: Vec<u8>) -> Entry {
-    let op = Op::Put {
-        key: format!("k{index}").into(),
-        value: value.into(),
-        content_type: String::new(),
-    };
+    let op = Op::put(format!("k{index}"), value);
     Entry {
         log_id: LogId::new_term_index(1, index),
         payload: EntryPayload::Normal(Command::encode(&op).unwrap().into()),

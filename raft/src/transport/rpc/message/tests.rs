@@ -900,7 +900,7 @@ fn golden_messages_cover_every_variant() {
 }
 
 fn sample_batch() -> CommandBatch {
-    let commands = ["j", "k"].map(|key| Command::encode(&Op::Delete { key: key.into() }).unwrap());
+    let commands = ["j", "k"].map(|key| Command::encode(&Op::delete(key)).unwrap());
     commands[..].into()
 }
 
@@ -960,12 +960,7 @@ fn decoders_never_panic_or_overallocate() {
         .into_iter()
         .map(|(_, bytes)| bytes)
         .collect();
-    valid_messages.push(
-        Command::encode(&Op::Delete { key: "k".into() })
-            .unwrap()
-            .bytes()
-            .to_vec(),
-    );
+    valid_messages.push(Command::encode(&Op::delete("k")).unwrap().bytes().to_vec());
     valid_messages.push(sample_batch().bytes().to_vec());
     allocations::reset();
     for _ in 0..20_000 {
