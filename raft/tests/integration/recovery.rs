@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_raft::{
-    BackupReader, Member, NewCluster, Op, OpenError, RestoreCounts, Store, StoreOptions,
-    SurvivingNode, TokenPolicy, rejoin, restore,
+    BackupReader, Member, NewCluster, Op, OpenError, Store, StoreOptions, SurvivingNode,
+    TokenPolicy, rejoin, restore,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -260,106 +260,6 @@ async fn rejects_outdated_data_directory_without_modifying_it() {
     }
 }
 
-/// The fixture was saved from a running `hearthd` built at commit 5c7bca9 and must never be
-/// regenerated. Besides the data checked here, it holds a token and a session with a key and a
-/// lock, which a restore drops. Its TTL and idempotency window expire in 2076.
-#[tokio::test]
-async fn restores_backup_written_by_commit_5c7bca9() {
-    let dir = TempDir::new().unwrap();
-    let (backup, data_dir) = (dir.path().join("backup"), dir.path().join("data"));
-    fs::write(&backup, include_bytes!("../fixtures/5c7bca9.backup")).unwrap();
-    let backup = BackupReader::open(&backup).unwrap();
-    assert_eq!(
-        (
-            backup.header.keys,
-            backup.header.names,
-            backup.header.answers
-        ),
-        (8, 2, 1)
-    );
-    let restored = restore(
-        backup,
-        &data_dir,
-        Member::new("n1", "h:1"),
-        TokenPolicy::Keep,
-    )
-    .await
-    .unwrap();
-    let expected = RestoreCounts {
-        keys: 3,
-        age_lists: 2,
-        expired_keys: 0,
-        session_keys: 1,
-        sessions: 1,
-        locks: 1,
-        kept_tokens: 0,
-        dropped_tokens: 1,
-    };
-    assert_eq!(restored.counts, expected);
-
-    let store = open(&data_dir).await.unwrap();
-    let append = Op::AgeAppend {
-        name: "Ada".into(),
-        age: 1,
-    };
-    let retried = store
-        .write_idempotent(
-            &Default::default(),
-            &append,
-            &"order-1".parse().unwrap(),
-            Duration::ZERO,
-        )
-        .await
-        .unwrap();
-    assert_eq!((retried.replayed, retried.revision), (true, 9));
-
-    let view = store.linearizable_view().await.unwrap();
-    let keys: Vec<_> = view
-        .keys
-        .iter()
-        .map(|(key, record)| {
-            (
-                str::from_utf8(key).unwrap(),
-                record.inline_value().unwrap(),
-                &*record.content_type,
-                record.created_revision,
-                record.revision,
-                record.expires_at_ms(),
-            )
-        })
-        .collect();
-    assert_eq!(
-        keys,
-        [
-            (
-                "binary",
-                &b"\0\xff"[..],
-                "application/octet-stream",
-                4,
-                4,
-                None
-            ),
-            (
-                "expiring",
-                b"later",
-                "text/plain",
-                6,
-                6,
-                Some(3_353_388_567_076)
-            ),
-            ("greeting", b"hello", "text/plain", 2, 3, None),
-        ]
-    );
-    assert!(view.keys.values().all(|record| record.version == 1));
-    let ages: Vec<(_, Vec<u8>)> = view
-        .ages
-        .iter()
-        .map(|(name, ages)| (name.as_str(), ages.iter().collect()))
-        .collect();
-    assert_eq!(ages, [("Ada", vec![1]), ("Zoë", vec![36, 37])]);
-    close(store).await;
-}
-
 /// Opens the new cluster in `dir` and checks that it has `value` under the key `large`.
 async fn check_new_cluster(dir: &Path, cluster: &NewCluster, value: &[u8]) {
     let store = open(dir).await.unwrap();
@@ -404,7 +304,7 @@ async fn invalid_backup_leaves_directory_unchanged() {
     fs::create_dir_all(interrupted.join("new.part")).unwrap();
     fs::write(interrupted.join("LOCK"), "").unwrap();
     let (backup, file) = (
-        include_bytes!("../fixtures/5c7bca9.backup"),
+        include_bytes!("../fixtures/0.2.0/backup"),
         dir.path().join("file"),
     );
     fs::write(&file, &backup[..backup.len() - 1]).unwrap();
@@ -421,7 +321,7 @@ async fn invalid_backup_leaves_directory_unchanged() {
 
 #[tokio::test]
 async fn interrupted_restore_never_becomes_an_empty_cluster() {
-    let backup = include_bytes!("../fixtures/5c7bca9.backup");
+    let backup = include_bytes!("../fixtures/0.2.0/backup");
     let restore_from = async |bytes: &[u8], dir: &Path| {
         let stream = BackupReader::new(bytes, "stdin".to_owned()).unwrap();
         restore(stream, dir, Member::new("n1", "h:1"), TokenPolicy::Drop).await
@@ -461,7 +361,7 @@ async fn interrupted_restore_never_becomes_an_empty_cluster() {
                 .linearizable_view()
                 .await
                 .unwrap()
-                .get("greeting")
+                .get("base/sum")
                 .is_some()
         );
         close(store).await;

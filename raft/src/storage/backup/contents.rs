@@ -7,7 +7,6 @@ use std::sync::Arc;
 use crate::state::contents::State;
 use crate::state::history::History;
 use crate::state::record::{Metadata, Record, reuse_content_type};
-use crate::storage::backup::{FORMAT_1, format_1};
 use crate::storage::snapshot::items::{
     self, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, StateEntry, StreamKind,
 };
@@ -64,20 +63,15 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
     writer.finish()?.flush()
 }
 
-/// Passes each item of a body in `format` to `visit`, holding one in memory at a time. Returns the
-/// metadata.
+/// Passes each item of a body to `visit`, holding one in memory at a time. Returns the metadata.
 ///
 /// # Errors
 /// Returns `InvalidData` with the offset if the data is corrupt or truncated, or any error from
 /// `input` or `visit`.
 pub(super) fn read_items(
     input: impl Read,
-    format: u32,
     mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
 ) -> io::Result<MetaV3> {
-    if format == FORMAT_1 {
-        return format_1::read_items(input, visit);
-    }
     let mut reader = ItemReader::new(input, StreamKind::Backup)?;
     let meta = reader.read_meta()?;
     while let Some(item) = reader.next_item()? {
@@ -86,7 +80,7 @@ pub(super) fn read_items(
     Ok(meta)
 }
 
-/// Reads the state from a body in `format`. `import` creates each record, usually with
+/// Reads the state from a body. `import` creates each record, usually with
 /// [`Record::import`]. The state has no history, so it cannot read large values until it receives
 /// the log that holds them.
 ///
@@ -94,11 +88,10 @@ pub(super) fn read_items(
 /// See [`read_items`]. Also returns `InvalidData` if the state does not match its metadata.
 pub(super) fn read_state(
     input: impl Read,
-    format: u32,
     mut import: impl FnMut(&[u8], Metadata, &[u8]) -> io::Result<Record>,
 ) -> io::Result<State> {
     let (mut builder, mut last_content_type) = (StateBuilder::default(), Arc::default());
-    let mut meta = read_items(input, format, |item| {
+    let meta = read_items(input, |item| {
         let ItemV2::KeyWithValue {
             key,
             revision,
@@ -122,10 +115,6 @@ pub(super) fn read_state(
         builder.add_key(key, import(key, metadata, value)?);
         Ok(())
     })?;
-    if format == FORMAT_1 {
-        // Records were hashed differently then. The checksums and the other totals still apply.
-        meta.hash = builder.hash();
-    }
     builder.finish(&meta, History::default())
 }
 

@@ -23,7 +23,6 @@
 //! restored cluster is a new cluster.
 
 mod contents;
-mod format_1;
 
 use std::fs::{self, File};
 use std::future::Future;
@@ -42,10 +41,8 @@ use crate::value_log::builder::ValueImporter;
 
 /// Prefix of the first line, which is followed by the format version.
 const MAGIC: &str = "hearth-backup ";
-/// Format version that this release writes, and the newest that it reads.
+/// Format version that this release writes and reads. Format 1 belonged to unreleased builds.
 const FORMAT: u32 = 2;
-/// The oldest format version, which this release only reads.
-const FORMAT_1: u32 = 1;
 /// Maximum length of each of the first two lines.
 const LINE_BYTES_MAX: u64 = 4096;
 /// The part of the second line that lists omitted keys.
@@ -122,6 +119,15 @@ pub enum BackupError {
         path: String,
         /// Format version of the backup.
         found: u32,
+    },
+    /// The backup was written by a build that predates the first release.
+    #[error(
+        "{path} has backup format 1, which is no longer supported. Restore it with Hearth 0.2.0 \
+         and save a new backup"
+    )]
+    RetiredFormat {
+        /// Path of the file.
+        path: String,
     },
     /// The end of the backup is missing.
     #[error(
@@ -295,7 +301,6 @@ pub struct BackupReader<R> {
     source: String,
     /// Metadata of the backup. It is not verified until the rest has been read.
     pub header: BackupHeader,
-    format: u32,
     input: ChecksumStream<BufReader<R>>,
 }
 
@@ -316,7 +321,7 @@ impl<R: Read> BackupReader<R> {
     /// Reads the header from `input`. `source` identifies the backup in errors.
     ///
     /// # Errors
-    /// Fails if the input cannot be read, is not a backup, or has a newer format.
+    /// Fails if the input cannot be read, is not a backup, or has another format.
     pub fn new(input: R, source: String) -> Result<Self, BackupError> {
         let mut input = ChecksumStream::new(BufReader::with_capacity(1 << 18, input));
         let first_line = input
@@ -325,8 +330,9 @@ impl<R: Read> BackupReader<R> {
         let format = str::from_utf8(&first_line)
             .ok()
             .and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
-        let format = match format {
-            Some(format @ FORMAT_1..=FORMAT) => format,
+        match format {
+            Some(FORMAT) => {}
+            Some(1) => return Err(BackupError::RetiredFormat { path: source }),
             Some(found) => {
                 return Err(BackupError::UnsupportedFormat {
                     path: source,
@@ -334,7 +340,7 @@ impl<R: Read> BackupReader<R> {
                 });
             }
             None => return Err(BackupError::NotABackup { path: source }),
-        };
+        }
         let header = input
             .read_line()
             .and_then(|line| Ok(serde_json::from_slice(&line)?));
@@ -342,7 +348,6 @@ impl<R: Read> BackupReader<R> {
         Ok(Self {
             source,
             header,
-            format,
             input,
         })
     }
@@ -357,8 +362,7 @@ impl<R: Read> BackupReader<R> {
     /// # Errors
     /// Fails if the input cannot be read, or if the backup is truncated or corrupt.
     pub fn verify(self) -> Result<(), BackupError> {
-        let format = self.format;
-        self.read_with(|input| contents::read_items(input, format, |_| Ok(())).map(drop))
+        self.read_with(|input| contents::read_items(input, |_| Ok(())).map(drop))
     }
 
     /// Reads the state and passes its large values to `importer`. The state has an empty membership
@@ -367,9 +371,9 @@ impl<R: Read> BackupReader<R> {
     /// # Errors
     /// Fails in the same cases as [`BackupReader::verify`], and if `importer` fails.
     pub(crate) fn read_state(self, importer: &mut ValueImporter) -> Result<State, BackupError> {
-        let (format, path, mut import_error) = (self.format, self.source.clone(), None);
+        let (path, mut import_error) = (self.source.clone(), None);
         let state = self.read_with(|input| {
-            contents::read_state(input, format, |key, metadata, value| {
+            contents::read_state(input, |key, metadata, value| {
                 // Keep the error aside, so that it is not attributed to the backup.
                 Record::import(key, metadata, value, importer)
                     .map_err(|error| import_error.insert(error).kind().into())
@@ -592,6 +596,7 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let (path, good) = sample_file(&dir);
         let newer = [b"hearth-backup 7\n", &good[16..]].concat();
+        let older = [b"hearth-backup 1\n", &good[16..]].concat();
         let mut flipped = good.clone();
         flipped[good.len() / 2] ^= 1;
         for (bytes, fragment) in [
@@ -601,6 +606,7 @@ mod tests {
                 &newer,
                 "has backup format 7, but this release supports only formats up to 2",
             ),
+            (&older, "Restore it with Hearth 0.2.0"),
             (&good[..good.len() - 1], "is truncated"),
             (&good[..good.len() / 2], "is truncated"),
             (&good[..40], "is truncated"),

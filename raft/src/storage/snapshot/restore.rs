@@ -127,11 +127,6 @@ impl StateBuilder {
         Ok(())
     }
 
-    /// Returns the hash of the items added so far.
-    pub(crate) fn hash(&self) -> u64 {
-        self.state.hash
-    }
-
     /// Returns the restored state with `history`, after verifying both against `meta`.
     ///
     /// # Errors
