@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `sys` | operating system calls |
 //! | `threads` | background threads, throttling and request coalescing |
-//! | `telemetry` | helpers for metrics and traces |
+//! | `telemetry` | helpers for metrics |
 //! | `codec` | versioned bincode encoding |
 //! | `command` | operations, their validation and encoding, and their replies |
 //! | `types` | members, log IDs and openraft's type configuration |

@@ -125,7 +125,7 @@ impl Tracer {
             }
             None => return None,
         };
-        let mut span = self.start_span(name().into(), trace_id, parent, SystemTime::now());
+        let mut span = self.start_span(name().into(), trace_id, parent);
         span.0.kind = SpanKind::Server;
         span.0.parent_is_remote = parent != SpanId::INVALID;
         Some(span)
@@ -133,7 +133,7 @@ impl Tracer {
 
     /// Starts a child span of `context`.
     pub fn child_span(self: &Arc<Self>, name: &'static str, context: TraceContext) -> Span {
-        self.child_span_since(name, context, SystemTime::now())
+        self.start_span(name.into(), context.trace_id.into(), context.span_id.into())
     }
 
     /// Starts a child span of the current task's request, if it is traced. See
@@ -142,22 +142,11 @@ impl Tracer {
         current().map(|context| self.child_span(name, context))
     }
 
-    /// Starts a child span with an earlier start time.
-    pub fn child_span_since(
-        self: &Arc<Self>,
-        name: &'static str,
-        TraceContext { trace_id, span_id }: TraceContext,
-        start_time: SystemTime,
-    ) -> Span {
-        self.start_span(name.into(), trace_id.into(), span_id.into(), start_time)
-    }
-
     fn start_span(
         self: &Arc<Self>,
         name: Cow<'static, str>,
         trace_id: TraceId,
         parent_id: SpanId,
-        start_time: SystemTime,
     ) -> Span {
         Span(Box::new(ActiveSpan {
             tracer: Arc::clone(self),
@@ -167,8 +156,7 @@ impl Tracer {
             id: rand::random::<u64>().into(),
             parent_id,
             parent_is_remote: false,
-            start_time,
-            end_time: None,
+            start_time: SystemTime::now(),
             attributes: Vec::new(),
             status: Status::Unset,
         }))
@@ -196,8 +184,6 @@ struct ActiveSpan {
     parent_id: SpanId,
     parent_is_remote: bool,
     start_time: SystemTime,
-    /// If `None`, the span ends when it is dropped.
-    end_time: Option<SystemTime>,
     attributes: Vec<KeyValue>,
     status: Status,
 }
@@ -232,11 +218,6 @@ impl Span {
         self.0.kind = SpanKind::Server;
         self.0.parent_is_remote = true;
     }
-
-    /// Ends the span with an explicit end time.
-    pub fn end_at(mut self, end_time: SystemTime) {
-        self.0.end_time = Some(end_time);
-    }
 }
 
 impl Drop for ActiveSpan {
@@ -255,7 +236,7 @@ impl Drop for ActiveSpan {
             span_kind: self.kind.clone(),
             name: std::mem::take(&mut self.name),
             start_time: self.start_time,
-            end_time: self.end_time.unwrap_or_else(SystemTime::now),
+            end_time: SystemTime::now(),
             attributes: std::mem::take(&mut self.attributes),
             dropped_attributes_count: 0,
             events: SpanEvents::default(),

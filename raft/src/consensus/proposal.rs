@@ -1,11 +1,11 @@
 //! Tracks a command from submission until its result is delivered.
 
+use hearth_monitoring::traces::Span;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::command::Command;
 use crate::consensus::write_cost::WriteCost;
-use crate::telemetry::stages::TracedWrite;
 use crate::types::write_outcome::{ProposeError, ProposeResult};
 
 /// A validated command that is waiting to be proposed.
@@ -34,7 +34,8 @@ pub(crate) struct Caller {
     /// Whether the command was passed to openraft, after which this node no longer controls its
     /// outcome.
     is_proposed: bool,
-    traced: Option<Box<TracedWrite>>,
+    /// Set if the request is traced.
+    span: Option<Span>,
 }
 
 impl Caller {
@@ -42,29 +43,26 @@ impl Caller {
         recipient: Recipient,
         submitted_at: Instant,
         deadline: Instant,
-        traced: Option<Box<TracedWrite>>,
+        span: Option<Span>,
     ) -> Self {
         Self {
             recipient: Some(recipient),
             submitted_at,
             deadline,
             is_proposed: false,
-            traced,
+            span,
         }
     }
 
     /// Records that the command is being passed to openraft.
     pub(crate) fn mark_proposed(&mut self) {
         self.is_proposed = true;
-        if let Some(traced) = &mut self.traced {
-            traced.mark_proposed();
-        }
     }
 
     /// Records that the command was applied in the entry at `log_index`.
     pub(crate) fn mark_applied(&mut self, log_index: u64) {
-        if let Some(traced) = self.traced.take() {
-            traced.finish_applied(log_index);
+        if let Some(mut span) = self.span.take() {
+            span.set_attribute("hearth.log_index", log_index.cast_signed());
         }
     }
 
@@ -80,8 +78,8 @@ impl Caller {
 
     /// Delivers the result, unless that has already happened.
     pub(crate) fn respond(&mut self, outcome: ProposeResult) {
-        if let (Some(traced), Err(error)) = (self.traced.take(), &outcome) {
-            traced.finish_failed(format!("{error:?}"));
+        if let (Some(mut span), Err(error)) = (self.span.take(), &outcome) {
+            span.set_error(format!("{error:?}"));
         }
         match self.recipient.take() {
             // The task may have stopped waiting.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_monitoring::traces::{self, TraceContext};
+use hearth_monitoring::traces::{self, Span, TraceContext, Tracer};
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -23,7 +23,6 @@ use crate::consensus::write_cost::{self, WriteCost};
 use crate::mvcc::values::read_values;
 use crate::state::{memory, memory_growth};
 use crate::storage::log::in_flight_sync::StallDetector;
-use crate::telemetry::stages::{StageTracker, TracedWrite};
 use crate::types::member_change::cluster_feature_level;
 use crate::types::write_outcome::{ProposeError, ProposeResult};
 use crate::value_log::ValueDirectory;
@@ -51,8 +50,7 @@ pub(crate) struct Proposer {
     metrics: Arc<ConsensusMetrics>,
     capacity: Arc<ClusterCapacity>,
     stall_detector: StallDetector,
-    /// Tracing of write stages, if enabled.
-    stages: Option<Arc<StageTracker>>,
+    tracer: Option<Arc<Tracer>>,
 }
 
 impl Proposer {
@@ -69,7 +67,7 @@ impl Proposer {
         capacity: Arc<ClusterCapacity>,
         stall: StallDetector,
         clock: Arc<Clock>,
-        stages: Option<Arc<StageTracker>>,
+        tracer: Option<Arc<Tracer>>,
     ) -> Arc<Self> {
         let batcher = ProposalBatcher::new(
             raft.clone(),
@@ -90,7 +88,7 @@ impl Proposer {
             metrics,
             capacity,
             stall_detector: stall,
-            stages,
+            tracer,
         })
     }
 
@@ -110,8 +108,8 @@ impl Proposer {
     /// Every error except `OutcomeUnknown` means that the command was not proposed.
     pub(crate) async fn propose_until(&self, command: Command, deadline: Instant) -> ProposeResult {
         let (sender, outcome) = oneshot::channel();
-        let traced = self.trace(traces::current(), false);
-        let caller = Caller::new(Recipient::Local(sender), Instant::now(), deadline, traced);
+        let span = self.start_span(traces::current());
+        let caller = Caller::new(Recipient::Local(sender), Instant::now(), deadline, span);
         self.enqueue(command, caller);
         // A caller always responds before it is dropped.
         outcome.await.unwrap_or_else(|_| Err(node_stopped()))
@@ -129,14 +127,16 @@ impl Proposer {
         // not proposed.
         let now = Instant::now();
         let deadline = now + self.limits.request_timeout * 3 / 4;
-        let traced = self.trace(trace_context, true);
-        let caller = Caller::new(Recipient::Peer(Box::new(respond)), now, deadline, traced);
+        let mut span = self.start_span(trace_context);
+        if let Some(span) = &mut span {
+            span.set_server_kind();
+        }
+        let caller = Caller::new(Recipient::Peer(Box::new(respond)), now, deadline, span);
         self.enqueue(command, caller);
     }
 
-    fn trace(&self, request: Option<TraceContext>, is_forwarded: bool) -> Option<Box<TracedWrite>> {
-        let traced = TracedWrite::new(self.stages.as_ref()?, request?, is_forwarded);
-        Some(Box::new(traced))
+    fn start_span(&self, parent: Option<TraceContext>) -> Option<Span> {
+        Some(self.tracer.as_ref()?.child_span("propose", parent?))
     }
 
     fn enqueue(&self, command: Command, mut caller: Caller) {

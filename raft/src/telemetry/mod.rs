@@ -1,4 +1,3 @@
-//! Helpers for metrics and for tracing the stages of a write.
+//! Helpers for metrics.
 
 pub(crate) mod metrics;
-pub(crate) mod stages;

@@ -74,26 +74,13 @@ async fn traces_write_from_follower_to_leader_disk() {
     );
 
     let route = "PUT /v1/kv/{*key}";
-    let names = [
-        route,
-        "apply",
-        "forward",
-        "fsync",
-        "propose",
-        "replicate",
-        "respond",
-        "wait for batch",
-    ];
+    let names = [route, "forward", "propose", "respond"];
     let spans = wait_for_spans(&collector, TRACE_ID, &names).await.unwrap();
     let span = |name: &str| spans.iter().find(|span| span.name == name).unwrap();
     for (child, parent, node, kind) in [
         ("forward", route, follower, SpanKind::Client),
         ("respond", route, follower, SpanKind::Internal),
         ("propose", "forward", leader, SpanKind::Server),
-        ("wait for batch", "propose", leader, SpanKind::Internal),
-        ("replicate", "propose", leader, SpanKind::Internal),
-        ("apply", "propose", leader, SpanKind::Internal),
-        ("fsync", "propose", leader, SpanKind::Internal),
     ] {
         let (child, parent) = (span(child), span(parent));
         assert_eq!(
@@ -101,14 +88,14 @@ async fn traces_write_from_follower_to_leader_disk() {
             "{child:?} is not a child of {parent:?}"
         );
         assert_eq!((&child.node, child.kind), (&name(node), kind), "{child:?}");
-        // All nodes share one clock. The leader's fsync may finish after its parent span.
+        // All nodes share one clock.
         assert!(child.time_ns.0 <= child.time_ns.1, "{child:?}");
         assert!(
             child.time_ns.0 >= parent.time_ns.0,
             "{child:?} starts before {parent:?}"
         );
         assert!(
-            child.time_ns.1 <= parent.time_ns.1 || child.name == "fsync",
+            child.time_ns.1 <= parent.time_ns.1,
             "{child:?} ends after {parent:?}"
         );
     }

@@ -18,7 +18,6 @@ mod values;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use openraft::EntryPayload;
@@ -36,7 +35,6 @@ use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::hash_check::HashChecks;
 use crate::storage::quarantine::Quarantine;
-use crate::telemetry::stages::StageTracker;
 use crate::threads::background;
 use crate::types::raft::{Entry, TypeConfig};
 use crate::types::write_outcome::CommittedWrite;
@@ -397,8 +395,6 @@ pub struct StateMachine {
     changes: Changes,
     value_writer: BackgroundWriter,
     metrics: StateMetrics,
-    /// Stage timings, if writes are traced.
-    stages: Option<Arc<StageTracker>>,
 }
 
 impl StateMachine {
@@ -407,7 +403,6 @@ impl StateMachine {
         checkpoints: Arc<Checkpoints>,
         watches: Arc<Watches>,
         metrics: StateMetrics,
-        stages: Option<Arc<StageTracker>>,
     ) -> Self {
         metrics.observe(&handle.view());
         let mut changes = Changes::default();
@@ -419,7 +414,6 @@ impl StateMachine {
             watches,
             changes,
             metrics,
-            stages,
         }
     }
 
@@ -449,7 +443,6 @@ impl StateMachine {
         // Entries replayed at startup have no waiting client and were already counted when first
         // applied.
         let is_first_apply = shared.raft_started.load(Ordering::Relaxed);
-        let traced = self.stages.as_ref().map(|stages| (stages, Instant::now()));
         let (log, wakeups) = {
             let mut state = self.handle.lock()?;
             let end_max = state.history.log.end() + BATCH_CHANGE_BYTES_MAX;
@@ -492,9 +485,6 @@ impl StateMachine {
                 .store(self.changes.ordinary_writes, Ordering::Relaxed);
             self.handle.publish_progress(&state);
             self.metrics.observe(&state);
-            if let Some((stages, started_at)) = traced {
-                stages.record_apply(state.applied_index(), started_at.elapsed());
-            }
             // Record events after publishing, so that a watcher that receives an event finds the
             // change in every view.
             let wakeups = self.watches.record(&state, &mut self.changes.events);

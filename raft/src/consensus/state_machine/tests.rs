@@ -82,7 +82,7 @@ fn open_state_machine(dir: &Path) -> StateMachine {
     .unwrap();
     let watches = Watches::new(&view);
     let handle = StateHandle::new(view);
-    StateMachine::new(handle, Arc::new(checkpoints), watches, metrics, None)
+    StateMachine::new(handle, Arc::new(checkpoints), watches, metrics)
 }
 
 async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclusive<u64>) {

@@ -72,7 +72,7 @@ use std::fs::File;
 use std::io;
 use std::ops::{Bound, Deref, RangeBounds};
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, OnceLock};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 
 use futures_util::{Stream, stream};
@@ -91,7 +91,6 @@ use crate::storage::log::segment_marker::SegmentMarker;
 use crate::storage::log::shared::SharedLog;
 use crate::storage::log::state::{Waiter, Wal};
 use crate::storage::log::writer::Writer;
-use crate::telemetry::stages::StageTracker;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::raft::{Entry, LogId, TypeConfig, Vote};
 
@@ -239,7 +238,6 @@ impl LogStore {
             fsync_seconds,
             in_flight_sync: Arc::default(),
             current_vote,
-            stages: OnceLock::new(),
         });
         let ballast = Ballast::new(dir.parent().unwrap_or(dir));
         let writer = Writer {
@@ -327,12 +325,6 @@ impl LogStore {
             wal.purge(last_applied.into())
         })
         .await
-    }
-
-    /// Enables reporting of each fdatasync to `stages`.
-    pub(crate) fn set_stage_tracker(&self, stages: Arc<StageTracker>) {
-        // A second call would pass the same value, so it can be ignored.
-        drop(self.shared.stages.set(stages));
     }
 
     /// Returns the error that permanently stopped writes, if any.

@@ -1,14 +1,13 @@
 //! State shared between the log's callers and its writer thread.
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use prometheus::Histogram;
 
 use crate::storage::log::current_vote::CurrentVote;
 use crate::storage::log::in_flight_sync::InFlightSync;
 use crate::storage::log::state::Wal;
-use crate::telemetry::stages::StageTracker;
 
 pub(crate) struct SharedLog {
     pub(super) wal: Mutex<Wal>,
@@ -18,8 +17,6 @@ pub(crate) struct SharedLog {
     pub(super) fsync_seconds: Histogram,
     pub(super) in_flight_sync: Arc<InFlightSync>,
     pub(super) current_vote: Arc<CurrentVote>,
-    /// Set only if write tracing is enabled.
-    pub(super) stages: OnceLock<Arc<StageTracker>>,
 }
 
 impl SharedLog {

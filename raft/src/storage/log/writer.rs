@@ -91,11 +91,6 @@ impl Writer {
         let duration = sync_guard.elapsed();
         drop(sync_guard);
         shared.fsync_seconds.observe(duration.as_secs_f64());
-        if let (Some(stages), Some(last_index), Ok(())) =
-            (shared.stages.get(), group.last_index, &result)
-        {
-            stages.record_fsync(last_index, duration);
-        }
         if let Err(error) = &result {
             // Record the failure before notifying the waiters, so that their next calls see the
             // same error.

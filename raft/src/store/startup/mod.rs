@@ -59,7 +59,6 @@ use crate::store::status::StatusReporter;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
 use crate::store::{Store, background, leader_router, replicas, rpc_server, verification};
-use crate::telemetry::stages::StageTracker;
 use crate::threads::blocking::BlockingPool;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::transport::handshake::server::serve_handshakes;
@@ -235,10 +234,6 @@ impl Store {
         let checkpoints = Arc::new(checkpoints);
         let watches = Watches::new(&view);
         let state = StateHandle::new(view);
-        let stages = options.tracer.clone().map(StageTracker::new);
-        if let Some(stages) = &stages {
-            log.set_stage_tracker(Arc::clone(stages));
-        }
         let name = identity.name.clone();
         let peers = Peers::new(
             identity.cluster_id,
@@ -254,7 +249,6 @@ impl Store {
                 Arc::clone(&checkpoints),
                 Arc::clone(&watches),
                 state_metrics.clone(),
-                stages.clone(),
             );
             let (config, network) = (Arc::clone(&config), NetworkFactory(Arc::clone(&peers)));
             Raft::new(identity.node_id, config, network, log.clone(), machine)
@@ -329,7 +323,7 @@ impl Store {
             Arc::clone(&capacity),
             stall.clone(),
             Arc::clone(&clock),
-            stages,
+            options.tracer.clone(),
         );
         let sessions = Arc::new(SessionManager::new(
             raft.clone(),

@@ -65,7 +65,7 @@ fn open_storage(dir: &Path) -> (LogStore, StateMachine) {
     .unwrap();
     let published = StateHandle::new(Arc::clone(&view));
     let watches = Watches::new(&view);
-    let machine = StateMachine::new(published, Arc::new(checkpoints), watches, metrics, None);
+    let machine = StateMachine::new(published, Arc::new(checkpoints), watches, metrics);
     (log, machine)
 }
 
