@@ -54,8 +54,7 @@ pub struct LogConfig {
     pub dir: Option<PathBuf>,
     /// `log.files_max`: maximum number of daily files to keep, including today's. At least 2.
     pub files_max: usize,
-    /// `log.lines_max`: maximum number of lines queued per output before lines are dropped. At
-    /// least 1.
+    /// Maximum number of lines queued per output before lines are dropped. At least 1.
     pub lines_max: usize,
     /// Limits of the in-memory log buffer.
     pub recent_limits: RecentLogLimits,

@@ -27,69 +27,7 @@ impl InvalidSetting {
 
 /// Rejects settings that a node cannot run with.
 pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
-    let durations = [
-        ("request_timeout", s.request_timeout),
-        ("http.header_timeout", s.http_header_timeout),
-        ("http.body_timeout", s.http_body_timeout),
-        ("http.write_timeout", s.http_write_timeout),
-        ("http.idle_timeout", s.http_idle_timeout),
-        ("http.queue_timeout", s.http_queue_timeout),
-        ("storage.checkpoint_interval", s.storage_checkpoint_interval),
-        ("history.retention", s.history_retention),
-        ("watch.heartbeat_interval", s.watch_heartbeat_interval),
-        (
-            "etcd.progress_notify_interval",
-            s.etcd_progress_notify_interval,
-        ),
-        (
-            "compute.local_program.timeout",
-            s.compute_local_program_timeout,
-        ),
-        ("compute.cpu.pool_age", s.compute_cpu_pool_age),
-        (
-            "compute.local_program.pool_age",
-            s.compute_local_program_pool_age,
-        ),
-    ];
-    for (key, value) in durations {
-        if value < Duration::from_millis(10) {
-            return Err(InvalidSetting::new(
-                key,
-                format!("must be at least 10ms, got {value:?}"),
-            ));
-        }
-    }
-    let positive = [
-        ("http.connections_max", s.http_connections_max as u64),
-        ("http.headers_max", s.http_headers_max as u64),
-        ("http.writes_max", s.http_writes_max as u64),
-        ("http.reads_max", s.http_reads_max as u64),
-        ("http.buffer_bytes_max", s.http_buffer_bytes_max.as_u64()),
-        ("log.lines_max", s.log_lines_max as u64),
-        ("log.recent_lines_max", s.log_recent_lines_max as u64),
-        ("log.recent_bytes_max", s.log_recent_bytes_max.as_u64()),
-        ("log.readers_max", s.log_readers_max as u64),
-        ("raft.proposals_max", s.raft_proposals_max as u64),
-        ("storage.checkpoint_commands", s.storage_checkpoint_commands),
-        ("idempotency.bytes_max", s.idempotency_bytes_max.as_u64()),
-        (
-            "idempotency.keys_max",
-            s.idempotency_keys_max.unwrap_or(u64::MAX),
-        ),
-        ("watch.streams_max", s.watch_streams_max as u64),
-        ("history.bytes_max", s.history_bytes_max.as_u64()),
-        (
-            "storage.checkpoint_bytes",
-            s.storage_checkpoint_bytes.as_u64(),
-        ),
-        ("compute.cpu.threads", s.compute_cpu_threads as u64),
-        ("compute.cpu.queue_max", s.compute_cpu_queue_max as u64),
-    ];
-    for (key, value) in positive {
-        if value == 0 {
-            return Err(InvalidSetting::new(key, "must be at least 1"));
-        }
-    }
+    check_minimums(s)?;
     // A watch fetches a value again for each chunk, so the cache must hold several of the largest.
     let cache_bytes = s.storage_cache_bytes.as_u64();
     if cache_bytes < 8 << 20 {
@@ -101,26 +39,6 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
     {
         let reason = format!("must be at least 1MiB, got {bytes} bytes");
         return Err(InvalidSetting::new("storage.memory_bytes_max", reason));
-    }
-    // hyper and clients need a minimum size. Anything above the maximum is an attack or a mistake.
-    let (header_bytes, uri_bytes) = (
-        s.http_header_bytes_max.as_u64(),
-        s.http_uri_bytes_max.as_u64(),
-    );
-    if !(1024..=1024 * 1024).contains(&header_bytes) {
-        return Err(InvalidSetting::new(
-            "http.header_bytes_max",
-            format!("must be between 1KiB and 1MiB, got {header_bytes} bytes"),
-        ));
-    }
-    if uri_bytes > header_bytes || uri_bytes > 65_534 {
-        return Err(InvalidSetting::new(
-            "http.uri_bytes_max",
-            format!(
-                "must be at most http.header_bytes_max ({header_bytes} bytes) and at most 65534 \
-                 bytes, got {uri_bytes}"
-            ),
-        ));
     }
     if !(1..=100).contains(&s.http_bulk_share_percent) {
         return Err(InvalidSetting::new(
@@ -167,6 +85,65 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
     check_security(s)?;
     check_exposure(s)?;
     check_ports(s)
+}
+
+/// Rejects durations below 10 ms, and limits of zero.
+fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
+    let durations = [
+        ("request_timeout", s.request_timeout),
+        ("http.header_timeout", s.http_header_timeout),
+        ("http.body_timeout", s.http_body_timeout),
+        ("http.write_timeout", s.http_write_timeout),
+        ("http.idle_timeout", s.http_idle_timeout),
+        ("http.queue_timeout", s.http_queue_timeout),
+        ("storage.checkpoint_interval", s.storage_checkpoint_interval),
+        ("history.retention", s.history_retention),
+        ("watch.heartbeat_interval", s.watch_heartbeat_interval),
+        (
+            "etcd.progress_notify_interval",
+            s.etcd_progress_notify_interval,
+        ),
+        (
+            "compute.local_program.timeout",
+            s.compute_local_program_timeout,
+        ),
+    ];
+    for (key, value) in durations {
+        if value < Duration::from_millis(10) {
+            return Err(InvalidSetting::new(
+                key,
+                format!("must be at least 10ms, got {value:?}"),
+            ));
+        }
+    }
+    let positive = [
+        ("http.connections_max", s.http_connections_max as u64),
+        ("http.writes_max", s.http_writes_max as u64),
+        ("http.reads_max", s.http_reads_max as u64),
+        ("http.buffer_bytes_max", s.http_buffer_bytes_max.as_u64()),
+        ("log.recent_lines_max", s.log_recent_lines_max as u64),
+        ("log.recent_bytes_max", s.log_recent_bytes_max.as_u64()),
+        ("log.readers_max", s.log_readers_max as u64),
+        ("raft.proposals_max", s.raft_proposals_max as u64),
+        ("storage.checkpoint_commands", s.storage_checkpoint_commands),
+        ("idempotency.bytes_max", s.idempotency_bytes_max.as_u64()),
+        (
+            "idempotency.keys_max",
+            s.idempotency_keys_max.unwrap_or(u64::MAX),
+        ),
+        ("watch.streams_max", s.watch_streams_max as u64),
+        ("history.bytes_max", s.history_bytes_max.as_u64()),
+        (
+            "storage.checkpoint_bytes",
+            s.storage_checkpoint_bytes.as_u64(),
+        ),
+    ];
+    for (key, value) in positive {
+        if value == 0 {
+            return Err(InvalidSetting::new(key, "must be at least 1"));
+        }
+    }
+    Ok(())
 }
 
 /// Rejects a port shared by two listeners, because only one can bind it.

@@ -16,6 +16,7 @@ mod memory;
 pub(crate) mod metrics;
 pub mod options;
 mod print;
+mod removed;
 mod settings;
 mod sources;
 mod values;
@@ -48,7 +49,8 @@ use crate::sys;
     name = "hearthd",
     version,
     max_term_width = 100,
-    args_conflicts_with_subcommands = true
+    args_conflicts_with_subcommands = true,
+    args = removed::flags()
 )]
 struct Cli {
     /// Subcommand to run instead of a node
@@ -187,6 +189,7 @@ fn parse_action(
 
     let env_value = |name: &OsStr| variable(name).filter(|value| !value.is_empty());
     let mut sources = Sources::default();
+    let mut warnings = Vec::new();
     // `command_arg_count` is the number of leading arguments that name the command.
     let (flags, command_arg_count) = match matches.subcommand() {
         Some((name, matches)) => {
@@ -210,6 +213,7 @@ fn parse_action(
                 )?,
                 (None, None) => Vec::new(),
             };
+            warnings = removed::warnings(&matches, &entries);
             (
                 collect_flags(
                     &Settings::keys(),
@@ -266,9 +270,8 @@ fn parse_action(
             ))
         })?;
     let name = sources.name_of("storage.memory_bytes_max");
-    options
-        .warnings
-        .extend(memory_warning.map(|reason| format!("{name}: {reason}")));
+    warnings.extend(memory_warning.map(|reason| format!("{name}: {reason}")));
+    options.warnings.extend(warnings);
     Ok(if print_config {
         Action::Print(print::to_toml(&settings, Secrets::Include))
     } else if check_config {
@@ -342,7 +345,8 @@ fn read_config_file(path: &Path, label: &str) -> Result<Vec<(String, Entry)>, Co
     let mut entries: Vec<(String, Entry)> = Vec::new();
     for entry in file::read(path).map_err(|reason| ConfigError(format!("{label}: {reason}")))? {
         let Entry { key, line, .. } = &entry;
-        if !keys.get_arguments().any(|arg| arg.get_id() == key.as_str()) {
+        if !keys.get_arguments().any(|arg| arg.get_id() == key.as_str()) && !removed::contains(key)
+        {
             let unknown = documented_name(key);
             let suggestion = file::closest_key(key, &keys)
                 .map(|id| format!("; did you mean {}?", documented_name(id)))

@@ -29,6 +29,9 @@ use crate::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
 /// runs per second, or 0.2% of a core.
 const BUNDLED_PROGRAM_POOL_SIZE: usize = 16;
 
+/// Maximum share of one core that each compute endpoint uses to precompute results.
+const POOL_CPU_PERCENT: u32 = 10;
+
 /// Minimum backup interval, because backup names have a resolution of one second.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -150,7 +153,7 @@ impl NodeOptions {
             log_readers_max: s.log_readers_max,
             redacted_toml: print::to_toml(s, Secrets::Redact),
             connections_max: s.http_connections_max,
-            request_limits: request_limits(s)?,
+            request_limits: request_limits(s),
             admission: admission_limits(s)?,
             stream_limits: StreamLimits {
                 streams_max: s.watch_streams_max,
@@ -217,16 +220,16 @@ fn to_usize_bytes(key: &'static str, size: bytesize::ByteSize) -> Result<usize, 
         .map_err(|_| InvalidSetting::new(key, "exceeds the address space of this machine"))
 }
 
-fn request_limits(s: &Settings) -> Result<RequestLimits, InvalidSetting> {
-    Ok(RequestLimits {
-        header_bytes_max: to_usize_bytes("http.header_bytes_max", s.http_header_bytes_max)?,
-        headers_max: s.http_headers_max,
-        uri_bytes_max: to_usize_bytes("http.uri_bytes_max", s.http_uri_bytes_max)?,
+fn request_limits(s: &Settings) -> RequestLimits {
+    RequestLimits {
+        header_bytes_max: 32 << 10,
+        headers_max: 100,
+        uri_bytes_max: 8 << 10,
         header_timeout: s.http_header_timeout,
         body_timeout: s.http_body_timeout,
         write_timeout: s.http_write_timeout,
         idle_timeout: s.http_idle_timeout,
-    })
+    }
 }
 
 fn admission_limits(s: &Settings) -> Result<AdmissionLimits, InvalidSetting> {
@@ -320,7 +323,7 @@ fn log_config(s: &Settings) -> Result<LogConfig, InvalidSetting> {
         format: s.log_format,
         dir: s.log_dir.clone(),
         files_max: s.log_files_max,
-        lines_max: s.log_lines_max,
+        lines_max: 4096,
         recent_limits: RecentLogLimits {
             lines_max: s.log_recent_lines_max,
             bytes_max: to_usize_bytes("log.recent_bytes_max", s.log_recent_bytes_max)?,
@@ -362,12 +365,12 @@ fn log_directives(level: &str) -> String {
 
 fn cpu_config(s: &Settings) -> CpuConfig {
     CpuConfig {
-        threads: s.compute_cpu_threads,
-        queue_max: s.compute_cpu_queue_max,
+        threads: std::thread::available_parallelism().map_or(1, usize::from),
+        queue_max: 16_384,
         pool: PoolConfig {
             size: s.compute_cpu_pool,
-            age_max: s.compute_cpu_pool_age,
-            cpu_percent: s.compute_pool_cpu_percent,
+            age_max: Duration::from_secs(5 * 60),
+            cpu_percent: POOL_CPU_PERCENT,
         },
     }
 }
@@ -406,17 +409,14 @@ fn local_program_config(s: &Settings) -> Result<LocalProgramConfig, InvalidSetti
         timeout: s.compute_local_program_timeout,
         running_max: s.compute_local_program_running_max,
         queue_max: s.compute_local_program_queue_max,
-        output_bytes_max: to_usize_bytes(
-            "compute.local_program.output_bytes_max",
-            s.compute_local_program_output_bytes_max,
-        )?,
+        output_bytes_max: 64 << 10,
         memory_bytes_max: s.compute_local_program_memory_bytes_max.as_u64(),
         files_max: s.compute_local_program_files_max,
         file_bytes_max: s.compute_local_program_file_bytes_max.as_u64(),
         pool: PoolConfig {
             size: s.compute_local_program_pool.unwrap_or(pool_default),
-            age_max: s.compute_local_program_pool_age,
-            cpu_percent: s.compute_pool_cpu_percent,
+            age_max: Duration::from_secs(10),
+            cpu_percent: POOL_CPU_PERCENT,
         },
     };
     config

@@ -2,7 +2,7 @@
 //!
 //! **To add a key**, add a field to [`Settings`] and pass it to its component in `options.rs`. The
 //! flag, environment variable, file entry, help and `--print-config` output are all derived from
-//! the field.
+//! the field. A key that mainly tests set has `hide = true`, so only `--print-config` lists it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -200,6 +200,7 @@ keys! {
         /// Maximum time for a client to send the request headers
         #[arg(
             long,
+            hide = true,
             env = "HEARTH_HTTP_HEADER_TIMEOUT",
             default_value = "10s",
             value_name = "TIME",
@@ -235,27 +236,6 @@ keys! {
             value_parser = parse_duration
         )]
         pub http_idle_timeout: Duration,
-        /// Maximum size of the request line and headers
-        #[arg(
-            long,
-            env = "HEARTH_HTTP_HEADER_BYTES_MAX",
-            default_value = "32KiB",
-            value_name = "SIZE",
-            value_parser = parse_size
-        )]
-        pub http_header_bytes_max: ByteSize,
-        /// Maximum number of headers in a request
-        #[arg(long, env = "HEARTH_HTTP_HEADERS_MAX", default_value_t = 100, value_name = "N")]
-        pub http_headers_max: usize,
-        /// Maximum size of a request's path and query
-        #[arg(
-            long,
-            env = "HEARTH_HTTP_URI_BYTES_MAX",
-            default_value = "8KiB",
-            value_name = "SIZE",
-            value_parser = parse_size
-        )]
-        pub http_uri_bytes_max: ByteSize,
         /// Maximum number of client writes that this node processes concurrently
         #[arg(long, env = "HEARTH_HTTP_WRITES_MAX", default_value_t = 256, value_name = "N")]
         pub http_writes_max: usize,
@@ -264,11 +244,18 @@ keys! {
         pub http_reads_max: usize,
         /// Maximum number of requests queued because http_writes_max or http_reads_max is reached.
         /// Further requests get 429
-        #[arg(long, env = "HEARTH_HTTP_QUEUE_MAX", default_value_t = 256, value_name = "N")]
+        #[arg(
+            long,
+            hide = true,
+            env = "HEARTH_HTTP_QUEUE_MAX",
+            default_value_t = 256,
+            value_name = "N"
+        )]
         pub http_queue_max: usize,
         /// Maximum time a request may be queued for admission before it gets 429
         #[arg(
             long,
+            hide = true,
             env = "HEARTH_HTTP_QUEUE_TIMEOUT",
             default_value = "1s",
             value_name = "TIME",
@@ -398,12 +385,13 @@ keys! {
         /// Maximum number of log files to keep
         #[arg(long, env = "HEARTH_LOG_FILES_MAX", default_value_t = 7, value_name = "N")]
         pub log_files_max: usize,
-        /// Maximum number of log lines queued for writing. Further lines are dropped and counted
-        #[arg(long, env = "HEARTH_LOG_LINES_MAX", default_value_t = 4096, value_name = "N")]
-        pub log_lines_max: usize,
         /// Maximum number of recent log lines kept in memory for /v1/logs
         #[arg(
-            long, env = "HEARTH_LOG_RECENT_LINES_MAX", default_value_t = 10_000, value_name = "N"
+            long,
+            hide = true,
+            env = "HEARTH_LOG_RECENT_LINES_MAX",
+            default_value_t = 10_000,
+            value_name = "N"
         )]
         pub log_recent_lines_max: usize,
         /// Maximum size of the recent log lines kept in memory for /v1/logs
@@ -417,7 +405,13 @@ keys! {
         pub log_recent_bytes_max: ByteSize,
         /// Maximum number of concurrent /v1/logs and /v1/diagnose requests, including streaming
         /// (--follow) requests. Further requests get 429
-        #[arg(long, env = "HEARTH_LOG_READERS_MAX", default_value_t = 16, value_name = "N")]
+        #[arg(
+            long,
+            hide = true,
+            env = "HEARTH_LOG_READERS_MAX",
+            default_value_t = 16,
+            value_name = "N"
+        )]
         pub log_readers_max: usize,
         /// Log a warning for requests that take longer than this
         #[arg(
@@ -482,6 +476,7 @@ keys! {
         /// briefly disconnected followers can catch up without a snapshot
         #[arg(
             long,
+            hide = true,
             env = "HEARTH_RAFT_LOG_KEEP_BYTES",
             default_value = "32MiB",
             value_name = "SIZE",
@@ -499,7 +494,13 @@ keys! {
         pub raft_log_catch_up_bytes: ByteSize,
         /// Maximum number of in-flight proposals on the leader. Further writes are rejected as
         /// overloaded
-        #[arg(long, env = "HEARTH_RAFT_PROPOSALS_MAX", default_value_t = 16_384, value_name = "N")]
+        #[arg(
+            long,
+            hide = true,
+            env = "HEARTH_RAFT_PROPOSALS_MAX",
+            default_value_t = 16_384,
+            value_name = "N"
+        )]
         pub raft_proposals_max: usize,
 
         /// Role of this node when it joins: voter, or learner, which serves all requests but never
@@ -525,7 +526,13 @@ keys! {
         )]
         pub cluster_auto_promote: bool,
         /// Maximum lag, in log entries, at which a learner can be promoted
-        #[arg(long, env = "HEARTH_CLUSTER_PROMOTE_LAG", default_value_t = 1000, value_name = "N")]
+        #[arg(
+            long,
+            hide = true,
+            env = "HEARTH_CLUSTER_PROMOTE_LAG",
+            default_value_t = 1000,
+            value_name = "N"
+        )]
         pub cluster_promote_lag: u64,
         /// Permanently remove a voter that is unreachable for this long, provided that the cluster
         /// keeps a quorum and at least three voters. Must be at least ten times
@@ -582,6 +589,7 @@ keys! {
         /// disable. Every read from disk is checked regardless
         #[arg(
             long,
+            hide = true,
             env = "HEARTH_STORAGE_SCRUB_INTERVAL",
             default_value = "24h",
             value_name = "TIME",
@@ -612,6 +620,7 @@ keys! {
         /// Write a checkpoint, which allows log truncation, after this many commands
         #[arg(
             long,
+            hide = true,
             env = "HEARTH_STORAGE_CHECKPOINT_COMMANDS",
             default_value_t = 500_000,
             value_name = "N"
@@ -622,6 +631,7 @@ keys! {
         /// 16 MiB) if that is less
         #[arg(
             long,
+            hide = true,
             env = "HEARTH_STORAGE_CHECKPOINT_BYTES",
             default_value = "256MiB",
             value_name = "SIZE",
@@ -631,6 +641,7 @@ keys! {
         /// Maximum time before a change is included in a checkpoint
         #[arg(
             long,
+            hide = true,
             env = "HEARTH_STORAGE_CHECKPOINT_INTERVAL",
             default_value = "60s",
             value_name = "TIME",
@@ -682,7 +693,7 @@ keys! {
         pub idempotency_bytes_max: ByteSize,
         /// Maximum number of cached responses. When it is reached, writes with an Idempotency-Key
         /// get 429 [default: limited only by idempotency.bytes_max]
-        #[arg(long, env = "HEARTH_IDEMPOTENCY_KEYS_MAX", value_name = "N")]
+        #[arg(long, hide = true, env = "HEARTH_IDEMPOTENCY_KEYS_MAX", value_name = "N")]
         pub idempotency_keys_max: Option<u64>,
 
         /// Maximum total number of open watches, election streams and requests waiting for a lock.
@@ -741,29 +752,6 @@ keys! {
         #[arg(long, env = "HEARTH_BACKUP_KEEP", default_value_t = 7, value_name = "N")]
         pub backup_keep: usize,
 
-        /// Maximum share of one core that each compute endpoint may use to precompute results, in
-        /// percent (1 to 100)
-        #[arg(
-            long,
-            env = "HEARTH_COMPUTE_POOL_CPU_PERCENT",
-            default_value_t = 10,
-            value_name = "N",
-            value_parser = clap::value_parser!(u32).range(1..=100)
-        )]
-        pub compute_pool_cpu_percent: u32,
-        /// Number of worker threads for /cpu
-        #[arg(
-            long,
-            env = "HEARTH_COMPUTE_CPU_THREADS",
-            default_value_t = default_threads(),
-            value_name = "N"
-        )]
-        pub compute_cpu_threads: usize,
-        /// Maximum number of queued /cpu sums, where ?count=N counts as N. Further requests get 429
-        #[arg(
-            long, env = "HEARTH_COMPUTE_CPU_QUEUE_MAX", default_value_t = 16_384, value_name = "N"
-        )]
-        pub compute_cpu_queue_max: usize,
         /// Number of precomputed /cpu sums to keep ready. 0 computes every sum on demand
         #[arg(
             long,
@@ -773,15 +761,6 @@ keys! {
             value_parser = parse_pool_size
         )]
         pub compute_cpu_pool: usize,
-        /// Maximum age of a precomputed /cpu sum
-        #[arg(
-            long,
-            env = "HEARTH_COMPUTE_CPU_POOL_AGE",
-            default_value = "5m",
-            value_name = "TIME",
-            value_parser = parse_duration
-        )]
-        pub compute_cpu_pool_age: Duration,
         /// Absolute path of the program that /local_program runs [default: the bundled
         /// very_important_value]
         #[arg(long, env = "HEARTH_COMPUTE_LOCAL_PROGRAM_PATH", value_name = "FILE")]
@@ -834,21 +813,12 @@ keys! {
         /// Maximum number of queued /local_program requests. Further requests get 429
         #[arg(
             long,
+            hide = true,
             env = "HEARTH_COMPUTE_LOCAL_PROGRAM_QUEUE_MAX",
             default_value_t = 1024,
             value_name = "N"
         )]
         pub compute_local_program_queue_max: usize,
-        /// Maximum size of the local program's output kept for the debug log. The rest is
-        /// discarded, and a program that writes 1,024 times this much is killed
-        #[arg(
-            long,
-            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_OUTPUT_BYTES_MAX",
-            default_value = "64KiB",
-            value_name = "SIZE",
-            value_parser = parse_size
-        )]
-        pub compute_local_program_output_bytes_max: ByteSize,
         /// Maximum writable memory of each local program process (RLIMIT_DATA)
         #[arg(
             long,
@@ -861,6 +831,7 @@ keys! {
         /// Maximum number of open file descriptors of each local program process (RLIMIT_NOFILE)
         #[arg(
             long,
+            hide = true,
             env = "HEARTH_COMPUTE_LOCAL_PROGRAM_FILES_MAX",
             default_value_t = 256,
             value_name = "N"
@@ -885,15 +856,6 @@ keys! {
             value_parser = parse_pool_size
         )]
         pub compute_local_program_pool: Option<usize>,
-        /// Maximum age of a precomputed exit status
-        #[arg(
-            long,
-            env = "HEARTH_COMPUTE_LOCAL_PROGRAM_POOL_AGE",
-            default_value = "10s",
-            value_name = "TIME",
-            value_parser = parse_duration
-        )]
-        pub compute_local_program_pool_age: Duration,
     }
 }
 
@@ -943,10 +905,6 @@ impl Settings {
             .unwrap_or(&self.peer_listen)
             .clone()
     }
-}
-
-fn default_threads() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// Returns the index of a key's section in [`SECTIONS`] and the key's name within that section.

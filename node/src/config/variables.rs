@@ -2,6 +2,7 @@
 //! errors, because other programs share the environment.
 
 use crate::config::file::closest_key;
+use crate::config::removed;
 use crate::config::settings::Settings;
 
 /// Variables that are not settings, without `HEARTH_`: the file, and those of the CLI.
@@ -38,6 +39,9 @@ pub(super) fn unknown_warnings(names: impl Iterator<Item = String>) -> Vec<Strin
         if is_known {
             return None;
         }
+        if removed::contains(&suffix.to_lowercase()) {
+            return Some(removed::warning(&name));
+        }
         let remedy = match closest_key(&suffix.to_lowercase(), &keys) {
             Some(id) => format!("did you mean HEARTH_{}?", id.to_uppercase()),
             None => "hearthd --help lists the settings".to_owned(),
@@ -62,6 +66,7 @@ mod tests {
             "HEARTH_PORT_8080_TCP",
             "HEARTH_RAFT_LOG_KEEP_ENTRIES",
             "HEARTH_ZZZ",
+            "HEARTH_LOG_LINES_MAX",
         ];
         assert_eq!(
             unknown_warnings(names.into_iter().map(str::to_owned)),
@@ -69,6 +74,7 @@ mod tests {
                 "HEARTH_RAFT_LOG_KEEP_ENTRIES: unknown variable, ignored; did you mean \
                  HEARTH_RAFT_LOG_KEEP_BYTES?",
                 "HEARTH_ZZZ: unknown variable, ignored; hearthd --help lists the settings",
+                &removed::warning("HEARTH_LOG_LINES_MAX"),
             ]
         );
     }

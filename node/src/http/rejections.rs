@@ -79,12 +79,19 @@ mod tests {
         else {
             panic!("--print-config did not print the configuration");
         };
+        // These are constants, whose labels are the keys that once set them.
+        let fixed = [
+            Limit::CpuWaiting,
+            Limit::HeaderBytes,
+            Limit::Headers,
+            Limit::UriBytes,
+        ];
         for (times, limit) in (1..).zip(Limit::ALL) {
             let (section, name) = limit.key().split_once('.').unwrap();
             let (_, keys) = configuration.split_once(&format!("[{section}]\n")).unwrap();
             let (keys, _) = keys.split_once("\n[").unwrap_or((keys, ""));
             assert!(
-                keys.contains(&format!("\n{} = ", name.replace('.', "_"))),
+                keys.contains(&format!("\n{} = ", name.replace('.', "_"))) || fixed.contains(limit),
                 "{section}.{name} is not a configuration key"
             );
             (0..times).for_each(|_| counters.record(*limit));

@@ -48,11 +48,10 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Limits of `/cpu`.
 #[derive(Debug, Clone)]
 pub struct CpuConfig {
-    /// `compute.cpu.threads`: number of worker threads, at least 1. More threads than cores bring
-    /// no benefit.
+    /// Number of worker threads, at least 1. More threads than cores bring no benefit.
     pub threads: usize,
-    /// `compute.cpu.queue_max`: maximum number of queued sums. Further requests are rejected. One
-    /// core computes about 100,000 sums per second.
+    /// Maximum number of queued sums. Further requests are rejected. One core computes about
+    /// 100,000 sums per second.
     pub queue_max: usize,
     /// `compute.cpu.pool` and its limits.
     pub pool: PoolConfig,
@@ -93,9 +92,6 @@ pub enum CpuError {
 /// An error creating a [`Cpu`].
 #[derive(Debug, thiserror::Error)]
 pub enum CpuSetupError {
-    /// The named setting is zero.
-    #[error("{0} must be greater than zero")]
-    Zero(&'static str),
     /// The operating system provided no randomness to seed the generators.
     #[error("cannot seed the random number generators: {0}")]
     Randomness(#[source] rand::rngs::SysError),
@@ -121,12 +117,6 @@ impl Cpu {
     /// # Errors
     /// See [`CpuSetupError`].
     pub fn new(config: &CpuConfig, metrics: &ComputeMetrics) -> Result<Self, CpuSetupError> {
-        if config.threads == 0 {
-            return Err(CpuSetupError::Zero("compute.cpu.threads"));
-        }
-        if config.queue_max == 0 {
-            return Err(CpuSetupError::Zero("compute.cpu.queue_max"));
-        }
         let samplers: Result<Vec<_>, _> = (0..config.threads)
             .map(|_| Sampler::from_system())
             .collect();

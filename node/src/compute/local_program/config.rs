@@ -25,7 +25,7 @@ pub struct LocalProgramConfig {
     /// `compute.local_program.queue_max`: maximum number of queued requests. Further requests are
     /// rejected.
     pub queue_max: usize,
-    /// `compute.local_program.output_bytes_max`: maximum output retained for the log, at least 1.
+    /// Maximum output retained for the log, at least 1.
     /// The rest is read and discarded. A program that writes 1024 times this much is killed.
     pub output_bytes_max: usize,
     /// `compute.local_program.memory_bytes_max`: maximum writable memory per process.
@@ -102,12 +102,6 @@ impl LocalProgramConfig {
                 self.running_max
             );
             return Err(ConfigError::new("compute.local_program.pool", reason));
-        }
-        if self.output_bytes_max == 0 {
-            return Err(ConfigError::new(
-                "compute.local_program.output_bytes_max",
-                "must be greater than zero",
-            ));
         }
         Ok(())
     }

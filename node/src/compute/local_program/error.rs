@@ -60,7 +60,7 @@ pub enum LocalProgramError {
     /// The program exceeded the output limit and was killed.
     #[error("the program was killed because it wrote more than {bytes} bytes")]
     OutputLimit {
-        /// The limit: 1024 times the configured `output_bytes_max`.
+        /// The limit: 1024 times `output_bytes_max`.
         bytes: u64,
     },
     /// The outcome is unknown, because this process is shutting down or something else reaped the

@@ -305,16 +305,9 @@ fn invalid_setting_error_names_the_key() {
             LocalProgramConfig {
                 pool: pool_config(1),
                 running_max: 3,
-                ..valid.clone()
-            },
-            "pool",
-        ),
-        (
-            LocalProgramConfig {
-                output_bytes_max: 0,
                 ..valid
             },
-            "output_bytes_max",
+            "pool",
         ),
     ];
     for (config, key) in table {
