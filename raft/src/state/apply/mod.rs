@@ -211,19 +211,7 @@ impl State {
                 if let Err(failed) = self.check_key(&key, &only_if) {
                     return failed;
                 }
-                let created = match expiry {
-                    Expiry::Never | Expiry::Ttl(_) => {
-                        Ok(self.put(changes, key, &value, &content_type, expiry.ttl_ms()))
-                    }
-                    Expiry::Session(session) => {
-                        self.put_in_session(changes, key, &value, &content_type, session)
-                    }
-                    Expiry::Keep => {
-                        // The field encodes either the expiry time or the session.
-                        let kept = self.keys.get(&key).and_then(|old| old.expires_at_ms);
-                        Ok(self.put_with_expiry(changes, key, &value, &content_type, kept))
-                    }
-                };
+                let created = self.apply_put(changes, key, &value, &content_type, expiry);
                 created.map_or_else(Reply::SessionFailed, |created| Reply::Written { created })
             }
             Op::Delete { key, only_if } => match self.check_key(&key, &only_if) {
@@ -313,6 +301,30 @@ impl State {
             } => self.create_token(changes, &id, &name, ttl_ms, &data),
             Op::RevokeToken { name_or_id } => self.revoke_token(changes, &name_or_id),
             Op::Compact { revision } => self.compact(revision),
+        }
+    }
+
+    /// Sets a key and returns whether it was created.
+    fn apply_put(
+        &mut self,
+        changes: &mut Changes,
+        key: Key,
+        value: &[u8],
+        content_type: &str,
+        expiry: Expiry,
+    ) -> Result<bool, SessionError> {
+        match expiry {
+            Expiry::Never | Expiry::Ttl(_) => {
+                Ok(self.put(changes, key, value, content_type, expiry.ttl_ms()))
+            }
+            Expiry::Session(session) => {
+                self.put_in_session(changes, key, value, content_type, session)
+            }
+            Expiry::Keep => {
+                // The field encodes either the expiry time or the session.
+                let kept = self.keys.get(&key).and_then(|old| old.expires_at_ms);
+                Ok(self.put_with_expiry(changes, key, value, content_type, kept))
+            }
         }
     }
 

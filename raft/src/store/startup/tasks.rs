@@ -1,0 +1,282 @@
+//! Spawns the tasks that run for as long as the store is open.
+
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::{Notify, mpsc, watch};
+
+use crate::consensus::capacity::ClusterCapacity;
+use crate::consensus::election_gate::ElectionGate;
+use crate::membership::bootstrap::admission::BootstrapAdmission;
+use crate::storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
+use crate::store::background::capacity::CapacityMonitor;
+use crate::store::background::failure_detector::FailureDetector;
+use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
+use crate::store::background::repair::Repairer;
+use crate::store::background::{
+    clock_sync, disk_stall, key_expiry, log_regression, scrub, staleness, superseded,
+};
+use crate::store::leadership_transfer::LeadershipTransfer;
+use crate::store::rpc_server::RpcServer;
+use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
+use crate::store::verification::metrics::VerifyMetrics;
+use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
+use crate::store::{Store, background, replicas, rpc_server, verification};
+use crate::threads::blocking::BlockingPool;
+use crate::transport::metrics::PeerMetrics;
+use crate::transport::socket::tcp::TcpListener;
+use crate::value_log::replicas::ReplicaCall;
+
+/// The components that the tasks need and the store does not keep.
+pub(super) struct TaskContext {
+    pub(super) data_dir: Arc<DataDir>,
+    pub(super) elections: Arc<ElectionGate>,
+    pub(super) capacity: Arc<ClusterCapacity>,
+    pub(super) peer_metrics: PeerMetrics,
+    pub(super) verify_metrics: VerifyMetrics,
+    /// A task sends a reason to stop the node.
+    pub(super) failure: watch::Sender<Option<String>>,
+    pub(super) caught_up: watch::Sender<bool>,
+}
+
+impl Store {
+    pub(super) fn spawn_tasks(
+        &mut self,
+        context: &TaskContext,
+        listener: TcpListener,
+        replica_calls: mpsc::Receiver<ReplicaCall>,
+    ) {
+        self.spawn_leadership_guards(context);
+        self.spawn(Arc::clone(&self.disk).run());
+        self.spawn(Arc::clone(&self.membership).run_maintenance());
+        self.spawn_rpc_server(context, listener);
+        self.spawn_checkpointing(context);
+        self.spawn_peer_queries(context, replica_calls);
+        self.spawn_cluster_checks(context);
+        self.spawn_storage_maintenance(context);
+        self.spawn_progress_monitors(context);
+        self.spawn_timers(context);
+    }
+
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.push(tokio::spawn(task));
+    }
+
+    /// Keeps a stalled, full or quarantined node from leading.
+    fn spawn_leadership_guards(&mut self, context: &TaskContext) {
+        let router = Arc::clone(&self.router);
+        let new_transfer = || {
+            let peers = Arc::clone(&router.peers);
+            LeadershipTransfer::new(router.raft.clone(), peers, router.leadership.clone())
+        };
+        self.spawn(disk_stall::run(
+            self.stall_detector.clone(),
+            self.raft.clone(),
+            Arc::clone(&context.elections),
+            new_transfer(),
+            self.gauges.clone(),
+        ));
+        let capacity_monitor = CapacityMonitor {
+            reporter: Arc::clone(&self.reporter),
+            capacity: Arc::clone(&context.capacity),
+            peers: Arc::clone(&router.peers),
+            elections: Arc::clone(&context.elections),
+            transfer: new_transfer(),
+            stall_transfers: self.gauges.stall_transfers.clone(),
+        };
+        self.spawn(capacity_monitor.run());
+        self.spawn(enforce_quarantine(QuarantineContext {
+            state: self.state.clone(),
+            watches: Arc::clone(&self.watches),
+            raft: self.raft.clone(),
+            elections: Arc::clone(&context.elections),
+            transfer: new_transfer(),
+            metrics: context.verify_metrics.clone(),
+            marker_path: context.data_dir.path().join(QUARANTINE_FILE),
+            // One timeout for leader stickiness to lapse, one for another node to campaign, and one
+            // for it to win.
+            leaderless_timeout: 3 * self.options.election_timeout_max,
+        }));
+    }
+
+    fn spawn_rpc_server(&mut self, context: &TaskContext, listener: TcpListener) {
+        let admission = Arc::new(BootstrapAdmission::new(
+            Arc::clone(&context.data_dir),
+            self.identity.clone(),
+        ));
+        let server = Arc::new(RpcServer {
+            membership: Arc::clone(&self.membership),
+            identity: self.identity.clone(),
+            admission: Arc::clone(&admission),
+            raft: self.raft.clone(),
+            state: self.state.clone(),
+            proposer: Arc::clone(&self.router.proposer),
+            read_index: Arc::clone(&self.router.read_index),
+            sessions: Arc::clone(&self.sessions),
+            clock: Arc::clone(&self.clock),
+            status: Arc::clone(&self.reporter),
+            registry: Arc::clone(&self.router.peers.registry),
+            checkpoints: Arc::clone(&self.checkpoints),
+            watches: Arc::clone(&self.watches),
+            snapshot_slot: SnapshotSlot::new(),
+            admin: Arc::clone(&self.admin_dispatcher),
+            stopping: self.stopping.clone(),
+            metrics: context.peer_metrics.clone(),
+        });
+        self.spawn(rpc_server::serve(listener, server));
+        self.spawn(admission.finish_bootstrap(self.raft.clone(), self.state.clone()));
+    }
+
+    fn spawn_checkpointing(&mut self, context: &TaskContext) {
+        self.spawn(background::trigger_checkpoints(
+            self.raft.clone(),
+            self.state.clone(),
+            Arc::clone(&self.checkpoints),
+            Arc::clone(&self.disk),
+            Arc::clone(&context.capacity),
+            self.options.clone(),
+        ));
+        self.spawn(background::purge_log(
+            self.raft.clone(),
+            self.log.clone(),
+            Arc::clone(&self.checkpoints),
+            Arc::clone(&self.disk),
+            Arc::clone(&context.capacity),
+            Arc::clone(&self.router.peers),
+            self.options.clone(),
+        ));
+    }
+
+    /// Starts both sides of the admin channel's topics: failure detection and replica reads.
+    fn spawn_peer_queries(
+        &mut self,
+        context: &TaskContext,
+        replica_calls: mpsc::Receiver<ReplicaCall>,
+    ) {
+        let detector = FailureDetector::new(
+            self.raft.clone(),
+            Arc::clone(&self.router),
+            Arc::clone(&context.elections),
+        );
+        self.spawn(Arc::clone(&detector).run());
+        let peers = Arc::clone(&self.router.peers);
+        self.spawn(replicas::deliver(replica_calls, peers, self.state.clone()));
+        let state = self.state.clone();
+        let reads = BlockingPool::new(replicas::CONCURRENCY_MAX);
+        let repairs = self.repair_metrics.clone();
+        self.admin_dispatcher
+            .register_store_handler(Box::new(move |topic, request| {
+                let report = repairs.report();
+                let (detector, state, reads) =
+                    (Arc::clone(&detector), state.clone(), reads.clone());
+                Box::pin(async move {
+                    match &*topic {
+                        replicas::TOPIC => replicas::respond(&state, &reads, &request).await,
+                        replicas::REPORT_TOPIC => replicas::encode_report(report),
+                        _ => detector.handle_request(&request).await,
+                    }
+                })
+            }));
+    }
+
+    /// Stops the node if its log lost acknowledged entries, or if it bootstrapped a second cluster.
+    fn spawn_cluster_checks(&mut self, context: &TaskContext) {
+        self.spawn(log_regression::run(
+            Arc::clone(&self.router.peers.registry),
+            self.options.data_dir.clone(),
+            context.failure.clone(),
+        ));
+        self.spawn(superseded::run(
+            self.identity.clone(),
+            self.options.bootstrap,
+            Arc::clone(&self.router.peers.registry),
+            self.state.clone(),
+            self.options.data_dir.clone(),
+            context.failure.clone(),
+        ));
+    }
+
+    /// Starts garbage collection, compaction, repair and the scrub.
+    fn spawn_storage_maintenance(&mut self, context: &TaskContext) {
+        let collector = Arc::new(GarbageCollector {
+            state: self.state.clone(),
+            checkpoints: Arc::clone(&self.checkpoints),
+            watches: Arc::clone(&self.watches),
+            disk: Arc::clone(&self.disk),
+        });
+        self.spawn(Arc::clone(&collector).run(context.failure.clone()));
+        self.spawn(history::compact(
+            Arc::clone(&self.router.proposer),
+            self.state.clone(),
+            Arc::clone(&self.clock),
+            Arc::clone(&context.capacity),
+            self.router.leadership.clone(),
+            HistoryLimits {
+                retention: self.options.history_retention,
+                bytes_max: self.options.history_bytes_max,
+            },
+            context.failure.clone(),
+        ));
+        self.spawn(replicas::replace_blocked_state(
+            Arc::clone(&collector),
+            Arc::clone(&self.router.peers),
+        ));
+        let scrub_request = Arc::new(Notify::new());
+        let repairer = Arc::new(Repairer {
+            collector: Arc::clone(&collector),
+            metrics: self.repair_metrics.clone(),
+            scrub_request: Arc::clone(&scrub_request),
+            lost_keys: Mutex::default(),
+        });
+        self.spawn(repairer.run(context.failure.clone()));
+        self.spawn(scrub::run(
+            collector,
+            self.raft.clone(),
+            self.log.clone(),
+            self.options.scrub_interval,
+            scrub_request,
+        ));
+    }
+
+    /// Reports when Raft has failed, and when the node has caught up.
+    fn spawn_progress_monitors(&mut self, context: &TaskContext) {
+        let log = self.log.clone();
+        self.spawn(background::monitor_raft_failure(
+            self.raft.metrics(),
+            move || log.failure(),
+            context.failure.clone(),
+        ));
+        let (raft, state) = (self.raft.clone(), self.state.clone());
+        let caught_up = context.caught_up.clone();
+        self.spawn(async move { background::wait_for_catch_up(&raft, &state, &caught_up).await });
+    }
+
+    /// Starts expiry, the staleness monitor, clock synchronization and periodic hash checks.
+    fn spawn_timers(&mut self, context: &TaskContext) {
+        let leadership = self.router.leadership.clone();
+        self.spawn(key_expiry::run(
+            Arc::clone(&self.router.proposer),
+            self.state.clone(),
+            Arc::clone(&self.clock),
+            leadership.clone(),
+        ));
+        self.spawn(Arc::clone(&self.sessions).run_expiry(leadership.clone()));
+        self.spawn(staleness::monitor(
+            Arc::clone(&self.watches),
+            Arc::clone(&self.read_barrier),
+            Arc::clone(&self.router),
+            Arc::clone(&self.membership),
+            self.options.election_timeout_max,
+        ));
+        self.spawn(clock_sync::run(
+            Arc::clone(&self.router),
+            self.state.clone(),
+            Arc::clone(&self.clock),
+            context.data_dir.path().to_owned(),
+        ));
+        self.spawn(verification::verify_periodically(
+            Arc::clone(&self.verifier),
+            leadership,
+            self.options.verify_interval,
+        ));
+    }
+}
