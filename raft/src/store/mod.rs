@@ -29,6 +29,7 @@ mod read_barrier;
 mod replicas;
 mod rpc_server;
 mod sessions;
+mod snapshot_stream;
 pub(crate) mod startup;
 pub(crate) mod status;
 pub(crate) mod verification;

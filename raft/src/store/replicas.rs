@@ -209,10 +209,9 @@ pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peer
         }
         let collector = Arc::clone(&collector);
         let discard = blocking(move || {
-            collector.checkpoints.discard()?;
-            collector.state.replace(&collector.watches, |old| {
-                State::placeholder(old.last_applied, Arc::clone(&old.membership))
-            })
+            collector
+                .state
+                .discard(&collector.checkpoints, &collector.watches)
         });
         match discard.await.map_err(io::Error::other).flatten() {
             Ok(()) => tracing::warn!(

@@ -235,6 +235,15 @@ impl StateHandle {
         Ok(())
     }
 
+    /// Discards the checkpoint and replaces the state with a placeholder until a snapshot arrives.
+    /// Blocks on I/O. See `storage/checkpoint/discard.rs` for when this is safe.
+    pub(crate) fn discard(&self, checkpoints: &Checkpoints, watches: &Watches) -> io::Result<()> {
+        checkpoints.discard()?;
+        self.replace(watches, |old| {
+            State::placeholder(old.last_applied, Arc::clone(&old.membership))
+        })
+    }
+
     /// Calls `read` on the live state without creating a view, so later updates need not copy
     /// anything. This blocks the apply loop, so use it only to read a few values.
     pub(crate) fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {

@@ -10,41 +10,33 @@
 //! entries. Its capacity report makes the leader purge them, and so send a snapshot.
 
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
-use tokio::sync::mpsc;
 
 use crate::codec;
 use crate::consensus::snapshot_data::SnapshotData;
-use crate::consensus::snapshot_sender::{SNAPSHOT_CHUNK_BYTES, with_keepalives};
-use crate::state::contents::State;
-use crate::storage::checkpoint::incoming::{FileMismatch, IncomingSnapshot, PendingSync};
+use crate::consensus::snapshot_sender::with_keepalives;
+use crate::storage::checkpoint::incoming::IncomingSnapshot;
 use crate::store::rpc_server::RpcServer;
+use crate::store::snapshot_stream::{
+    Reader, error_response, read_manifest, receive_chunks, respond, respond_and_close,
+    unless_superseded,
+};
 use crate::sys::is_disk_full_error;
 use crate::threads::blocking::blocking;
-use crate::transport::frame;
-use crate::transport::frame::{FrameReader, READ_TIMEOUT, invalid_data};
+use crate::transport::frame::{READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::server::InboundConnection;
-use crate::transport::metrics::GaugeGuard;
 use crate::transport::rpc::message::{RequestV1, ResponseV1, StreamAppendV1, snapshot_meta};
-use crate::transport::socket::stream::{PeerReader, PeerWriter};
+use crate::transport::socket::stream::PeerWriter;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::raft::{SnapshotMeta, TypeConfig, Vote};
 
-/// Maximum number of chunks queued for writing.
-const QUEUED_CHUNKS_MAX: usize = 2;
-/// Maximum number of queued syncs, which limits how far writing runs ahead of the disk.
-const QUEUED_SYNCS_MAX: usize = 4;
-/// Maximum wait for the sender to close the connection after the final response.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before log entries are refused, because the leader sends them again at once.
 const REFUSAL_DELAY: Duration = Duration::from_millis(500);
-
-type Reader = FrameReader<PeerReader>;
 
 impl RpcServer {
     pub(crate) async fn receive_snapshot(
@@ -65,12 +57,7 @@ impl RpcServer {
             },
             Err(error) => {
                 tracing::warn!(%error, "failed to install a snapshot");
-                match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                    Some(FileMismatch { index }) => ResponseV1::SnapshotFileMismatch {
-                        index: *index as u64,
-                    },
-                    None => ResponseV1::Failed(error.to_string()),
-                }
+                error_response(&error)
             }
         };
         respond_and_close(&mut reader, &mut writer, &response).await
@@ -134,13 +121,8 @@ impl RpcServer {
         reader.set_read_timeout(READ_TIMEOUT);
 
         with_keepalives(writer, async {
-            let (chunks, queue) = mpsc::channel(QUEUED_CHUNKS_MAX);
-            let read = unless_superseded(superseded, read_chunks(reader, chunks, &mut received));
-            // Storing ends soon after reading does. Wait for it before releasing the slot to the
-            // next transfer.
-            let (read, stored) = tokio::join!(read, store_chunks(incoming, queue));
-            let incoming = stored?;
-            read?;
+            let count = |bytes| received.add(bytes);
+            let incoming = receive_chunks(reader, incoming, superseded, count).await?;
             self.install(vote, meta, incoming).await
         })
         .await
@@ -160,11 +142,9 @@ impl RpcServer {
             if !checkpoints.fits_only_in_place(&manifest)? {
                 return Ok(());
             }
-            checkpoints.discard()?;
+            state.discard(&checkpoints, &watches)?;
             tracing::warn!("discarded this node's outdated state to make room for a snapshot");
-            state.replace(&watches, |old| {
-                State::placeholder(old.last_applied, Arc::clone(&old.membership))
-            })
+            Ok(())
         };
         blocking(discard).await?
     }
@@ -243,110 +223,4 @@ impl RpcServer {
             .await
             .map_err(io::Error::other)
     }
-}
-
-async fn read_manifest(reader: &mut Reader) -> io::Result<Bytes> {
-    let frame = reader.next_frame().await?.ok_or_else(truncated_error)?;
-    match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
-        RequestV1::SnapshotManifest { bytes } => Ok(frame.body.slice_ref(bytes)),
-        _ => Err(invalid_data(
-            "SnapshotBegin must be followed by SnapshotManifest",
-        )),
-    }
-}
-
-/// Forwards snapshot chunks to `chunks` until the snapshot ends.
-async fn read_chunks(
-    reader: &mut Reader,
-    chunks: mpsc::Sender<Bytes>,
-    received: &mut GaugeGuard,
-) -> io::Result<()> {
-    loop {
-        let frame = tokio::select! {
-            biased;
-            // Storing failed, and its error is reported instead.
-            () = chunks.closed() => return Ok(()),
-            frame = reader.next_frame() => frame?.ok_or_else(truncated_error)?,
-        };
-        match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
-            RequestV1::SnapshotChunk { bytes } if bytes.len() <= SNAPSHOT_CHUNK_BYTES => {
-                received.add(bytes.len());
-                drop(chunks.send(frame.body.slice_ref(bytes)).await);
-            }
-            RequestV1::SnapshotEnd => return Ok(()),
-            _ => {
-                return Err(invalid_data(
-                    "unexpected request during a snapshot transfer",
-                ));
-            }
-        }
-    }
-}
-
-/// Writes and syncs `chunks`. Writing continues during a sync. A slow disk fills both queues, which
-/// applies backpressure to the sender.
-async fn store_chunks(
-    mut incoming: IncomingSnapshot,
-    mut chunks: mpsc::Receiver<Bytes>,
-) -> io::Result<IncomingSnapshot> {
-    let (syncs, mut queue) = mpsc::channel::<PendingSync>(QUEUED_SYNCS_MAX);
-    let write = async move {
-        // If a sync failed, its error is reported instead.
-        while !syncs.is_closed()
-            && let Some(chunk) = chunks.recv().await
-        {
-            let written = blocking(move || incoming.write(&chunk).map(|due| (incoming, due)));
-            let due;
-            (incoming, due) = written.await??;
-            for sync in due {
-                drop(syncs.send(sync).await);
-            }
-        }
-        io::Result::Ok(incoming)
-    };
-    let sync = async move {
-        while let Some(sync) = queue.recv().await {
-            blocking(move || sync.run()).await??;
-        }
-        io::Result::Ok(())
-    };
-    let (written, synced) = tokio::join!(write, sync);
-    synced.and(written)
-}
-
-/// Runs `work` until `superseded` resolves, which must not have happened in an earlier call.
-async fn unless_superseded<T>(
-    superseded: Pin<&mut impl Future<Output = ()>>,
-    work: impl Future<Output = io::Result<T>>,
-) -> io::Result<T> {
-    tokio::select! {
-        biased;
-        () = superseded => Err(io::Error::other("superseded by a newer snapshot")),
-        result = work => result,
-    }
-}
-
-async fn respond(writer: &mut PeerWriter, response: &ResponseV1) -> io::Result<()> {
-    writer
-        .write_all(&frame::encode("response", 0, response)?)
-        .await
-}
-
-async fn respond_and_close(
-    reader: &mut Reader,
-    writer: &mut PeerWriter,
-    response: &ResponseV1,
-) -> io::Result<()> {
-    respond(writer, response).await?;
-    // Closing with unread data resets the connection, and the sender could miss the response.
-    let drained = async { while let Ok(Some(_)) = reader.next_frame().await {} };
-    drop(tokio::time::timeout(DRAIN_TIMEOUT, drained).await);
-    Ok(())
-}
-
-fn truncated_error() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::UnexpectedEof,
-        "the snapshot transfer ended prematurely",
-    )
 }

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
@@ -21,13 +22,15 @@ use crate::codec;
 use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::state::contents::View;
-use crate::storage::checkpoint::incoming::{FileMismatch, PendingSync};
 use crate::storage::checkpoint::{Checkpoints, verify};
 use crate::storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
 use crate::storage::disk::staging_dir::remove_dir_if_exists;
 use crate::storage::log::LogStore;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
+use crate::store::snapshot_stream::{
+    error_response, read_manifest, receive_chunks, respond, respond_and_close,
+};
 use crate::store::startup::storage::{self, INSPECTION_CACHE_BYTES, run_blocking};
 use crate::threads::blocking::blocking;
 use crate::transport::frame::{self, READ_TIMEOUT, invalid_data};
@@ -219,19 +222,10 @@ impl CheckpointLoader<'_> {
         let received = receive(&mut connection, copy).await;
         let response = match &received {
             Ok(()) => ResponseV1::Snapshot { vote },
-            Err(error) => match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                Some(FileMismatch { index }) => ResponseV1::SnapshotFileMismatch {
-                    index: *index as u64,
-                },
-                None => ResponseV1::Failed(error.to_string()),
-            },
+            Err(error) => error_response(error),
         };
-        if respond(&mut connection, &response).await.is_ok() {
-            // Closing with unread data resets the connection, and the sender could miss the
-            // response.
-            let drained = async { while next_body(&mut connection).await.is_ok() {} };
-            drop(tokio::time::timeout(READ_TIMEOUT, drained).await);
-        }
+        // The outcome does not depend on whether the sender learns it.
+        drop(respond_and_close(&mut connection.reader, &mut connection.writer, &response).await);
         let is_full = matches!(&received, Err(error) if error.kind() == io::ErrorKind::StorageFull);
         let state_dir = self.options.data_dir.join(STATE_DIR);
         if is_full && vote.committed && vote.node_id == id && state_dir.exists() {
@@ -276,35 +270,18 @@ fn open_copy(dir: &Path) -> io::Result<Checkpoints> {
 
 /// Receives a [snapshot transfer](crate::consensus::snapshot_sender) and installs it in `copy`.
 async fn receive(connection: &mut Connection, copy: &Arc<Checkpoints>) -> io::Result<()> {
-    let unexpected = || invalid_data("unexpected request during a snapshot transfer");
     // The manifest repeats everything in `SnapshotBegin` that matters here.
     next_body(connection).await?;
-    let body = next_body(connection).await?;
-    let RequestV1::SnapshotManifest { bytes } = codec::decode("request", &body)? else {
-        return Err(unexpected());
-    };
-    let (manifest, checkpoints) = (body.slice_ref(bytes), Arc::clone(copy));
-    let begin = blocking(move || checkpoints.begin_receiving(&manifest));
-    let mut incoming = with_keepalives(&mut connection.writer, begin).await??;
-    let offsets = ResponseV1::SnapshotOffsets(incoming.offsets().to_vec());
-    respond(connection, &offsets).await?;
     let Connection { reader, writer, .. } = connection;
+    let manifest = read_manifest(reader).await?;
+    let checkpoints = Arc::clone(copy);
+    let begin = blocking(move || checkpoints.begin_receiving(&manifest));
+    let incoming = with_keepalives(writer, begin).await??;
+    let offsets = ResponseV1::SnapshotOffsets(incoming.offsets().to_vec());
+    respond(writer, &offsets).await?;
     with_keepalives(writer, async {
-        loop {
-            let frame = reader.next_frame().await?;
-            let body = frame.ok_or(io::ErrorKind::UnexpectedEof)?.body;
-            let chunk = match codec::decode("request", &body)? {
-                RequestV1::SnapshotChunk { bytes } => body.slice_ref(bytes),
-                RequestV1::SnapshotEnd => break,
-                _ => return Err(unexpected()),
-            };
-            let written = blocking(move || {
-                let syncs = incoming.write(&chunk)?;
-                syncs.into_iter().try_for_each(PendingSync::run)?;
-                io::Result::Ok(incoming)
-            });
-            incoming = written.await??;
-        }
+        let never = pin!(std::future::pending());
+        let incoming = receive_chunks(reader, incoming, never, |_| {}).await?;
         let copy = Arc::clone(copy);
         blocking(move || copy.install(copy.load_received(incoming)?)).await?
     })
@@ -314,9 +291,4 @@ async fn receive(connection: &mut Connection, copy: &Arc<Checkpoints>) -> io::Re
 async fn next_body(connection: &mut Connection) -> io::Result<bytes::Bytes> {
     let frame = connection.reader.next_frame().await?;
     Ok(frame.ok_or(io::ErrorKind::UnexpectedEof)?.body)
-}
-
-async fn respond(connection: &mut Connection, response: &ResponseV1) -> io::Result<()> {
-    let encoded = frame::encode("response", 0, response)?;
-    connection.writer.write_all(&encoded).await
 }
