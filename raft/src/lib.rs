@@ -105,7 +105,7 @@ pub use state::locks::{LockEntry, LockRequest, lock_entry_key, lock_name_of_key,
 pub use state::record::{INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record};
 pub use state::sessions::Session;
 pub use storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
-pub use storage::quarantine::{Divergence, QuarantineCause};
+pub use storage::quarantine::Divergence;
 pub use store::Store;
 pub use store::errors::{CloseError, OpenError, ReadError, WatchError, WriteError};
 pub use store::leadership_transfer::TRANSFER_TIMEOUT;

@@ -346,7 +346,7 @@ impl From<LocalProgramError> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use hearth_raft::{Divergence, QuarantineCause};
+    use hearth_raft::Divergence;
 
     use super::*;
 
@@ -393,9 +393,7 @@ mod tests {
                 true,
             ),
             (
-                Problem::from(ReadError::Quarantined(QuarantineCause::Diverged(
-                    divergence,
-                ))),
+                Problem::from(ReadError::Quarantined(divergence)),
                 503,
                 "state_damaged",
                 "Node out of service due to data corruption",

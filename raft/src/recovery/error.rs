@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::storage::backup::BackupError;
 use crate::storage::disk::data_dir::DataDirError;
-use crate::storage::quarantine::QuarantineCause;
+use crate::storage::quarantine::Divergence;
 use crate::store::errors::OpenError;
 
 /// The reason why a recovery operation failed. Each message is a single line, and nothing has been
@@ -49,7 +49,7 @@ pub enum RecoveryError {
         /// The data directory.
         path: String,
         /// The reason for the quarantine.
-        cause: QuarantineCause,
+        cause: Divergence,
     },
     /// The node to recover has discarded its data to make room for a snapshot.
     #[error(

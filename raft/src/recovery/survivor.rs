@@ -262,11 +262,11 @@ mod tests {
     async fn refuses_quarantined_node() {
         let dir = TempDir::new().unwrap();
         create_node(dir.path()).await;
-        let cause = quarantine::QuarantineCause::Diverged(quarantine::Divergence {
+        let cause = quarantine::Divergence {
             index: 7,
             local_hash: 1,
             majority_hash: 2,
-        });
+        };
         quarantine::write_marker(&dir.path().join(QUARANTINE_FILE), cause).unwrap();
         let error = SurvivingNode::inspect(dir.path()).await.err().unwrap();
         assert!(

@@ -44,26 +44,11 @@ impl fmt::Display for Divergence {
     }
 }
 
-/// The reason why a node is quarantined.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QuarantineCause {
-    /// The state differs from the majority's.
-    Diverged(Divergence),
-}
-
-impl fmt::Display for QuarantineCause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Diverged(divergence) => divergence.fmt(f),
-        }
-    }
-}
-
 /// A node's quarantine status and its cause.
 pub(crate) struct Quarantine {
     /// Whether `cause` is set. A lock-free fast path, because every read checks it.
     is_set: AtomicBool,
-    cause: watch::Sender<Option<QuarantineCause>>,
+    cause: watch::Sender<Option<Divergence>>,
 }
 
 impl Quarantine {
@@ -75,7 +60,7 @@ impl Quarantine {
     }
 
     /// Returns the cause if the node is quarantined.
-    pub(crate) fn cause(&self) -> Option<QuarantineCause> {
+    pub(crate) fn cause(&self) -> Option<Divergence> {
         self.is_set
             .load(Ordering::Acquire)
             .then(|| *self.cause.borrow())
@@ -83,7 +68,7 @@ impl Quarantine {
     }
 
     /// Quarantines the node. If it is already quarantined, keeps the original cause.
-    pub(crate) fn enter(&self, cause: QuarantineCause) {
+    pub(crate) fn enter(&self, cause: Divergence) {
         self.cause.send_if_modified(|current| match current {
             Some(_) => false,
             None => {
@@ -95,7 +80,7 @@ impl Quarantine {
     }
 
     /// Waits until the node is quarantined, and returns the cause.
-    pub(crate) async fn wait_until_quarantined(&self) -> QuarantineCause {
+    pub(crate) async fn wait_until_quarantined(&self) -> Divergence {
         let mut cause = self.cause.subscribe();
         loop {
             if let Some(cause) = *cause.borrow_and_update() {
@@ -111,7 +96,7 @@ impl Quarantine {
 ///
 /// # Errors
 /// See [`marker::read`].
-pub(crate) fn read_marker(path: &Path) -> io::Result<Option<QuarantineCause>> {
+pub(crate) fn read_marker(path: &Path) -> io::Result<Option<Divergence>> {
     let Some([file, index, local_hash, majority_hash]) = marker::read(path, MAGIC)? else {
         return Ok(None);
     };
@@ -120,20 +105,19 @@ pub(crate) fn read_marker(path: &Path) -> io::Result<Option<QuarantineCause>> {
         std::fs::remove_file(path)?;
         return Ok(None);
     }
-    Ok(Some(QuarantineCause::Diverged(Divergence {
+    Ok(Some(Divergence {
         index,
         local_hash,
         majority_hash,
-    })))
+    }))
 }
 
 /// Durably writes a quarantine marker for `cause` to `path`. Blocks on disk I/O.
 ///
 /// # Errors
 /// See [`marker::write`].
-pub(crate) fn write_marker(path: &Path, cause: QuarantineCause) -> io::Result<()> {
-    let QuarantineCause::Diverged(found) = cause;
-    let fields = [0, found.index, found.local_hash, found.majority_hash];
+pub(crate) fn write_marker(path: &Path, cause: Divergence) -> io::Result<()> {
+    let fields = [0, cause.index, cause.local_hash, cause.majority_hash];
     marker::write(path, MAGIC, fields)
 }
 
@@ -143,16 +127,16 @@ mod tests {
 
     #[tokio::test]
     async fn keeps_first_cause_and_persists_it() {
-        let first = QuarantineCause::Diverged(Divergence {
+        let first = Divergence {
             index: 7,
             local_hash: 1,
             majority_hash: 2,
-        });
-        let second = QuarantineCause::Diverged(Divergence {
+        };
+        let second = Divergence {
             index: 9,
             local_hash: 3,
             majority_hash: 4,
-        });
+        };
         let quarantine = Quarantine::new();
         assert_eq!(quarantine.cause(), None);
         quarantine.enter(first);

@@ -6,7 +6,7 @@ use crate::command::reply::Rejection;
 use crate::membership::bootstrap::policy::BootstrapError;
 use crate::state::event::EventId;
 use crate::storage::disk::data_dir::DataDirError;
-use crate::storage::quarantine::QuarantineCause;
+use crate::storage::quarantine::Divergence;
 use crate::transport::handshake::message::HandshakeRejection;
 
 const UNREADABLE_REMEDY: &str =
@@ -210,7 +210,7 @@ pub enum ReadError {
     Io(String),
     /// This node's data is known to be wrong.
     #[error("this node is out of service: {0}")]
-    Quarantined(QuarantineCause),
+    Quarantined(Divergence),
 }
 
 /// Closing the store timed out. No acknowledged write is lost, because all of them are in the log.

@@ -9,7 +9,7 @@ use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::disk::space::{BALLAST_BYTES, DiskMonitor};
 use crate::storage::log::LogStore;
 use crate::storage::log::in_flight_sync::StallDetector;
-use crate::storage::quarantine::QuarantineCause;
+use crate::storage::quarantine::Divergence;
 use crate::transport::rpc::message::{CapacityV1, StatusV1};
 use crate::types::member::Member;
 
@@ -143,7 +143,7 @@ pub struct NodeStatus {
     /// The reason that this node was removed from the cluster, or `None` while it is a member.
     pub removal_reason: Option<String>,
     /// The cause of the quarantine, if this node's data is known to be wrong.
-    pub quarantine: Option<QuarantineCause>,
+    pub quarantine: Option<Divergence>,
 }
 
 /// Produces the status that this node reports as a member.

@@ -10,7 +10,6 @@ use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::write_cost;
 use crate::state::tests::{apply, put};
 use crate::storage::quarantine::Divergence;
-use crate::storage::quarantine::QuarantineCause;
 use crate::types::raft::{Entry, LogId};
 
 /// Updates the state the same way as an applied batch.
@@ -178,11 +177,11 @@ async fn snapshot_is_last_checkpoint() {
     );
     assert_eq!(second.handle.applied_index(), 4);
 
-    let cause = QuarantineCause::Diverged(Divergence {
+    let cause = Divergence {
         index: 4,
         local_hash: 1,
         majority_hash: 2,
-    });
+    };
     second.handle.quarantine().enter(cause);
     let quarantined = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(quarantined.meta, built.meta);

@@ -2,7 +2,7 @@
 
 use crate::consensus::state_machine::StateHandle;
 use crate::storage::hash_check::{HashStatus, StateDigest};
-use crate::storage::quarantine::{Divergence, QuarantineCause};
+use crate::storage::quarantine::Divergence;
 use crate::transport::rpc::message::StateHashV1;
 
 /// Returns this node's state hash, or its progress, for the hash-check entry at `index`.
@@ -45,9 +45,7 @@ pub(crate) fn quarantine_if_diverged(
                 local_hash: own,
                 majority_hash: majority_digest.recomputed,
             };
-            state
-                .quarantine()
-                .enter(QuarantineCause::Diverged(divergence));
+            state.quarantine().enter(divergence);
             Ok(())
         }
         known => Err(format!(

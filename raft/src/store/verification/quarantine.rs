@@ -17,7 +17,7 @@ use openraft::{Instant as _, ServerState};
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::quarantine;
-use crate::storage::quarantine::QuarantineCause;
+use crate::storage::quarantine::Divergence;
 use crate::store::background::disk_stall::CORE_PROBE_TIMEOUT;
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::verification::metrics::VerifyMetrics;
@@ -107,7 +107,7 @@ async fn is_leaderless(raft: &Raft, leaderless_timeout: Duration) -> bool {
     )
 }
 
-async fn persist_marker(path: PathBuf, cause: QuarantineCause) -> std::io::Result<()> {
+async fn persist_marker(path: PathBuf, cause: Divergence) -> std::io::Result<()> {
     let writing = blocking(move || quarantine::write_marker(&path, cause));
     writing.await.map_err(std::io::Error::other)?
 }
