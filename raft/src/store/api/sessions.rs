@@ -24,9 +24,9 @@ impl Store {
     /// # Errors
     /// Returns [`ReadError::NoLeader`] after the request timeout, or [`ReadError::Removed`].
     pub async fn session_time_left(&self, id: u64) -> Result<Option<Duration>, ReadError> {
-        let attempt = || self.router.try_session_time_left_ms(&self.sessions, id);
-        let left_ms = self.retry_until_leader(attempt).await?;
-        Ok(left_ms.map(Duration::from_millis))
+        let attempt = || self.router.try_session_time_left(&self.sessions, id);
+        let left = self.retry_until_leader(attempt).await?;
+        Ok(left.ms().map(Duration::from_millis))
     }
 
     /// Repeats `attempt`, which returns `None` if it did not reach the leader.

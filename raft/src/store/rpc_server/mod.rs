@@ -592,8 +592,8 @@ impl RpcServer {
                 RequestV1::RenewSessions { sender_vote, ids } => ResponseV1::RenewSessions(
                     self.sessions.renew(&ids, Some((from, sender_vote))).await,
                 ),
-                RequestV1::SessionTimeLeft { id } => match self.sessions.time_left_ms(id).await {
-                    Some(left_ms) => ResponseV1::SessionTimeLeft(left_ms),
+                RequestV1::SessionTimeLeft { id } => match self.sessions.time_left(id).await {
+                    Some(left) => ResponseV1::SessionTimeLeft(left.ms()),
                     None => ResponseV1::Failed("this node is not the leader".to_owned()),
                 },
                 RequestV1::Bootstrap(_)

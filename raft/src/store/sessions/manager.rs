@@ -37,6 +37,21 @@ fn revision_and_ttl(session: Session<'_>) -> (u64, Duration) {
     (session.created_revision, ttl)
 }
 
+/// The remaining TTL of a session, according to the leader.
+pub(crate) enum TimeLeft {
+    Ms(u64),
+    NoSession,
+}
+
+impl TimeLeft {
+    pub(crate) fn ms(self) -> Option<u64> {
+        match self {
+            Self::Ms(ms) => Some(ms),
+            Self::NoSession => None,
+        }
+    }
+}
+
 /// Renews and expires sessions while this node is the leader.
 pub(crate) struct SessionManager {
     raft: Raft,
@@ -99,16 +114,17 @@ impl SessionManager {
         Some(missing)
     }
 
-    /// Returns the remaining TTL of a session, `Some(None)` if it does not exist, or `None` if this
-    /// node is not the leader.
-    pub(crate) async fn time_left_ms(&self, id: u64) -> Option<Option<u64>> {
+    /// Returns the remaining TTL of a session, or `None` if this node is not the leader.
+    pub(crate) async fn time_left(&self, id: u64) -> Option<TimeLeft> {
         let index = self.read_index.request_index().await.ok()?;
         let view = self.state.view_at(index).await;
         let Some((revision, ttl)) = view.session(id).map(revision_and_ttl) else {
-            return Some(None);
+            return Some(TimeLeft::NoSession);
         };
         let left = self.tracker.time_left(revision, ttl)?;
-        Some(Some(u64::try_from(left.as_millis()).unwrap_or(u64::MAX)))
+        Some(TimeLeft::Ms(
+            u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
+        ))
     }
 
     /// Updates the session count gauge. Called before the metrics are read.

@@ -31,7 +31,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use crate::store::leader_router::{LeaderRouter, READ_INDEX_TIMEOUT};
-use crate::store::sessions::manager::SessionManager;
+use crate::store::sessions::manager::{SessionManager, TimeLeft};
 use crate::transport::handshake::message::Channel;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 
@@ -124,21 +124,23 @@ impl LeaderRouter {
         }
     }
 
-    /// Makes one attempt to call [`SessionManager::time_left_ms`] on the leader.
-    pub(super) async fn try_session_time_left_ms(
+    /// Makes one attempt to call [`SessionManager::time_left`] on the leader.
+    pub(super) async fn try_session_time_left(
         &self,
         sessions: &SessionManager,
         id: u64,
-    ) -> Option<Option<u64>> {
+    ) -> Option<TimeLeft> {
         let leadership = self.leadership.borrow().clone();
         if leadership.is_leader {
-            return sessions.time_left_ms(id).await;
+            return sessions.time_left(id).await;
         }
         let (leader, member) = leadership.leader?;
         let link = self.peers.link(Channel::Control, leader, &member.peer);
         let request = RequestV1::SessionTimeLeft { id };
         match link.call(&request, READ_INDEX_TIMEOUT).await {
-            Ok(ResponseV1::SessionTimeLeft(left_ms)) => Some(left_ms),
+            Ok(ResponseV1::SessionTimeLeft(left_ms)) => {
+                Some(left_ms.map_or(TimeLeft::NoSession, TimeLeft::Ms))
+            }
             response => {
                 tracing::debug!(leader = %member, ?response, "failed to read a session's TTL");
                 None
