@@ -18,7 +18,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
+use parking_lot::Mutex;
 use prometheus::local::LocalHistogram;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
@@ -68,11 +69,6 @@ struct Shared {
 }
 
 impl Shared {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        // No code panics while holding this lock.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn fail(&self, caller: &mut Caller, error: ProposeError) {
         if caller.is_waiting() {
             self.metrics.count_failed_proposal(&error);
@@ -191,12 +187,12 @@ impl ProposalBatcher {
 
     /// Returns the memory that is reserved for the commands that are not applied yet, in bytes.
     pub(crate) fn reserved_memory_bytes(&self) -> u64 {
-        self.shared.queue().reserved_memory_bytes
+        self.shared.queue.lock().reserved_memory_bytes
     }
 
     /// Queues `proposal` for a batch, or responds with `Overloaded`.
     pub(crate) fn propose(&self, mut proposal: Proposal) {
-        let mut queue = self.shared.queue();
+        let mut queue = self.shared.queue.lock();
         if queue.proposals.len() + queue.commands_in_flight >= self.proposals_max {
             drop(queue);
             return self
@@ -260,7 +256,7 @@ impl BatchTask {
                 () = self.shared.ready.notified() => tokio::task::yield_now().await,
             }
             loop {
-                let Some(proposals) = self.shared.queue().take_batch() else {
+                let Some(proposals) = self.shared.queue.lock().take_batch() else {
                     break;
                 };
                 self.propose(proposals).await;
@@ -285,7 +281,7 @@ impl BatchTask {
             }
         }
         let Some(clock_ms) = clock_ms.filter(|_| !commands.is_empty()) else {
-            return self.shared.queue().finish_batch(count, memory_bytes);
+            return self.shared.queue.lock().finish_batch(count, memory_bytes);
         };
         let batch = CommandBatch::stamped(&commands, clock_ms, self.capacity.data_bytes_max());
         drop(commands);
@@ -307,7 +303,8 @@ impl BatchTask {
     fn deliver(&mut self, mut batch: InFlightBatch, result: Option<ClientWriteResult<TypeConfig>>) {
         // Release the capacity first, because a caller may submit its next command immediately.
         self.shared
-            .queue()
+            .queue
+            .lock()
             .finish_batch(batch.commands, batch.memory_bytes);
         let error = match result {
             Some(Ok(written)) => {
@@ -348,7 +345,8 @@ impl BatchTask {
         let is_leader = self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
         let withdrawn = self
             .shared
-            .queue()
+            .queue
+            .lock()
             .withdraw(|caller| !is_leader || caller.deadline <= now);
         for mut proposal in withdrawn {
             self.shared

@@ -5,7 +5,8 @@
 //! changes the setting in openraft.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::consensus::state_machine::Raft;
 
@@ -45,10 +46,7 @@ impl ElectionGate {
 
     /// Returns whether the node may campaign.
     pub(crate) fn may_campaign(&self) -> bool {
-        self.blockers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .is_empty()
+        self.blockers.lock().is_empty()
     }
 
     /// Adds a blocker.
@@ -62,8 +60,7 @@ impl ElectionGate {
     }
 
     fn update_blockers(&self, change: impl FnOnce(&mut BTreeSet<ElectionBlocker>) -> bool) {
-        // No code panics while holding this lock.
-        let mut blockers = self.blockers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blockers = self.blockers.lock();
         if change(&mut blockers) {
             (self.set_enabled)(blockers.is_empty());
         }

@@ -1,9 +1,9 @@
 //! Rate limiting for log messages about persistent conditions.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Minimum interval between log messages with the same subject.
@@ -23,8 +23,7 @@ impl LogThrottle {
     }
 
     fn should_log_at(&self, subject: String, now: Instant) -> bool {
-        // Poisoning is harmless, because map operations do not panic midway.
-        let mut logged_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged_at = self.0.lock();
         logged_at.retain(|_, at| now - *at < LOG_REPEAT_INTERVAL);
         if logged_at.contains_key(&subject) || logged_at.len() >= SUBJECTS_MAX {
             return false;

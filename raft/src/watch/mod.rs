@@ -22,8 +22,10 @@ mod waiters;
 pub(crate) mod watcher;
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::command::key::KeyRange;
 use crate::mvcc::changes::{EventBatch, is_watched};
@@ -177,7 +179,7 @@ impl Watches {
 
     fn lock(&self) -> MutexGuard<'_, WatchRegistry> {
         // No external code runs under this lock. Even after a panic, the registry is consistent.
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.lock()
     }
 
     /// Records and drains the `events` that led to `state`. Call this only once every view includes

@@ -27,7 +27,7 @@
 //! Leases are deliberately not used, so correctness does not depend on clocks.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -36,6 +36,7 @@ use futures_util::stream::FuturesUnordered;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
+use parking_lot::Mutex;
 
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::log::current_vote::CurrentVote;
@@ -158,10 +159,7 @@ impl QuorumChecker {
 
     /// Returns the recorded commit of this term, if it matches the vote that this node holds.
     fn current_term_commit(&self) -> Option<TermCommit> {
-        let term_commit = *self
-            .term_commit
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let term_commit = *self.term_commit.lock();
         term_commit.filter(|term_commit| term_commit.vote == self.current_vote.get())
     }
 
@@ -197,11 +195,7 @@ impl QuorumChecker {
         }
         // Query the previous quorum first, if it is still sufficient. Query the remaining voters if
         // one of those fails or is slow.
-        let previous = self
-            .last_quorum
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let previous = self.last_quorum.lock().clone();
         let is_sufficient = is_quorum(&membership, &(&previous | &votes));
         let others: Vec<u64> = membership
             .voter_ids()
@@ -220,7 +214,7 @@ impl QuorumChecker {
                     if vote.is_some_and(|vote| vote.same_term_and_candidate(&term_commit.vote)) {
                         votes.insert(id);
                         if is_quorum(&membership, &votes) {
-                            *self.last_quorum.lock().unwrap_or_else(PoisonError::into_inner) =
+                            *self.last_quorum.lock() =
                                 votes;
                             return Ok(index);
                         }
@@ -271,10 +265,7 @@ impl QuorumChecker {
         match commit_index_in_term(&metrics, vote).filter(|_| is_leader_with(&metrics, vote)) {
             Some(index) => {
                 let term_commit = TermCommit { vote, index };
-                *self
-                    .term_commit
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner) = Some(term_commit);
+                *self.term_commit.lock() = Some(term_commit);
                 Ok(term_commit)
             }
             None => Err(ReadRejectionV1::NotLeader(metrics.current_leader)),

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::consensus::state_machine::{Raft, StateHandle};
@@ -53,9 +54,7 @@ impl BootstrapAdmission {
         request: &BootstrapRequestV1,
         applied_membership: &StoredMembership,
     ) -> io::Result<BootstrapResponseV1> {
-        // Poisoning is harmless: the identity is replaced atomically, and only after it has been
-        // persisted.
-        let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut identity = self.identity.lock();
         let cluster_id = identity.cluster_id;
         if identity.is_restored() {
             return Ok(BootstrapResponseV1::Restored);
@@ -123,7 +122,7 @@ impl BootstrapAdmission {
     /// joined or been removed.
     pub(crate) async fn finish_bootstrap(self: Arc<Self>, raft: Raft, state_handle: StateHandle) {
         let members = {
-            let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
+            let identity = self.identity.lock();
             if !identity.is_bootstrap_node() {
                 return;
             }

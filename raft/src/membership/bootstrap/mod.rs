@@ -54,10 +54,11 @@ pub(crate) mod policy;
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::codec;
@@ -168,11 +169,6 @@ impl BootstrapFence {
 }
 
 impl EmptyNode {
-    fn fence(&self) -> MutexGuard<'_, BootstrapFence> {
-        // No code panics while holding this lock.
-        self.fence.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn node_id(&self) -> u64 {
         self.members
             .iter()
@@ -284,7 +280,7 @@ impl EmptyNode {
         let mut invited_to = self.invited_to;
         let mut last_warning = Instant::now();
         loop {
-            let denials = self.fence().denials;
+            let denials = self.fence.lock().denials;
             let mut poll_delay = POLL_INTERVAL;
             let blocker = match self
                 .query_status(bootstrap_node, invited_to)
@@ -301,7 +297,7 @@ impl EmptyNode {
                 Ok(BootstrapResponseV1::Admitted { cluster_id })
                     if invited_to == Some(cluster_id) =>
                 {
-                    if !self.fence().try_join(cluster_id, denials) {
+                    if !self.fence.lock().try_join(cluster_id, denials) {
                         continue;
                     }
                     let identity = self
@@ -499,7 +495,7 @@ impl EmptyNode {
         let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body)? else {
             return Ok(());
         };
-        let response = match self.fence().try_deny() {
+        let response = match self.fence.lock().try_deny() {
             Err(cluster_id) => BootstrapResponseV1::Member { cluster_id },
             Ok(()) if request.members == members_to_wire(&self.members) => {
                 BootstrapResponseV1::Empty

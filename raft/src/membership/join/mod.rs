@@ -15,7 +15,7 @@
 //! Any node that is accepted on the peer port can join. See [`crate::transport::socket::tls`].
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -112,12 +112,7 @@ impl MembershipManager {
                 "{reason}: upgrade it first"
             )));
         }
-        // No code panics while holding this lock.
-        let undelivered = || {
-            self.undelivered_ids
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let undelivered = || self.undelivered_ids.lock();
         let Some(id) = request.reserved_id else {
             // Reuse an undelivered reservation. Otherwise a slow cluster would create a new one for
             // every retry.

@@ -1,13 +1,14 @@
 //! Execution of membership changes on the leader.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::metrics::RaftMetrics;
 use openraft::{ChangeMembers, Instant as _, Precondition, ServerState};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::command::level::LEVEL_LATEST;
@@ -169,7 +170,7 @@ impl MembershipManager {
     ) -> Result<tokio::sync::OwnedMutexGuard<()>, ChangeError> {
         let change_guard =
             tokio::time::timeout_at(deadline, Arc::clone(&self.change_lock).lock_owned()).await;
-        let mut current_change = self.current_change();
+        let mut current_change = self.current_change.lock();
         let change_guard =
             change_guard.map_err(|_| ChangeError::InProgress(current_change.clone()))?;
         description.clone_into(&mut current_change);
@@ -182,24 +183,15 @@ impl MembershipManager {
         self.reachability_timeout / 2
     }
 
-    fn current_change(&self) -> MutexGuard<'_, String> {
-        // No code panics while holding this lock.
-        self.current_change
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the time since this leader found member `id` unreachable, or zero if it has not.
     pub(super) fn unreachable_for(&self, id: u64) -> Duration {
         let since = self.unreachable_since.lock();
-        let since = since.unwrap_or_else(PoisonError::into_inner);
         since.get(&id).map_or(Duration::ZERO, Instant::elapsed)
     }
 
     /// Records which members are unreachable in `view`, which is `None` if this node does not lead.
     fn record_unreachable(&self, view: Option<&MembershipView>) {
-        let since = self.unreachable_since.lock();
-        let mut since = since.unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.unreachable_since.lock();
         let unreachable = view.into_iter().flat_map(|view| {
             let members = view.members.all.keys();
             members.filter(|id| !view.reachable.contains(id))
@@ -522,7 +514,7 @@ impl MembershipManager {
         let deadline = Instant::now() + self.reachability_timeout;
         if membership.get_joint_config().len() > 1 {
             // A previous leader did not complete this change.
-            "complete an interrupted change".clone_into(&mut self.current_change());
+            "complete an interrupted change".clone_into(&mut self.current_change.lock());
             let index = self
                 .replicate_membership(change_guard, view, resolve_joint(&membership), deadline)
                 .await?;
@@ -543,7 +535,7 @@ impl MembershipManager {
         let Some((description, next)) = autopilot.next_change() else {
             return Ok(());
         };
-        description.clone_into(&mut self.current_change());
+        description.clone_into(&mut self.current_change.lock());
         if !next.voters.contains(&view.leader) {
             // Let the next leader make the change, which avoids an election. Exclude voters that
             // are also being replaced.

@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::command::key::{Key, KeyRange};
@@ -97,7 +98,7 @@ impl Repairer {
     /// Returns the number of keys whose current value is lost.
     fn count_lost_values(&self) -> i64 {
         let state = &self.collector.state;
-        let mut keys = self.lost_keys();
+        let mut keys = self.lost_keys.lock();
         keys.retain(|key, address| {
             let current = state.with_state(|state| state.get(key)?.stored_value());
             current.is_some_and(|value| value.address == *address)
@@ -225,7 +226,7 @@ impl Repairer {
     /// Logs and counts a lost value if it is current and was not known to be lost.
     fn record_loss(&self, owner: &Owner, address: u64, error: &io::Error) {
         if let Owner::Key(key) = owner
-            && self.lost_keys().insert(key.clone(), address) != Some(address)
+            && self.lost_keys.lock().insert(key.clone(), address) != Some(address)
         {
             let key = key.to_string_lossy();
             tracing::error!(%key, %error, "cannot repair a value");
@@ -234,13 +235,8 @@ impl Repairer {
 
     fn record_intact(&self, owner: &Owner) {
         if let Owner::Key(key) = owner {
-            self.lost_keys().remove(key);
+            self.lost_keys.lock().remove(key);
         }
-    }
-
-    fn lost_keys(&self) -> MutexGuard<'_, BTreeMap<Key, u64>> {
-        let lost_keys = self.lost_keys.lock();
-        lost_keys.unwrap_or_else(PoisonError::into_inner)
     }
 }
 

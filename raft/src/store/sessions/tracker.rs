@@ -3,8 +3,9 @@
 //! The table identifies a session by its created revision, because a session ID can be reused.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Interval at which the leader checks for expired sessions.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -63,7 +64,7 @@ impl SessionTable {
 impl SessionTracker {
     fn lock(&self) -> MutexGuard<'_, Option<SessionTable>> {
         // No critical section can panic midway.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Starts an empty table when this node becomes the leader.

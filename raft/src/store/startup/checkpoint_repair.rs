@@ -11,10 +11,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use prometheus::{IntCounter, Registry};
 use tokio::time::Instant;
 
@@ -135,7 +136,7 @@ impl CheckpointLoader<'_> {
     /// Replaces the checkpoint. Returns `false`, and changes nothing, if there is no other member.
     async fn repair(&self, addresses: &Addresses, damage: &io::Error) -> io::Result<bool> {
         let members = || {
-            let addresses = addresses.lock().unwrap_or_else(PoisonError::into_inner);
+            let addresses = addresses.lock();
             let mut members: Vec<_> = addresses.clone().into_iter().collect();
             // The last known leader probably has the newest checkpoint.
             let leader = self.log.current_vote().get().node_id;
@@ -244,7 +245,7 @@ async fn record_caller(mut caller: InboundConnection, addresses: &Addresses) -> 
         return Ok(());
     }
     let address = caller.read_node_info().await?.peer;
-    let mut addresses = addresses.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut addresses = addresses.lock();
     if !address.is_empty() && addresses.len() < MEMBERS_MAX {
         addresses.insert(caller.handshake.from, address);
     }

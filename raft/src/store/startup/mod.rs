@@ -6,9 +6,10 @@ pub(crate) mod storage;
 mod tasks;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use prometheus::Registry;
 use tokio::sync::watch;
 

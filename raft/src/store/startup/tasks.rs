@@ -1,7 +1,8 @@
 //! Spawns the tasks that run for as long as the store is open.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::consensus::capacity::ClusterCapacity;

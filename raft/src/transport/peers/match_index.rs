@@ -5,7 +5,8 @@
 //! lost data. It may have forgotten votes too. openraft considers this impossible and panics.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// The position up to which a member's log matches this leader's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,16 +30,11 @@ pub(crate) struct MatchPositions(Mutex<HashMap<u64, MatchPosition>>);
 impl MatchPositions {
     /// Returns the latest match position of member `id`.
     pub(crate) fn get(&self, id: u64) -> Option<MatchPosition> {
-        // Poisoning is harmless, because map operations do not panic midway.
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&id)
-            .copied()
+        self.0.lock().get(&id).copied()
     }
 
     pub(crate) fn record(&self, id: u64, position: MatchPosition) {
-        let mut positions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut positions = self.0.lock();
         let newest = positions.entry(id).or_insert(position);
         *newest = position.max(*newest);
     }

@@ -5,11 +5,12 @@ pub(crate) mod match_index;
 pub(crate) mod reachability;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
+use parking_lot::Mutex;
 
 use crate::transport::handshake::message::{Channel, HandshakeV1};
 use crate::transport::handshake::registry::PeerRegistry;
@@ -77,7 +78,7 @@ impl Peers {
 
     /// Returns the shared link to a member. Creates a new link if its address has changed.
     pub(crate) fn link(&self, channel: Channel, to: u64, address: &str) -> Arc<Link> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         match links.get(&(to, channel)) {
             Some((link_address, link)) if link_address == address => Arc::clone(link),
             _ => {
@@ -119,10 +120,7 @@ impl Peers {
     /// Returns the reachability tracker of a member. It is reset if the member's record has
     /// changed.
     pub(crate) fn reachability_of(&self, id: u64, member: &Member) -> Arc<Reachability> {
-        let mut trackers = self
-            .reachability
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut trackers = self.reachability.lock();
         let new = || Arc::new(Reachability::new(member.clone()));
         let tracker = trackers.entry(id).or_insert_with(new);
         if tracker.member != *member {

@@ -6,9 +6,9 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::transport::handshake::message::Channel;
@@ -26,7 +26,7 @@ pub(crate) struct Reachability {
     pub(crate) member: Member,
     /// Whether `failures` is non-empty. Checked on every response, to avoid taking the lock.
     has_failures: AtomicBool,
-    /// A std mutex, never held across an await.
+    /// A mutex, never held across an await.
     failures: Mutex<FailureState>,
 }
 
@@ -65,7 +65,7 @@ impl Reachability {
 
     /// Records a failed attempt on `channel`.
     pub(crate) fn record_failure(&self, channel: Channel, error: &dyn fmt::Display) {
-        let mut failures = self.lock();
+        let mut failures = self.failures.lock();
         let event = failures.record_failure(channel, Instant::now());
         self.has_failures.store(true, Ordering::Relaxed);
         drop(failures);
@@ -88,7 +88,7 @@ impl Reachability {
         if !self.has_failures.load(Ordering::Relaxed) {
             return;
         }
-        let mut failures = self.lock();
+        let mut failures = self.failures.lock();
         let event = failures.record_success(channel, Instant::now());
         self.has_failures
             .store(!failures.is_clear(), Ordering::Relaxed);
@@ -96,11 +96,6 @@ impl Reachability {
         if let Some(ReachabilityEvent::Recovered(after)) = event {
             tracing::info!(peer = %self.member, ?after, "a peer is reachable again");
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, FailureState> {
-        // No code in this file panics while holding the lock.
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,11 +8,12 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
@@ -110,8 +111,7 @@ impl PendingRequests {
     }
 
     fn with<T>(&self, f: impl FnOnce(&mut PendingState) -> T) -> T {
-        // Poisoning is harmless, because map operations do not panic midway.
-        f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.0.lock())
     }
 
     /// Registers a request. Returns false if the connection has failed.

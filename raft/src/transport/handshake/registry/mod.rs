@@ -42,12 +42,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -83,7 +84,7 @@ pub(crate) struct PeerRegistry {
     membership_index_plus_one: AtomicU64,
     /// Throttles repeated log messages about peers.
     pub(crate) log_throttle: LogThrottle,
-    /// The current process of each member. This and the following std mutexes are never held across
+    /// The current process of each member. This and the following mutexes are never held across
     /// an await.
     processes: Mutex<HashMap<u64, watch::Sender<Option<ProcessV1>>>>,
     /// The addresses that each member has advertised.
@@ -183,7 +184,9 @@ impl PeerRegistry {
         handshake: &HandshakeV1,
     ) -> Result<Connection, ConnectError> {
         let mut connection = self.dial_any(address, handshake).await?;
-        let expected_name = lock(&self.listed_members)
+        let expected_name = self
+            .listed_members
+            .lock()
             .get(&handshake.to)
             .map(|(name, _)| name.clone());
         if let Some(name) = expected_name.filter(|name| !connection.peer_identity.allows_name(name))
@@ -239,13 +242,17 @@ impl PeerRegistry {
 
     /// Returns the known addresses of member `id` other than `address`.
     fn other_addresses(&self, id: u64, address: &str) -> Vec<String> {
-        let advertised = lock(&self.advertised_addresses)
+        let advertised = self
+            .advertised_addresses
+            .lock()
             .get(&id)
             .map(|addresses| addresses.peer.clone());
-        let listed = lock(&self.listed_members)
+        let listed = self
+            .listed_members
+            .lock()
             .get(&id)
             .map(|(_, address)| address.clone());
-        let configured = lock(&self.configured_addresses).get(&id).cloned();
+        let configured = self.configured_addresses.lock().get(&id).cloned();
         let mut others = Vec::new();
         for other in [advertised, listed, configured].into_iter().flatten() {
             if !other.is_empty() && other != address && !others.contains(&other) {
@@ -257,7 +264,9 @@ impl PeerRegistry {
 
     /// Records the address of member `id` from this node's configuration.
     pub(crate) fn record_configured_address(&self, id: u64, address: &str) {
-        lock(&self.configured_addresses).insert(id, address.to_owned());
+        self.configured_addresses
+            .lock()
+            .insert(id, address.to_owned());
     }
 
     /// Records the addresses that member `id` advertises.
@@ -267,13 +276,13 @@ impl PeerRegistry {
                 peer: node_info.peer.clone(),
                 http: node_info.http.clone(),
             };
-            lock(&self.advertised_addresses).insert(id, addresses);
+            self.advertised_addresses.lock().insert(id, addresses);
         }
     }
 
     /// Returns the addresses that member `id` has advertised to this process, if any.
     pub(crate) fn advertised_addresses(&self, id: u64) -> Option<NodeAddresses> {
-        lock(&self.advertised_addresses).get(&id).cloned()
+        self.advertised_addresses.lock().get(&id).cloned()
     }
 
     /// Records the latest membership in this node's log, which is empty if there is none.
@@ -284,18 +293,18 @@ impl PeerRegistry {
         );
         let listed =
             |(id, member): (&u64, &Member)| (*id, (member.name.clone(), member.peer.clone()));
-        *lock(&self.listed_members) = stored.nodes().map(listed).collect();
+        *self.listed_members.lock() = stored.nodes().map(listed).collect();
     }
 
     fn record_admission_result(&self, id: u64, error: Option<&ConnectError>) {
         match error {
-            None => drop(lock(&self.rejected_by).remove(&id)),
+            None => drop(self.rejected_by.lock().remove(&id)),
             // A node that has no membership yet may simply be too new for its peers to know.
             Some(ConnectError::Rejected {
                 rejection: HandshakeRejection::NotMember { name },
                 ..
             }) if self.membership_index_plus_one.load(Ordering::Relaxed) > 0 => {
-                lock(&self.rejected_by).insert(id, name.clone());
+                self.rejected_by.lock().insert(id, name.clone());
             }
             Some(ConnectError::Rejected {
                 rejection: HandshakeRejection::EmptyNode { .. },
@@ -310,11 +319,13 @@ impl PeerRegistry {
     /// Records that the current process of `member`, whose ID is `id`, is missing log entries that
     /// it had acknowledged.
     pub(crate) fn record_log_regression(&self, id: u64, member: &Member) {
-        let process = lock(&self.processes)
+        let process = self
+            .processes
+            .lock()
             .get(&id)
             .and_then(|process| *process.borrow());
         if let Some(process) = process {
-            lock(&self.regressed_processes).insert(id, process);
+            self.regressed_processes.lock().insert(id, process);
         }
         if self
             .log_throttle
@@ -343,13 +354,13 @@ impl PeerRegistry {
 
     /// Returns the names of the members whose latest response rejected this node as a non-member.
     pub(crate) fn rejecting_members(&self) -> Vec<String> {
-        lock(&self.rejected_by).values().cloned().collect()
+        self.rejected_by.lock().values().cloned().collect()
     }
 
     /// Clears the recorded rejections. Called when a leader contacts this node, which proves that
     /// it is a member.
     pub(crate) fn clear_rejections(&self) {
-        let mut rejected_by = lock(&self.rejected_by);
+        let mut rejected_by = self.rejected_by.lock();
         if !rejected_by.is_empty() {
             rejected_by.clear();
         }
@@ -357,7 +368,8 @@ impl PeerRegistry {
 
     /// Returns the current process of member `id`, or `None` if it has not sent its node info.
     pub(crate) fn process(&self, id: u64) -> Option<ProcessV1> {
-        lock(&self.processes)
+        self.processes
+            .lock()
             .get(&id)
             .and_then(|process| *process.borrow())
     }
@@ -365,7 +377,8 @@ impl PeerRegistry {
     /// Returns whether member `id` has open connections to this node. The kernel closes the
     /// connections of a dead process.
     pub(crate) fn is_connected(&self, id: u64) -> bool {
-        lock(&self.processes)
+        self.processes
+            .lock()
             .get(&id)
             .is_some_and(|process| process.receiver_count() > 0)
     }
@@ -386,14 +399,14 @@ impl PeerRegistry {
         id: u64,
         f: impl FnOnce(&watch::Sender<Option<ProcessV1>>) -> T,
     ) -> T {
-        let mut known = lock(&self.processes);
+        let mut known = self.processes.lock();
         f(known.entry(id).or_insert_with(|| watch::Sender::new(None)))
     }
 
     /// Records a probe result. Returns how long probes of member `id` have been timing out, or
     /// `None` if this one did not.
     fn record_probe(&self, id: u64, timed_out: bool) -> Option<Duration> {
-        let mut unresponsive_since = lock(&self.unresponsive_since);
+        let mut unresponsive_since = self.unresponsive_since.lock();
         if !timed_out {
             unresponsive_since.remove(&id);
             return None;
@@ -426,7 +439,7 @@ impl PeerRegistry {
         probe: &HandshakeV1,
     ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
         let process = node_info.process;
-        if lock(&self.regressed_processes).get(&id) == Some(&process) {
+        if self.regressed_processes.lock().get(&id) == Some(&process) {
             return Ok(Err(HandshakeRejection::EmptyNode {
                 name: member.name.clone(),
             }));
@@ -505,11 +518,6 @@ impl PeerRegistry {
 /// Returns whether the caller advertises a peer address other than the one in the membership.
 fn has_moved(caller: &NodeInfoV1, member: &Member) -> bool {
     !caller.peer.is_empty() && caller.peer != member.peer
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code in this file panics while holding a lock.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Builds the handshake that probes which process listens at a member's address. The probe does not
