@@ -3,13 +3,38 @@
 //!
 //! tmpfs and overlayfs do not report dirty pages, so each test mounts its own ext4 file system.
 
-use hearth_testing::volume::Volume;
+use std::process::Command;
 
 use super::*;
 
+/// An ext4 file system on a loop device, which is unmounted on drop.
+struct Volume(std::path::PathBuf);
+
+impl Volume {
+    fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Volume {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg("-l").arg(&self.0).status());
+    }
+}
+
 /// Mounts an ext4 file system in `parent` and checks that it reports dirty pages.
 fn mount(parent: &TempDir) -> Volume {
-    let volume = Volume::mount_ext4(&parent.path().join("disk"), 256 << 20).unwrap();
+    let script =
+        "mkdir disk && truncate -s 256M image && mkfs.ext4 -qF image && mount -o loop image disk";
+    let mounted = Command::new("sh")
+        .args(["-c", script])
+        .current_dir(parent)
+        .status();
+    assert!(
+        mounted.unwrap().success(),
+        "cannot mount an ext4 image. Run as root"
+    );
+    let volume = Volume(parent.path().join("disk"));
     let probe = volume.path().join("probe");
     std::fs::write(&probe, [1; 5000]).unwrap();
     assert_ne!(
