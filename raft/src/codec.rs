@@ -55,9 +55,10 @@ pub enum CodecError {
 }
 
 fn format_advice(found: u8, known: u8) -> String {
-    match found < known {
-        true => format!("an older Hearth wrote it. {MIGRATION_ADVICE}"),
-        false => "a newer Hearth wrote it".to_owned(),
+    if found < known {
+        format!("an older Hearth wrote it. {MIGRATION_ADVICE}")
+    } else {
+        "a newer Hearth wrote it".to_owned()
     }
 }
 

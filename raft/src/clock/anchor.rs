@@ -115,15 +115,16 @@ pub(crate) fn estimate(
         .saturating_sub(DRIFT_MAX_MS);
     let clock_ms = anchor.clock_ms.saturating_add(elapsed_ms).max(floor_ms);
     let downtime = Duration::from_millis(clock_ms - floor_ms);
-    match downtime < DOWNTIME_MAX {
-        true => ClockEstimate {
+    if downtime < DOWNTIME_MAX {
+        ClockEstimate {
             clock_ms,
             ignored_downtime: None,
-        },
-        false => ClockEstimate {
+        }
+    } else {
+        ClockEstimate {
             clock_ms: floor_ms,
             ignored_downtime: Some(downtime),
-        },
+        }
     }
 }
 

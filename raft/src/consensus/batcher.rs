@@ -141,9 +141,10 @@ impl Queue {
         let mut withdrawn = Vec::new();
         self.bytes = 0;
         for proposal in std::mem::take(&mut self.proposals) {
-            match should_withdraw(&proposal.caller) {
-                true => withdrawn.push(proposal),
-                false => self.push(proposal),
+            if should_withdraw(&proposal.caller) {
+                withdrawn.push(proposal)
+            } else {
+                self.push(proposal)
             }
         }
         self.reserved_memory_bytes -= reserved_memory_bytes(&withdrawn);

@@ -136,9 +136,12 @@ impl ClusterCapacity {
         own: T,
         value: impl Fn(&CapacityV1) -> T,
     ) -> Vec<(Vec<T>, usize)> {
-        let value_of = |id: &u64| match *id == self.own_id {
-            true => Some(own),
-            false => reports.members.get(id).map(&value),
+        let value_of = |id: &u64| {
+            if *id == self.own_id {
+                Some(own)
+            } else {
+                reports.members.get(id).map(&value)
+            }
         };
         let rank = |voters: &Vec<u64>| {
             let mut values: Vec<T> = voters.iter().filter_map(value_of).collect();

@@ -93,9 +93,10 @@ impl Caller {
 impl Drop for Caller {
     fn drop(&mut self) {
         if self.is_waiting() {
-            self.respond(Err(match self.is_proposed {
-                true => node_stopped(),
-                false => ProposeError::NotLeader(None),
+            self.respond(Err(if self.is_proposed {
+                node_stopped()
+            } else {
+                ProposeError::NotLeader(None)
             }));
         }
     }

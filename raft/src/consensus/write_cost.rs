@@ -21,9 +21,10 @@ pub(crate) struct WriteCost {
 
 /// Estimates [`WriteCost::change_bytes`]. Reads the state only if `op` removes a range or a session.
 pub(crate) fn change_bytes(op: &Op, state: &StateHandle) -> usize {
-    let range_bytes = |range: &KeyRange| match range.is_single() {
-        true => CHANGE_BYTES,
-        false => {
+    let range_bytes = |range: &KeyRange| {
+        if range.is_single() {
+            CHANGE_BYTES
+        } else {
             let view = state.view();
             let keys = view.client_keys(range);
             CHANGE_BYTES * keys.take(BATCH_CHANGE_BYTES_MAX / CHANGE_BYTES).count()

@@ -290,9 +290,12 @@ fn surviving_keys<'a>(
     }
     let surviving = current
         .filter(move |(_, record)| record.created_revision <= revision)
-        .map(move |(key, record)| match record.revision <= revision {
-            true => (key, Source::Current(record)),
-            false => (key, Source::History(record.address)),
+        .map(move |(key, record)| {
+            if record.revision <= revision {
+                (key, Source::Current(record))
+            } else {
+                (key, Source::History(record.address))
+            }
         });
     ordered(surviving, reverse)
 }
@@ -351,9 +354,10 @@ fn ordered<'a>(
     keys: impl DoubleEndedIterator<Item = (&'a Key, Source<'a>)> + 'a,
     reverse: bool,
 ) -> Keys<'a> {
-    match reverse {
-        true => Box::new(keys.rev()),
-        false => Box::new(keys),
+    if reverse {
+        Box::new(keys.rev())
+    } else {
+        Box::new(keys)
     }
 }
 
@@ -460,17 +464,16 @@ mod tests {
         let mut revisions = vec![(0, keys.clone())];
         for _ in 0..400 {
             let key = random_name(rng, 1, 5);
-            let op = match keys.remove(&key) && rng.random_ratio(3, 4) {
-                true => TxnOp::Delete { key },
-                false => {
-                    keys.insert(key.clone());
-                    TxnOp::Put {
-                        key,
-                        value: Bytes::new(),
-                        content_type: String::new(),
-                        ttl_ms: None,
-                        session: None,
-                    }
+            let op = if keys.remove(&key) && rng.random_ratio(3, 4) {
+                TxnOp::Delete { key }
+            } else {
+                keys.insert(key.clone());
+                TxnOp::Put {
+                    key,
+                    value: Bytes::new(),
+                    content_type: String::new(),
+                    ttl_ms: None,
+                    session: None,
                 }
             };
             apply_next(&mut state, txn_of([op]));

@@ -345,9 +345,10 @@ fn random_op(rng: &mut StdRng, state: &State) -> Op {
             let keys = [(); 2].map(|()| Key::from(*KEYS[..choices].choose(rng).unwrap()));
             txn_of((0..rng.random_range(1..6)).map(|_| {
                 let key = keys.choose(rng).unwrap().clone();
-                match rng.random_ratio(1, 4) {
-                    true => TxnOp::Delete { key },
-                    false => random_put(rng, key, session),
+                if rng.random_ratio(1, 4) {
+                    TxnOp::Delete { key }
+                } else {
+                    random_put(rng, key, session)
                 }
             }))
         }

@@ -243,13 +243,14 @@ fn check_free_space(dir: &Path, data_bytes: u64, items: u64) -> Result<(), Recov
     let needed_bytes = data_bytes
         .saturating_add(data_bytes / 8 + LogOptions::default().segment_bytes)
         .saturating_add(items.saturating_mul(ITEM_OVERHEAD_BYTES));
-    match free_bytes < needed_bytes {
-        true => Err(RecoveryError::InsufficientSpace {
+    if free_bytes < needed_bytes {
+        Err(RecoveryError::InsufficientSpace {
             path: dir.display().to_string(),
             free_bytes,
             needed_bytes,
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 

@@ -95,9 +95,10 @@ pub(crate) enum ValueV1<'a> {
 impl<'a> ValueV1<'a> {
     /// Returns the form in which `key` holds `value`. A stored value has address 0.
     pub(crate) fn new(key: &[u8], value: &'a [u8]) -> Self {
-        match is_inline(key, value) {
-            true => Self::Inline(value),
-            false => Self::Stored(ValueRef::new(0, value)),
+        if is_inline(key, value) {
+            Self::Inline(value)
+        } else {
+            Self::Stored(ValueRef::new(0, value))
         }
     }
 }
@@ -196,9 +197,10 @@ impl Record {
         importer: &mut ValueImporter,
     ) -> io::Result<Self> {
         (metadata.address, metadata.skip_address) = (0, 0);
-        let value = match is_inline(key, value) {
-            true => ValueV1::Inline(value),
-            false => ValueV1::Stored(importer.add(value)?),
+        let value = if is_inline(key, value) {
+            ValueV1::Inline(value)
+        } else {
+            ValueV1::Stored(importer.add(value)?)
         };
         Ok(Self::new(key, metadata, value))
     }
@@ -416,9 +418,10 @@ fn record_hash(key: &[u8], metadata: &Metadata, payload: &[u8]) -> u64 {
     if let Some(expires_at_ms) = expires_at_ms {
         hash = splitmix64(hash ^ expires_at_ms.get());
     }
-    match is_stored {
-        true => xxh3_64_with_seed(&payload[..VALUE_IDENTITY_BYTES], !hash),
-        false => xxh3_64_with_seed(payload, hash),
+    if *is_stored {
+        xxh3_64_with_seed(&payload[..VALUE_IDENTITY_BYTES], !hash)
+    } else {
+        xxh3_64_with_seed(payload, hash)
     }
 }
 

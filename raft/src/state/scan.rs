@@ -46,9 +46,10 @@ impl State {
         range: &KeyRange,
     ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> + use<'a> {
         // A lookup is several times faster than a scan.
-        let (single, parts) = match range.is_single() && !range.start.is_internal() {
-            true => (self.keys.get_key_value(&range.start), None),
-            false => (None, Some(range.without_internal_keys())),
+        let (single, parts) = if range.is_single() && !range.start.is_internal() {
+            (self.keys.get_key_value(&range.start), None)
+        } else {
+            (None, Some(range.without_internal_keys()))
         };
         let parts = parts.into_iter().flatten().filter(|part| !part.is_empty());
         single

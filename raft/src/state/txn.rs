@@ -63,9 +63,10 @@ impl State {
         // A copy for a rollback makes each write copy its path through the tree. An operation that
         // fails changes nothing itself, so the copy is needed only if one can fail after a write.
         let from_first_write = path.ops.iter().skip_while(|(_, op)| !op.is_write());
-        match from_first_write.skip(1).any(|(_, op)| can_fail(op)) {
-            true => self.atomically(changes, apply),
-            false => apply(self, changes).unwrap_or_else(|reply| reply),
+        if from_first_write.skip(1).any(|(_, op)| can_fail(op)) {
+            self.atomically(changes, apply)
+        } else {
+            apply(self, changes).unwrap_or_else(|reply| reply)
         }
     }
 
@@ -263,9 +264,10 @@ impl State {
         // A selection that is cut off by its size exceeds the budget, so it is never returned.
         let mut selection = Selection::new(query, budget.excessive_result_bytes());
         let (mut keys, mut count) = (self.client_keys(&query.range), 0);
-        while let Some((key, record)) = match selection.is_descending() {
-            true => keys.next_back(),
-            false => keys.next(),
+        while let Some((key, record)) = if selection.is_descending() {
+            keys.next_back()
+        } else {
+            keys.next()
         } {
             budget.visit_key()?;
             count += 1;

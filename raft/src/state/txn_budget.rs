@@ -86,8 +86,9 @@ impl TxnBudget {
 
 fn add_bytes(used: &mut u64, bytes: usize, bytes_max: u64) -> Result<(), TxnError> {
     *used += bytes as u64;
-    match *used > bytes_max {
-        true => Err(TxnError::ResultTooLarge { bytes_max }),
-        false => Ok(()),
+    if *used > bytes_max {
+        Err(TxnError::ResultTooLarge { bytes_max })
+    } else {
+        Ok(())
     }
 }

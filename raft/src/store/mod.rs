@@ -122,9 +122,10 @@ pub struct Store {
 
 /// Returns `view` unless it is the placeholder of a discarded state.
 fn readable(view: View) -> Result<View, ReadError> {
-    match view.is_discarded {
-        true => Err(ReadError::AwaitingSnapshot),
-        false => Ok(view),
+    if view.is_discarded {
+        Err(ReadError::AwaitingSnapshot)
+    } else {
+        Ok(view)
     }
 }
 
@@ -479,9 +480,10 @@ impl Store {
                 .and_then(|heartbeats| heartbeats.get(id).cloned().flatten())
                 .map(|instant| instant.into_inner().elapsed());
             // Read this after the report, which may have been the first contact with the member.
-            let level_max = match *id == self.identity.node_id {
-                true => Some(LEVEL_LATEST),
-                false => self.router.peers.registry.level_max(*id),
+            let level_max = if *id == self.identity.node_id {
+                Some(LEVEL_LATEST)
+            } else {
+                self.router.peers.registry.level_max(*id)
             };
             let voter = voters.contains(id);
             MemberStatus {

@@ -70,9 +70,10 @@ async fn fetch(
     let payload = codec::encode("replica request", request)?;
     let membership = state.with_state(|state| Arc::clone(&state.membership));
     let ask = async |id: u64, member: &Member| {
-        let response = match id == peers.node_id {
-            true => respond(state, reads, &payload).await?,
-            false => ask(peers, id, member, &payload).await?,
+        let response = if id == peers.node_id {
+            respond(state, reads, &payload).await?
+        } else {
+            ask(peers, id, member, &payload).await?
         };
         codec::decode::<Option<Bytes>>("replica response", &response).map_err(|it| it.to_string())
     };
@@ -169,9 +170,10 @@ pub(super) async fn respond(
     let read = reads.run(move || {
         // Only a value can be verified by the caller.
         let is_verifiable = matches!(request, ReplicaRequestV1::Value { .. });
-        let response = match !view.is_discarded && (is_trusted || is_verifiable) {
-            true => replica::respond(&view, &request)?,
-            false => None,
+        let response = if !view.is_discarded && (is_trusted || is_verifiable) {
+            replica::respond(&view, &request)?
+        } else {
+            None
         };
         Ok(codec::encode("replica response", &response)?.into())
     });

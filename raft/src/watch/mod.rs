@@ -188,9 +188,10 @@ impl Watches {
         let registry = &mut *self.lock();
         // An import compacts its own changes, so the watchers find that they have fallen behind.
         let has_import = state.history.imported_revision > registry.revision;
-        let mut wakeups = match has_import {
-            true => registry.wake_all(),
-            false => Wakeups::default(),
+        let mut wakeups = if has_import {
+            registry.wake_all()
+        } else {
+            Wakeups::default()
         };
         registry.advance_to(state);
         if has_import || registry.watchers.is_empty() {
@@ -217,9 +218,10 @@ impl Watches {
     /// This releases the files of the previous one. Watchers continue where they were.
     pub(crate) fn restart(&self, state: &State) -> Wakeups {
         let mut registry = self.lock();
-        let wakeups = match state.revision() == registry.revision {
-            true => Wakeups::default(),
-            false => registry.wake_all(),
+        let wakeups = if state.revision() == registry.revision {
+            Wakeups::default()
+        } else {
+            registry.wake_all()
         };
         registry.advance_to(state);
         registry.clear_recent();

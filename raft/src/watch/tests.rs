@@ -413,9 +413,12 @@ async fn only_lock_watchers_see_internal_keys() {
 fn expected_events(range: &KeyRange, revision: u64, keys: &[&str]) -> Vec<String> {
     let matches = |key: &&str| range.contains(key.as_bytes());
     let matching = (1..).zip(keys).filter(|(_, key)| matches(key));
-    let format = |(position, key): (usize, _)| match keys[position..].iter().any(matches) {
-        true => format!("{revision}.{position} {key}"),
-        false => format!("{revision} {key}"),
+    let format = |(position, key): (usize, _)| {
+        if keys[position..].iter().any(matches) {
+            format!("{revision}.{position} {key}")
+        } else {
+            format!("{revision} {key}")
+        }
     };
     matching.map(format).collect()
 }

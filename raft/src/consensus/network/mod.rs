@@ -249,9 +249,10 @@ impl Peer {
             ));
         }
         // The peer may have acknowledged the entry on another connection in the meantime.
-        match covers_index(self.peers.match_positions.get(self.target)) {
-            true => Err(network_error("the response is stale")),
-            false => Ok(()),
+        if covers_index(self.peers.match_positions.get(self.target)) {
+            Err(network_error("the response is stale"))
+        } else {
+            Ok(())
         }
     }
 

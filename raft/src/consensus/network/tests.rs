@@ -213,12 +213,13 @@ async fn requests_not_accepted_before_shutdown_count_as_not_sent() {
         write().await.unwrap();
         let outcome = futures_util::future::join_all([write(), write(), write()]).await;
         for outcome in outcome {
-            match announces_shutdown {
-                true => assert!(matches!(outcome, Err(CallError::NotSent(_))), "{outcome:?}"),
-                false => assert!(
+            if announces_shutdown {
+                assert!(matches!(outcome, Err(CallError::NotSent(_))), "{outcome:?}")
+            } else {
+                assert!(
                     matches!(outcome, Err(CallError::NoResponse(_))),
                     "{outcome:?}"
-                ),
+                )
             }
         }
     }

@@ -83,9 +83,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let meta = checkpoint.meta();
         // Only a leader is asked for a snapshot, and a quarantined leader transfers leadership.
         let is_quarantined = self.handle.quarantine().cause().is_some();
-        let snapshot = match is_quarantined || self.checkpoints.last_position().is_discarded {
-            true => SnapshotData::OnDisk,
-            false => SnapshotData::Outgoing(checkpoint),
+        let snapshot = if is_quarantined || self.checkpoints.last_position().is_discarded {
+            SnapshotData::OnDisk
+        } else {
+            SnapshotData::Outgoing(checkpoint)
         };
         Ok(meta.last_log_id.map(|_| Snapshot { meta, snapshot }))
     }

@@ -88,11 +88,12 @@ impl BootstrapAdmission {
             });
         }
         if !identity.pending_members.contains(&caller_id) {
-            return Ok(match is_invited {
-                true => BootstrapResponseV1::Admitted { cluster_id },
-                false => BootstrapResponseV1::Lost {
+            return Ok(if is_invited {
+                BootstrapResponseV1::Admitted { cluster_id }
+            } else {
+                BootstrapResponseV1::Lost {
                     cluster_id: disclosed_cluster_id,
-                },
+                }
             });
         }
         if feature_level_for_version(version) < identity.feature_level {

@@ -272,9 +272,10 @@ impl MembershipView {
             return Err(ChangeError::NoEffect("the change has no effect".to_owned()));
         }
         self.check_voters(&next.voters, request.accepted)?;
-        Ok(match next.voters.contains(&self.leader) {
-            true => ChangePlan::Reconfigure(next),
-            false => ChangePlan::ReconfigureAfterTransfer(next),
+        Ok(if next.voters.contains(&self.leader) {
+            ChangePlan::Reconfigure(next)
+        } else {
+            ChangePlan::ReconfigureAfterTransfer(next)
         })
     }
 
@@ -471,11 +472,12 @@ impl MembershipView {
     fn plan_transfer(&self, to: Option<&str>) -> Result<Option<u64>, ChangeError> {
         let Some(to) = to else {
             let others = self.members.voters.iter().filter(|id| **id != self.leader);
-            return match others.into_iter().any(|id| self.reachable.contains(id)) {
-                true => Ok(None),
-                false => Err(ChangeError::Impossible(
+            return if others.into_iter().any(|id| self.reachable.contains(id)) {
+                Ok(None)
+            } else {
+                Err(ChangeError::Impossible(
                     "no other voter is reachable from the leader".to_owned(),
-                )),
+                ))
             };
         };
         let id = self.find_member(to)?;

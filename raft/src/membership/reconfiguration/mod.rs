@@ -452,9 +452,10 @@ impl MembershipManager {
             self.publish_membership();
             if is_member != self.removal_reason().is_none() {
                 is_member = !is_member;
-                match is_member {
-                    true => self.election_gate.unblock(ElectionBlocker::Removal),
-                    false => self.election_gate.block(ElectionBlocker::Removal),
+                if is_member {
+                    self.election_gate.unblock(ElectionBlocker::Removal)
+                } else {
+                    self.election_gate.block(ElectionBlocker::Removal)
                 }
                 match self.removal_reason() {
                     Some(reason) => {
@@ -662,12 +663,13 @@ impl MembershipManager {
             return Some(format!("removed at log index {index}"));
         }
         let rejecting_peers = self.peers.registry.rejecting_members();
-        match rejecting_peers.is_empty() {
-            true => None,
-            false => Some(format!(
+        if rejecting_peers.is_empty() {
+            None
+        } else {
+            Some(format!(
                 "rejected as a non-member by {}",
                 rejecting_peers.join(", ")
-            )),
+            ))
         }
     }
 }

@@ -383,9 +383,10 @@ fn sorted_entries(state: &State, query: &RangeQuery) -> (Vec<KeyValue>, u64) {
         SortKey::CreatedRevision => entry.created_revision,
         SortKey::Revision => entry.revision,
     };
-    match query.reverse {
-        true => entries.sort_by_key(|entry| Reverse(field(entry))),
-        false => entries.sort_by_key(field),
+    if query.reverse {
+        entries.sort_by_key(|entry| Reverse(field(entry)))
+    } else {
+        entries.sort_by_key(field)
     }
     (entries, in_range().count() as u64)
 }

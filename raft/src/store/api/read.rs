@@ -100,9 +100,10 @@ impl Store {
         is_quick: bool,
         read: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, ReadError> {
-        let result = match is_quick {
-            true => read(),
-            false => self.scans.run(read).await,
+        let result = if is_quick {
+            read()
+        } else {
+            self.scans.run(read).await
         };
         result.map_err(read_error)
     }

@@ -130,16 +130,20 @@ impl CapacityMonitor {
         let mut tried = Vec::new();
         loop {
             tick.tick().await;
-            match state.is_discarded() {
-                true => self.elections.block(ElectionBlocker::DiscardedState),
-                false => self.elections.unblock(ElectionBlocker::DiscardedState),
+            if state.is_discarded() {
+                self.elections.block(ElectionBlocker::DiscardedState)
+            } else {
+                self.elections.unblock(ElectionBlocker::DiscardedState)
             }
             let committed = raft.metrics().borrow_watched().local_committed;
             let applied = state.applied_index();
             let previous = std::mem::replace(&mut last_applied, applied);
-            let count = |duration, condition| match condition {
-                true => duration + CHECK_INTERVAL,
-                false => Duration::ZERO,
+            let count = |duration, condition| {
+                if condition {
+                    duration + CHECK_INTERVAL
+                } else {
+                    Duration::ZERO
+                }
             };
             let is_behind = committed.is_some_and(|id| id.index > applied);
             blocked_for = count(blocked_for, is_behind && applied == previous);
@@ -160,9 +164,10 @@ impl CapacityMonitor {
             let replication = raft.metrics().borrow_watched().replication.clone();
             let is_suitable = |id: &u64, matched_index: u64| {
                 reports.members.get(id).is_some_and(|report| {
-                    let is_better = match is_blocked {
-                        true => report.applied_index > applied,
-                        false => !report.disk().is_low(),
+                    let is_better = if is_blocked {
+                        report.applied_index > applied
+                    } else {
+                        !report.disk().is_low()
                     };
                     (is_discarded || is_better) && report.can_lead && matched_index >= previous
                 })

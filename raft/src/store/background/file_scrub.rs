@@ -35,9 +35,10 @@ pub(super) async fn scrub(
     let last_index = log.start_new_segment().await?;
     // The entries cannot be rewritten, but they are not needed once a checkpoint includes them.
     while log.last_purged_log_id().map_or(0, |id| id.index) < last_index {
-        let requested = match checkpoints.last_position().index() < last_index {
-            true => raft.trigger().snapshot().await,
-            false => raft.trigger().purge_log(last_index).await,
+        let requested = if checkpoints.last_position().index() < last_index {
+            raft.trigger().snapshot().await
+        } else {
+            raft.trigger().purge_log(last_index).await
         };
         requested.map_err(io::Error::other)?;
         tokio::time::sleep(RETRY_INTERVAL).await;

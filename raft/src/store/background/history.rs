@@ -72,9 +72,10 @@ pub(crate) async fn compact(
         let low_disk_bytes_max = capacity.low_disk_history_bytes_max();
         let is_disk_low = low_disk_bytes_max.is_some();
         let bytes_max = limits.bytes_max.min(low_disk_bytes_max.unwrap_or(u64::MAX));
-        let retention = match is_disk_low {
-            true => limits.retention.min(LOW_DISK_RETENTION),
-            false => limits.retention,
+        let retention = if is_disk_low {
+            limits.retention.min(LOW_DISK_RETENTION)
+        } else {
+            limits.retention
         };
         let (history, current) =
             state.with_state(|state| (state.history.clone(), state.revision()));
@@ -123,9 +124,10 @@ pub(crate) async fn compact(
 fn size_limit(history: &History, memory_bytes_max: u64) -> u64 {
     let segments = history.log.segments().iter();
     let lists = segments.map(|segment| segment.replaced_list_bytes(history.compacted_revision));
-    match lists.sum::<u64>() > memory_bytes_max {
-        true => history.bytes() / 2,
-        false => u64::MAX,
+    if lists.sum::<u64>() > memory_bytes_max {
+        history.bytes() / 2
+    } else {
+        u64::MAX
     }
 }
 
@@ -275,9 +277,10 @@ impl GarbageCollector {
     /// full or a snapshot has replaced its files. Blocks on disk I/O.
     fn rewrite(&self, mut rewrite: Rewrite) -> io::Result<bool> {
         // Do not take the remaining space from the Raft log only to give up.
-        let copied = match 2 * rewrite.live_bytes() > self.disk.free_bytes() {
-            true => Err(io::ErrorKind::StorageFull.into()),
-            false => rewrite.copy_live_values(self.checkpoints.value_directory()),
+        let copied = if 2 * rewrite.live_bytes() > self.disk.free_bytes() {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            rewrite.copy_live_values(self.checkpoints.value_directory())
         };
         let output = match copied {
             Ok(output) => output,

@@ -66,9 +66,10 @@ fn scrub(collector: &GarbageCollector, segment: &Segment) -> io::Result<()> {
     let values = {
         let (view, revision) = collector.view();
         let segments = view.history.log.segments();
-        match segments.iter().any(|live| std::ptr::eq(&**live, segment)) {
-            true => live_values(&view, revision, segment),
-            false => Vec::new(),
+        if segments.iter().any(|live| std::ptr::eq(&**live, segment)) {
+            live_values(&view, revision, segment)
+        } else {
+            Vec::new()
         }
     };
     let open_file = &mut OpenFile::default();

@@ -41,12 +41,13 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
         checkpoints.close();
         Ok(view.last_applied.is_none())
     });
-    match is_empty.await? {
-        true => data_dir.remove_identity_copy().map_err(OpenError::Storage),
-        false => Err(DataDirError::IdentityMissing {
+    if is_empty.await? {
+        data_dir.remove_identity_copy().map_err(OpenError::Storage)
+    } else {
+        Err(DataDirError::IdentityMissing {
             path: data_dir.path().display().to_string(),
         }
-        .into()),
+        .into())
     }
 }
 

@@ -153,15 +153,16 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
         return None;
     };
     let is_alive = store.renew_session(lease.session).await.ok()?;
-    match is_alive {
-        true => world.leases.borrow_mut().insert(
+    if is_alive {
+        world.leases.borrow_mut().insert(
             name.to_owned(),
             Lease {
                 renewed_at: started,
                 ..lease
             },
-        ),
-        false => world.leases.borrow_mut().remove(name),
+        )
+    } else {
+        world.leases.borrow_mut().remove(name)
     };
     Some(ClientOp::Renewed {
         session: lease.session,

@@ -18,9 +18,10 @@ pub(super) fn labelled_value(label: &str, copies: usize) -> Bytes {
 pub(super) fn label_of(value: &[u8]) -> String {
     let value = String::from_utf8_lossy(value);
     let first = value.lines().next().unwrap_or_default();
-    match value.lines().all(|line| line == first) {
-        true => first.to_owned(),
-        false => value.to_string(),
+    if value.lines().all(|line| line == first) {
+        first.to_owned()
+    } else {
+        value.to_string()
     }
 }
 

@@ -34,11 +34,12 @@ pub enum OwnedWriteHalf {
 
 impl TcpListener {
     pub async fn bind(address: &str) -> io::Result<Self> {
-        match turmoil::in_simulation() {
-            true => simulated::TcpListener::bind(address)
+        if turmoil::in_simulation() {
+            simulated::TcpListener::bind(address)
                 .await
-                .map(Self::Simulated),
-            false => real::TcpListener::bind(address).await.map(Self::Real),
+                .map(Self::Simulated)
+        } else {
+            real::TcpListener::bind(address).await.map(Self::Real)
         }
     }
 
@@ -67,11 +68,12 @@ impl TcpStream {
     pub async fn connect<A: real::ToSocketAddrs + turmoil::ToSocketAddrs>(
         address: A,
     ) -> io::Result<Self> {
-        match turmoil::in_simulation() {
-            true => simulated::TcpStream::connect(address)
+        if turmoil::in_simulation() {
+            simulated::TcpStream::connect(address)
                 .await
-                .map(Self::Simulated),
-            false => real::TcpStream::connect(address).await.map(Self::Real),
+                .map(Self::Simulated)
+        } else {
+            real::TcpStream::connect(address).await.map(Self::Real)
         }
     }
 

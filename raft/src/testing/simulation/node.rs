@@ -53,16 +53,15 @@ pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> 
 }
 
 async fn run_workload(name: &'static str, store: &Arc<Store>, world: &World) -> Infallible {
-    match world.is_scripted {
-        true => run_script_tasks(name, store, world).await,
-        false => {
-            futures_util::future::join(
-                clients::run(name, store, world),
-                faulty_clients::run(name, store, world),
-            )
-            .await
-            .0
-        }
+    if world.is_scripted {
+        run_script_tasks(name, store, world).await
+    } else {
+        futures_util::future::join(
+            clients::run(name, store, world),
+            faulty_clients::run(name, store, world),
+        )
+        .await
+        .0
     }
 }
 

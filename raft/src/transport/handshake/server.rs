@@ -118,11 +118,12 @@ pub(crate) async fn accept_handshake(
             return writer.write_all(&response).await.map(|()| None);
         }
         let handshake: HandshakeV1 = codec::decode("handshake", &frame.body)?;
-        let response = match proof.allows_name(&handshake.from_name) {
-            true => handshake.validate(local),
-            false => HandshakeResponseV1::Rejected(HandshakeRejection::CertificateMismatch {
+        let response = if proof.allows_name(&handshake.from_name) {
+            handshake.validate(local)
+        } else {
+            HandshakeResponseV1::Rejected(HandshakeRejection::CertificateMismatch {
                 name: handshake.from_name.clone(),
-            }),
+            })
         };
         let mut response_bytes = frame::encode("handshake response", 0, &response)?.to_vec();
         if let HandshakeResponseV1::Rejected(rejection) = response {

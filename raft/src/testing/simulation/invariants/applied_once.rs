@@ -24,11 +24,12 @@ impl Invariant for AppliedOnce {
             return Ok(());
         };
         self.counters.insert(counter.clone(), *done);
-        match sum == done {
-            true => Ok(()),
-            false => Err(format!(
+        if sum == done {
+            Ok(())
+        } else {
+            Err(format!(
                 "applied once: {counter} was incremented {done} times, but its value is {sum}"
-            )),
+            ))
         }
     }
 

@@ -22,12 +22,13 @@ impl Invariant for ElectionSafety {
             return Ok(());
         }
         let leader = *self.leaders.entry(internals.term).or_insert(node);
-        match leader == node {
-            true => Ok(()),
-            false => Err(format!(
+        if leader == node {
+            Ok(())
+        } else {
+            Err(format!(
                 "election safety: {leader} and {node} both lead term {}",
                 internals.term
-            )),
+            ))
         }
     }
 }

@@ -20,12 +20,13 @@ impl Invariant for PurgeSafety {
             checkpoint_index: checkpointed,
             ..
         } = internals;
-        match purged <= checkpointed {
-            true => Ok(()),
-            false => Err(format!(
+        if purged <= checkpointed {
+            Ok(())
+        } else {
+            Err(format!(
                 "purge safety: {node} has purged its log up to {purged}, but its checkpoint only \
                  reaches {checkpointed}"
-            )),
+            ))
         }
     }
 }

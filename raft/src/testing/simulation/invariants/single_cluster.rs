@@ -17,11 +17,12 @@ impl Invariant for SingleCluster {
         internals: &NodeInternals,
         _: Duration,
     ) -> Result<(), String> {
-        match *self.cluster_id.get_or_insert(internals.cluster_id) == internals.cluster_id {
-            true => Ok(()),
-            false => Err(format!(
+        if *self.cluster_id.get_or_insert(internals.cluster_id) == internals.cluster_id {
+            Ok(())
+        } else {
+            Err(format!(
                 "single cluster: {node} belongs to a second cluster"
-            )),
+            ))
         }
     }
 }

@@ -31,12 +31,13 @@ impl Invariant for StateMachineSafety {
             .states
             .entry(internals.applied_index)
             .or_insert((state, node));
-        match state == expected {
-            true => Ok(()),
-            false => Err(format!(
+        if state == expected {
+            Ok(())
+        } else {
+            Err(format!(
                 "state machine safety: {other} and {node} differ at log index {}",
                 internals.applied_index
-            )),
+            ))
         }
     }
 }

@@ -467,9 +467,10 @@ struct SharedSecretVerifier {
 
 impl SharedSecretVerifier {
     fn check_key(&self, presented: &[u8]) -> Result<(), Error> {
-        match self.accepted_keys.iter().any(|known| known == presented) {
-            true => Ok(()),
-            false => Err(CertificateError::UnknownIssuer.into()),
+        if self.accepted_keys.iter().any(|known| known == presented) {
+            Ok(())
+        } else {
+            Err(CertificateError::UnknownIssuer.into())
         }
     }
 
