@@ -12,7 +12,9 @@
 //! **Known limitations.** As in [`State::hash`], the reply inside a cached response is not hashed.
 //! A value in a file is represented by its digest, so no file is read. The scrub verifies files.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::state::contents::{State, View};
 use crate::state::hash;
@@ -107,7 +109,7 @@ impl HashChecks {
 
     fn with_latest<T>(&self, f: impl FnOnce(&mut Option<(u64, HashStatus)>) -> T) -> T {
         // Nothing in this file panics while it holds the lock.
-        f(&mut self.0.latest.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.0.latest.lock())
     }
 }
 

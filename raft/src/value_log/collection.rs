@@ -243,12 +243,11 @@ impl Rewrite {
         for input in &self.inputs {
             let end = input.end();
             while let Some(value) = values.next_if(|value| value.address < end) {
-                let bytes = match input.file().is_some_and(|file| file.is_lost(value.address)) {
-                    true => {
-                        has_lost_values = true;
-                        input.read_unverified(value, &mut open_file)?
-                    }
-                    false => input.read_value_uncached(value, &mut open_file)?,
+                let bytes = if input.file().is_some_and(|file| file.is_lost(value.address)) {
+                    has_lost_values = true;
+                    input.read_unverified(value, &mut open_file)?
+                } else {
+                    input.read_value_uncached(value, &mut open_file)?
                 };
                 output
                     .get_or_insert_with(|| SegmentBuilder::new(directory, input.start()))

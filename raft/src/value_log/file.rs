@@ -15,9 +15,10 @@ use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -218,8 +219,7 @@ impl ValueFile {
 
     /// Returns the addresses of the corrupt values that no member could supply.
     pub(crate) fn lost_values(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        let lost_values = self.lost_values.lock();
-        lost_values.unwrap_or_else(PoisonError::into_inner)
+        self.lost_values.lock()
     }
 
     pub(super) fn is_lost(&self, address: u64) -> bool {

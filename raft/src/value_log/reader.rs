@@ -60,9 +60,10 @@ impl<'a> FrameReader<'a> {
         let invalid = || corruption_error(log, address, "the change's length is invalid");
         let header = self.bytes_at(address, FRAME_HEADER_BYTES)?;
         let frame_bytes = codec::frame_bytes(header).ok_or_else(invalid)?;
-        match self.bytes_at(address, frame_bytes)?.len() == frame_bytes {
-            true => Ok(frame_bytes),
-            false => Err(invalid()),
+        if self.bytes_at(address, frame_bytes)?.len() == frame_bytes {
+            Ok(frame_bytes)
+        } else {
+            Err(invalid())
         }
     }
 

@@ -139,9 +139,10 @@ fn detects_every_change_of_size() {
         file.set_len(bytes).unwrap();
         assert_corrupt(&open().unwrap_err());
         assert_corrupt(&log.files()[0].verify(|| ()).unwrap_err());
-        match bytes >= files[0].index_offset {
-            true => assert_eq!(read_small_file(&log).unwrap(), expected),
-            false => assert_corrupt(&read_small_file(&log).unwrap_err()),
+        if bytes >= files[0].index_offset {
+            assert_eq!(read_small_file(&log).unwrap(), expected)
+        } else {
+            assert_corrupt(&read_small_file(&log).unwrap_err())
         }
     }
     fs::remove_file(&path).unwrap();

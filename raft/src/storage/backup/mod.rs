@@ -281,9 +281,10 @@ impl Backup {
     fn write_blocking(&self, out: &mut impl Write) -> io::Result<()> {
         let mut out = ChecksumStream::new(out);
         out.write_all(format!("{MAGIC}{FORMAT}\n").as_bytes())?;
-        let (header, state) = match self.omits_damaged {
-            true => self.without_damaged_keys(&mut out)?,
-            false => (self.header.clone(), State::clone(&self.view)),
+        let (header, state) = if self.omits_damaged {
+            self.without_damaged_keys(&mut out)?
+        } else {
+            (self.header.clone(), State::clone(&self.view))
         };
         out.write_all(format!("{}\n", serde_json::to_string(&header)?).as_bytes())?;
         contents::write(&state, &mut out)?;

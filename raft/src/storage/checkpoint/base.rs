@@ -460,9 +460,10 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
     // that opens the first one. Later opens keep the caller's priority, which matters when a
     // snapshot is loaded on a busy machine.
     static HAS_OPENED: AtomicBool = AtomicBool::new(false);
-    let opened = match HAS_OPENED.load(Ordering::Relaxed) {
-        true => retry_while_locked(open),
-        false => background::with_low_priority(|| retry_while_locked(open)),
+    let opened = if HAS_OPENED.load(Ordering::Relaxed) {
+        retry_while_locked(open)
+    } else {
+        background::with_low_priority(|| retry_while_locked(open))
     };
     HAS_OPENED.store(true, Ordering::Relaxed);
     opened.map_err(|error| match error.kind() {

@@ -60,9 +60,10 @@ pub(super) fn load(
             let base = item
                 .position()
                 .and_then(|position| manifest.base_containing(position));
-            match base.is_some_and(|base| base.journal < journal.number) {
-                true => builder.apply_change(item),
-                false => Ok(()),
+            if base.is_some_and(|base| base.journal < journal.number) {
+                builder.apply_change(item)
+            } else {
+                Ok(())
             }
         });
         replayed.map_err(|error| with_path(&journal::path(journal_dir, journal.number), error))?;

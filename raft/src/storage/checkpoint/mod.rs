@@ -286,19 +286,19 @@ impl Checkpoints {
             let State { keys, history, .. } = Arc::make_mut(&mut frozen.view);
             let log = &mut history.log;
             *log = log.tail(last.value_log_end);
-            let garbage = match self.is_disk_full.load(Ordering::Relaxed) {
-                true => {
-                    let values = || keys.values().filter_map(Record::stored_value);
-                    log.split_off_garbage(history.compacted_revision, values)
-                }
-                false => ValueLog::default(),
+            let garbage = if self.is_disk_full.load(Ordering::Relaxed) {
+                let values = || keys.values().filter_map(Record::stored_value);
+                log.split_off_garbage(history.compacted_revision, values)
+            } else {
+                ValueLog::default()
             };
             let unwritten_bytes = log.buffered_bytes();
             let is_small = unwritten_bytes <= SMALL_CHECKPOINT_BYTES_MAX;
-            let space = match is_small {
-                true => Ok(()),
+            let space = if is_small {
+                Ok(())
+            } else {
                 // Partially written values would keep the space that the log needs.
-                false => (self.value_directory).check_space(unwritten_bytes + SPACE_RESERVE_BYTES),
+                (self.value_directory).check_space(unwritten_bytes + SPACE_RESERVE_BYTES)
             };
             let written = space
                 .and_then(|()| log.persist(&self.value_directory, last.value_log_end))
@@ -444,9 +444,10 @@ impl Checkpoints {
         let numbers = removed.iter().map(|file| file.descriptor().number);
         let mut unmatched: HashSet<u64> = numbers.collect();
         let value_files = live.value_files.iter().filter_map(|file| {
-            match unmatched.remove(&file.descriptor().number) {
-                true => added.take(),
-                false => Some(Arc::clone(file)),
+            if unmatched.remove(&file.descriptor().number) {
+                added.take()
+            } else {
+                Some(Arc::clone(file))
             }
         });
         let value_files = value_files.collect();

@@ -196,12 +196,15 @@ impl OutgoingFiles {
     pub(crate) fn verify(&self, index: usize) -> io::Result<()> {
         let file = self.file(index)?;
         let expected = (file.id.bytes, file.id.hash);
-        let verified = hash_file(&file.path).and_then(|found| match found == expected {
-            true => Ok(()),
-            false => Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the size or checksum does not match the manifest",
-            )),
+        let verified = hash_file(&file.path).and_then(|found| {
+            if found == expected {
+                Ok(())
+            } else {
+                Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the size or checksum does not match the manifest",
+                ))
+            }
         });
         verified.map_err(|error| self.handle_read_error(file, error))
     }

@@ -101,9 +101,10 @@ impl Checkpoints {
     pub(crate) fn scrub(&self, mut pause: impl FnMut()) -> io::Result<()> {
         self.scrub_file(&manifest::path(&self.dir), || {
             let _commit = self.begin_commit()?;
-            match self.last_position().is_discarded {
-                true => Ok(()),
-                false => ManifestV3::read(&self.dir).map(drop),
+            if self.last_position().is_discarded {
+                Ok(())
+            } else {
+                ManifestV3::read(&self.dir).map(drop)
             }
         })?;
         let live = self.live();

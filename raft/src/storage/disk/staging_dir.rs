@@ -94,9 +94,10 @@ impl StagingDir {
 
 impl Drop for StagingDir {
     fn drop(&mut self) {
-        let removed = match self.dir.path().join(IDENTITY_FILE).exists() {
-            true => remove_dir_if_exists(&self.path),
-            false => remove_contents(&self.path),
+        let removed = if self.dir.path().join(IDENTITY_FILE).exists() {
+            remove_dir_if_exists(&self.path)
+        } else {
+            remove_contents(&self.path)
         };
         if let Err(error) = removed {
             // The next attempt removes it.
@@ -135,11 +136,12 @@ pub(crate) fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirE
     let _lock = DataDir::lock(dir)?;
     complete_pending(dir).map_err(io_error)?;
     // A node that only waited for a cluster has an empty log and state, but no identity.
-    match dir.join(IDENTITY_FILE).try_exists().map_err(io_error)? {
-        true => remove_dir_if_exists(&staging_path).map_err(io_error),
-        false => Err(DataDirError::IncompleteRestore {
+    if dir.join(IDENTITY_FILE).try_exists().map_err(io_error)? {
+        remove_dir_if_exists(&staging_path).map_err(io_error)
+    } else {
+        Err(DataDirError::IncompleteRestore {
             path: dir.display().to_string(),
-        }),
+        })
     }
 }
 
@@ -214,9 +216,10 @@ fn remove_contents(dir: &Path) -> io::Result<()> {
     };
     for entry in entries {
         let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => fs::remove_dir_all(entry.path())?,
-            false => fs::remove_file(entry.path())?,
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?
+        } else {
+            fs::remove_file(entry.path())?
         }
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! This node's current vote, for readers that must not wait for the log.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use crate::types::id_codec::VoteV1;
 
@@ -20,10 +20,10 @@ impl CurrentVote {
     }
 
     pub(crate) fn set(&self, vote: VoteV1) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = vote;
+        *self.0.lock() = vote;
     }
 
     pub(crate) fn get(&self) -> VoteV1 {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }

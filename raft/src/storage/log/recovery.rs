@@ -3,11 +3,11 @@
 //! Nothing is modified until every segment has been read, so a log that fails validation is left
 //! untouched.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::storage::log::entries::{EntryIndex, Position};
@@ -49,23 +49,7 @@ pub(super) fn recover(
             marker_path.display()
         )));
     };
-    let files = match segment::list_files(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(invalid_data("the directory is missing".to_owned()));
-        }
-        files => files?,
-    };
-    let Some(last_segment_number) = files.keys().next_back().copied() else {
-        return Err(invalid_data(
-            "the directory contains no segment files".to_owned(),
-        ));
-    };
-    if last_segment_number < newest.segment {
-        return Err(invalid_data(format!(
-            "{} is missing",
-            segment::path(dir, newest.segment).display()
-        )));
-    }
+    let (files, last_segment_number) = list_segments(dir, newest.segment)?;
     // Segments before a gap were purged, but a crash undid their deletion. If they were not purged,
     // the check for missing entries below fails.
     let first = files
@@ -166,6 +150,28 @@ pub(super) fn recover(
         salt,
         last_frame_number: number,
     })
+}
+
+/// Returns the segment files by number, and the last number, which is at least `number_min`.
+fn list_segments(dir: &Path, number_min: u32) -> io::Result<(BTreeMap<u32, PathBuf>, u32)> {
+    let files = match segment::list_files(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Err(invalid_data("the directory is missing".to_owned()));
+        }
+        files => files?,
+    };
+    let Some(last_segment_number) = files.keys().next_back().copied() else {
+        return Err(invalid_data(
+            "the directory contains no segment files".to_owned(),
+        ));
+    };
+    if last_segment_number < number_min {
+        return Err(invalid_data(format!(
+            "{} is missing",
+            segment::path(dir, number_min).display()
+        )));
+    }
+    Ok((files, last_segment_number))
 }
 
 /// Verifies the frames of `segment` up to its end offset, and returns whether only zeros follow.

@@ -46,9 +46,10 @@ impl LogStore {
         };
         let is_newest = segments.next().is_none();
         let may_have_grown = current.end != segment.end || (is_newest && !wal.is_writer_idle);
-        match verified? || may_have_grown {
-            true => Ok(()),
-            false => Err(segment.corruption_error(segment.end, "unexpected data after the log")),
+        if verified? || may_have_grown {
+            Ok(())
+        } else {
+            Err(segment.corruption_error(segment.end, "unexpected data after the log"))
         }
     }
 

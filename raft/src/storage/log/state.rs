@@ -260,9 +260,10 @@ impl Wal {
         let next = next_group(
             self.open_group.end(),
             self.open_group.salt,
-            match self.is_disk_low {
-                true => self.segment_bytes.min(LOW_DISK_SEGMENT_BYTES),
-                false => self.segment_bytes,
+            if self.is_disk_low {
+                self.segment_bytes.min(LOW_DISK_SEGMENT_BYTES)
+            } else {
+                self.segment_bytes
             },
             &prior,
             buffer,

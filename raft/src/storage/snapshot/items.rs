@@ -414,16 +414,17 @@ impl<R: Read> ItemReader<R> {
             ItemV2::End {
                 items: expected_items,
                 checksum: expected_checksum,
-            } => match (expected_items, expected_checksum) == (items, checksum) {
-                true => Ok(None),
-                false => {
+            } => {
+                if (expected_items, expected_checksum) == (items, checksum) {
+                    Ok(None)
+                } else {
                     let reason = format!(
                         "item count or checksum mismatch: read {items} items, expected \
                          {expected_items}"
                     );
                     Err(frames::corruption_error(offset, reason))
                 }
-            },
+            }
             ItemV2::Meta(_) => Err(frames::corruption_error(offset, "unexpected metadata item")),
             item => Ok(Some(item)),
         }

@@ -130,9 +130,10 @@ fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => found.extend(read_files(&path)),
-            false => drop(found.insert(path.clone(), fs::read(path).unwrap())),
+        if path.is_dir() {
+            found.extend(read_files(&path))
+        } else {
+            drop(found.insert(path.clone(), fs::read(path).unwrap()))
         }
     }
     found
