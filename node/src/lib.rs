@@ -29,8 +29,10 @@ mod limits;
 pub mod node;
 pub mod reaper;
 pub mod recovery;
+mod request;
 pub mod runtime;
 mod security;
+mod server;
 mod sys;
 
 // The store does not depend on the API crate, so each declares these limits.

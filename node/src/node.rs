@@ -30,16 +30,16 @@ use crate::compute::endpoints::Compute;
 use crate::config::options::NodeOptions;
 use crate::etcd::call::ListenerState;
 use crate::etcd::metrics::EtcdMetrics;
-use crate::http::app::access::AccessControl;
-use crate::http::app::admission::AdmissionGate;
-use crate::http::app::diagnostics::Diagnostics;
-use crate::http::app::streams::Streams;
-use crate::http::app::{App, Telemetry, Timeouts};
 use crate::http::routes;
-use crate::http::server::listener::ConnectionLimit;
-use crate::http::server::{ApiSurface, HttpServer, listener};
 use crate::limits::ADMIN_CONNECTIONS_MAX;
+use crate::request::access::AccessControl;
+use crate::request::admission::AdmissionGate;
+use crate::request::app::{App, Telemetry, Timeouts};
+use crate::request::diagnostics::Diagnostics;
+use crate::request::streams::Streams;
 use crate::security::{Security, SecurityMetrics};
+use crate::server::listener::ConnectionLimit;
+use crate::server::{ApiSurface, HttpServer, listener};
 use crate::{allocator, config, descriptors, etcd, recovery};
 
 /// Maximum time to wait for another process to release the data directory. A killed process

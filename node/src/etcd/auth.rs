@@ -11,8 +11,8 @@ use hearth_etcd::proto::{AuthenticateRequest, AuthenticateResponse};
 
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
-use crate::http::app::access::{AccessControl, ClientIdentity};
-use crate::http::server::connection::ClientConnection;
+use crate::request::access::{AccessControl, ClientIdentity};
+use crate::server::connection::ClientConnection;
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
 

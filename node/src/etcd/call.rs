@@ -14,8 +14,8 @@ use tokio::sync::watch;
 
 use crate::audit::AuditRecord;
 use crate::etcd::error::{Error, EtcdError};
-use crate::http::app::buffers::Reservation;
-use crate::http::request::caller::Caller;
+use crate::request::buffers::Reservation;
+use crate::request::caller::Caller;
 use crate::security::grant::Role;
 
 /// Maximum size of a message that is not charged to the buffer budget, because it is smaller than

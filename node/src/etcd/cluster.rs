@@ -24,9 +24,9 @@ use crate::etcd::call::{Call, ListenerState, MemberUrl, lock};
 use crate::etcd::error::{Error, EtcdError};
 use crate::http::api::cluster::ETCD_URL_TOPIC;
 use crate::http::api::health::unready_reason;
-use crate::http::app::App;
-use crate::http::problem::Problem;
-use crate::http::request::parameters::Parameters;
+use crate::request::app::App;
+use crate::request::problem::Problem;
+use crate::server::parameters::Parameters;
 
 /// The release of etcd whose behaviour this API follows. Clients select features by it.
 const SERVER_VERSION: &str = "3.5.30";

@@ -5,8 +5,8 @@ use hearth_etcd::DecodeError;
 use hearth_raft::{ReadError, WriteError};
 use tonic::{Code, Status};
 
-use crate::http::problem::{self, Outcome, Problem};
-use crate::http::rejections::Limit;
+use crate::request::problem::{self, Outcome, Problem};
+use crate::request::rejections::Limit;
 
 /// Declares [`EtcdError`] from a table of variant, gRPC code and text.
 macro_rules! etcd_errors {

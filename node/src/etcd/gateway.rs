@@ -22,9 +22,9 @@ use tonic::{Code, Status};
 
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
-use crate::http::app::buffers::Reservation;
-use crate::http::app::pacer::Cost;
-use crate::http::request::body::{BODY_COPIES, ChunkBuffer};
+use crate::http::extract::body::{BODY_COPIES, ChunkBuffer};
+use crate::request::buffers::Reservation;
+use crate::request::pacer::Cost;
 
 /// Maximum size of a request in JSON: etcd's 1.5 MiB in base64, and 512 KiB for the member names
 /// of a large transaction.

@@ -24,8 +24,8 @@ use tonic::{Code, Status};
 
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
-use crate::http::app::buffers::Reservation;
-use crate::http::request::body::{BODY_COPIES, ChunkBuffer};
+use crate::http::extract::body::{BODY_COPIES, ChunkBuffer};
+use crate::request::buffers::Reservation;
 
 /// Maximum size of a received message, as in etcd.
 const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;

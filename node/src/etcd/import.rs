@@ -11,8 +11,8 @@ use hearth_raft::{KeyRange, KeyValue, Op, Reply, SessionError};
 use crate::etcd::call::Call;
 use crate::etcd::convert::writable_key;
 use crate::etcd::error::{Error, EtcdError};
-use crate::http::app::pacer::Cost;
-use crate::http::problem::Problem;
+use crate::request::pacer::Cost;
+use crate::request::problem::Problem;
 use crate::security::grant::Role;
 
 /// Applies an import atomically, unless the store's revision is above `revision_max`.

@@ -20,8 +20,8 @@ use hearth_raft::{
 
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
-use crate::http::app::pacer::Cost;
-use crate::http::problem::Problem;
+use crate::request::pacer::Cost;
+use crate::request::problem::Problem;
 use crate::security::grant::Role;
 
 /// A shorter TTL is raised to this one, as in etcd with its default election timeout.

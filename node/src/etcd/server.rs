@@ -19,10 +19,10 @@ use crate::etcd::metrics::{EtcdMetrics, MethodMetrics};
 use crate::etcd::transport::Transport;
 use crate::etcd::{auth, cluster, grpc};
 use crate::http::api::health::leader_contact_error;
-use crate::http::request::caller::Caller;
-use crate::http::server::ApiSurface;
-use crate::http::server::connection::ClientConnection;
+use crate::request::caller::Caller;
 use crate::security::grant::Role;
+use crate::server::ApiSurface;
+use crate::server::connection::ClientConnection;
 
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 const GATEWAY_HAS_LEADER: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");

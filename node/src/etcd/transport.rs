@@ -13,9 +13,9 @@ use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::{gateway, grpc};
 use crate::http::api::health::leader_contact_error;
-use crate::http::app::access::REVALIDATION_INTERVAL;
-use crate::http::app::pacer::Cost;
-use crate::http::app::streams::IsStream;
+use crate::request::access::REVALIDATION_INTERVAL;
+use crate::request::pacer::Cost;
+use crate::request::streams::IsStream;
 
 /// Number of consecutive failed checks, about a second apart, that end a stream which requires a
 /// leader. An ordinary election does not end it.

@@ -11,8 +11,8 @@ use utoipa::openapi::path::Operation;
 use utoipa::openapi::{RefOr, Schema};
 use utoipa_axum::router::UtoipaMethodRouter;
 
-use crate::http::app::App;
 use crate::http::permissions::Permission;
+use crate::request::app::App;
 
 /// Path on which even a GET may have side effects, because the local program can do anything.
 pub(crate) const MUTATING_GET_PATH: &str = "/local_program";

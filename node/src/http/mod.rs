@@ -16,14 +16,10 @@
 //! is allocated for them.
 
 pub(crate) mod api;
-pub(crate) mod app;
-mod endpoint;
-mod format;
-mod openapi;
-mod permissions;
-pub(crate) mod problem;
-pub(crate) mod rejections;
-pub(crate) mod request;
-mod response;
+pub(crate) mod endpoint;
+pub(crate) mod extract;
+pub(crate) mod format;
+pub(crate) mod openapi;
+pub(crate) mod permissions;
+pub(crate) mod response;
 pub(crate) mod routes;
-pub(crate) mod server;

@@ -37,7 +37,7 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponsesBuilder};
 
 use crate::http::endpoint::{Endpoint, MUTATING_GET_PATH};
 use crate::http::format::CBOR;
-use crate::http::problem::{self, Code, PROBLEM_JSON};
+use crate::request::problem::{self, Code, PROBLEM_JSON};
 
 /// Name of the security scheme in the document.
 const SECURITY_SCHEME: &str = "token";
@@ -98,7 +98,7 @@ macro_rules! errors {
                 String,
                 utoipa::openapi::RefOr<utoipa::openapi::response::Response>,
             > {
-                crate::http::openapi::problems(&[$(crate::http::problem::Code::$code),+]).responses
+                crate::http::openapi::problems(&[$(crate::request::problem::Code::$code),+]).responses
             }
         }
     };

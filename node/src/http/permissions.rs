@@ -3,13 +3,13 @@
 
 use axum::http::{HeaderMap, Uri};
 
-use crate::http::app::access::{AccessControl, ClientIdentity};
-use crate::http::problem::Problem;
-use crate::http::request::parameters::first_value;
-use crate::http::request::path;
-use crate::http::request::preconditions::parse_fences;
-use crate::http::request::range::Selection;
+use crate::http::extract::path;
+use crate::http::extract::preconditions::parse_fences;
+use crate::http::extract::range::Selection;
+use crate::request::access::{AccessControl, ClientIdentity};
+use crate::request::problem::Problem;
 use crate::security::grant::Role;
+use crate::server::parameters::first_value;
 
 /// Permission that a route requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(crate) enum KeySource {
     Prefix,
     /// The query selects a prefix, a key or a range of keys.
     Range,
-    /// The body, which the handler checks through [`Caller`](crate::http::request::caller::Caller).
+    /// The body, which the handler checks through [`Caller`](crate::request::caller::Caller).
     Body,
 }
 

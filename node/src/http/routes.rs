@@ -12,10 +12,10 @@ use crate::http::api::{
     age, backup, batch, cluster, compact, compute, console, diagnose, docs, health, kv, list,
     locks, logs, metrics, sessions, tokens, txn, watch,
 };
-use crate::http::app::App;
 use crate::http::endpoint::Endpoint;
 use crate::http::permissions::KeySource::{Body, Key, Lock, Name, Prefix, Range};
 use crate::http::permissions::Permission::{Keys, Operator, Public, Role};
+use crate::request::app::App;
 use crate::security::grant::Role::{Admin, Read, Write};
 
 /// Paths whose last parameter matches the rest of the path, including slashes.

@@ -6,7 +6,7 @@
 //! connections stay open, and new ones use the new credentials. An invalid file is logged, and its
 //! previous version stays in use.
 //!
-//! Authorization is implemented with the request handling, in [`access`](crate::http::app::access).
+//! Authorization is implemented with the request handling, in [`access`](crate::request::access).
 
 pub(crate) mod certificates;
 pub(crate) mod files;

@@ -119,7 +119,7 @@ fn replay_and_diff(file: &Path) -> String {
 /// Error codes that a transcript cannot trigger. The cluster tests cover `wait_interrupted`. The
 /// next six need an internal error, a cluster bootstrapped by the previous release, a member that
 /// is still catching up, concurrent membership changes, corrupted state or a failing disk read, so
-/// `src/http/problem.rs` tests their bodies. The last three need too many requests.
+/// `src/request/problem.rs` tests their bodies. The last three need too many requests.
 const WITHOUT_TRANSCRIPT: [&str; 10] = [
     "wait_interrupted",
     "internal",

@@ -25,8 +25,8 @@ use crate::etcd::convert::entry;
 use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::kv::read::{RESPONSE_BYTES_MAX, RESPONSE_MEMORY_FACTOR};
 use crate::etcd::kv::request::TxnSummary;
-use crate::http::app::pacer::Cost;
-use crate::http::problem::Problem;
+use crate::request::pacer::Cost;
+use crate::request::problem::Problem;
 use crate::security::grant::Role;
 
 /// Maximum number of keys that are counted to estimate the cost of a range in a transaction.

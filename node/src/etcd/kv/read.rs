@@ -8,7 +8,7 @@ use hearth_raft::{RangeQuery, View};
 use crate::etcd::call::Call;
 use crate::etcd::convert::key_value;
 use crate::etcd::error::Error;
-use crate::http::app::pacer::Cost;
+use crate::request::pacer::Cost;
 
 /// Maximum size of the keys and values in one response. Kubernetes fills its cache with pages of
 /// 10,000 objects, which typically have 5 to 10 KiB each.

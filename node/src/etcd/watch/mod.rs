@@ -36,7 +36,7 @@ use crate::etcd::convert::{key_range, key_too_long};
 use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::watch::events::{Delivery, Watch};
 use crate::etcd::watch::ready_queue::{Input, ReadyQueue, Signal};
-use crate::http::app::streams::StreamPermit;
+use crate::request::streams::StreamPermit;
 use crate::security::grant::Role;
 
 /// The watch ID of a response that is about no single watch.

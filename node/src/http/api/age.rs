@@ -20,17 +20,17 @@ use utoipa::ToSchema;
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Schema, Type};
 
-use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{JSON_BYTES_MAX, JsonInteger, ReceivedBody, receive, strip_bom};
-use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{Consistency, ReadQuery, read_view};
-use crate::http::request::parameters::reject_query;
-use crate::http::request::preconditions::{
+use crate::http::extract::body::{JSON_BYTES_MAX, JsonInteger, ReceivedBody, receive, strip_bom};
+use crate::http::extract::consistency::{Consistency, ReadQuery, read_view};
+use crate::http::extract::preconditions::{
     PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
 };
-use crate::http::request::write::{WriteHeaders, WriteOptions};
-use crate::http::request::{RequestHead, path, preconditions};
+use crate::http::extract::write::{WriteHeaders, WriteOptions};
+use crate::http::extract::{RequestHead, path, preconditions};
+use crate::http::openapi::errors;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
+use crate::server::parameters::reject_query;
 
 errors!(AppendErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidName, InvalidAge,
     LockLost, BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader,

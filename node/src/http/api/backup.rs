@@ -15,11 +15,11 @@ use hyper::body::{Body as HttpBody, Frame};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::backups::s3::ChunkWriter;
+use crate::http::extract::consistency::{Consistency, ReadQuery, read_view};
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{Consistency, ReadQuery, read_view};
-use crate::http::request::parameters::Parameters;
+use crate::request::caller::Caller;
+use crate::request::problem::Problem;
+use crate::server::parameters::Parameters;
 
 errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 

@@ -6,13 +6,13 @@ use axum::response::{IntoResponse, Response};
 use hearth_api::kv::{CompactRequest, CompactResponse};
 use hearth_raft::{Op, ReadError, Reply};
 
+use crate::http::extract::RequestHead;
+use crate::http::extract::body::receive_json;
+use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::RequestHead;
-use crate::http::request::body::receive_json;
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::reject_query;
-use crate::http::request::write::{WriteHeaders, WriteOptions};
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
+use crate::server::parameters::reject_query;
 
 errors!(CompactErrors: InvalidParameter, InvalidHeader, InvalidBody, FutureRevision, LockLost,
     BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);

@@ -12,10 +12,10 @@ use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Schema,
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use crate::compute::pool::ComputeResult;
-use crate::http::app::App;
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::parameters::reject_query;
+use crate::request::app::App;
+use crate::request::problem::{Code, Problem};
+use crate::server::parameters::reject_query;
 
 /// The source of the result: `pool` or `live`.
 const HEARTH_SOURCE: HeaderName = HeaderName::from_static("hearth-source");

@@ -9,8 +9,8 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_O
 use axum::response::{IntoResponse, Response};
 
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::parameters::reject_query;
+use crate::request::problem::{Code, Problem};
+use crate::server::parameters::reject_query;
 
 /// Allows only this node's scripts and styles, and requests to this node. Keys and values are
 /// untrusted, so Trusted Types also disables the DOM functions that parse text as markup.

@@ -7,10 +7,10 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_O
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 
-use crate::http::app::App;
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::parameters::reject_query;
+use crate::request::app::App;
+use crate::request::problem::Problem;
+use crate::server::parameters::reject_query;
 
 const PAGE: &str = include_str!("docs.html");
 /// The content security policy of the page. It allows only inline scripts and styles, and

@@ -9,10 +9,10 @@ use axum::response::{IntoResponse, Response};
 use hearth_raft::{ReadError, Store};
 use utoipa::IntoParams;
 
-use crate::http::app::App;
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
+use crate::request::app::App;
+use crate::request::problem::Problem;
+use crate::server::parameters::{Parameters, invalid_parameter, reject_query};
 
 errors!(HealthErrors: InvalidParameter);
 

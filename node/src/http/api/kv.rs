@@ -17,19 +17,19 @@ use hearth_raft::{
 };
 use utoipa::IntoParams;
 
-use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{ReceivedBody, receive};
-use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{
+use crate::http::extract::body::{ReceivedBody, receive};
+use crate::http::extract::consistency::{
     Consistency, ReadQuery, RevisionQuery, historical_read_view, read_view,
 };
-use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
-use crate::http::request::preconditions::{
+use crate::http::extract::preconditions::{
     PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
 };
-use crate::http::request::write::{WriteHeaders, WriteOptions};
-use crate::http::request::{RequestHead, path, preconditions, session};
+use crate::http::extract::write::{WriteHeaders, WriteOptions};
+use crate::http::extract::{RequestHead, path, preconditions, session};
+use crate::http::openapi::errors;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
+use crate::server::parameters::{Parameters, invalid_parameter, reject_query};
 
 /// The media type of a value that was written without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";

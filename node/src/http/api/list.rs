@@ -18,19 +18,19 @@ use hearth_raft::{
 use utoipa::IntoParams;
 
 use crate::http::api::txn::read_memory_bytes;
-use crate::http::app::pacer::Cost;
-use crate::http::format::Format;
-use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::caller::Caller;
-use crate::http::request::consistency::{
+use crate::http::extract::consistency::{
     Consistency, ReadQuery, RevisionQuery, historical_read_view, read_view,
 };
-use crate::http::request::parameters::{Parameters, invalid_parameter};
-use crate::http::request::range::{RangeQuery, Selection};
-use crate::http::request::write::{WriteHeaders, WriteOptions};
-use crate::http::request::{RequestHead, path};
+use crate::http::extract::range::{RangeQuery, Selection};
+use crate::http::extract::write::{WriteHeaders, WriteOptions};
+use crate::http::extract::{RequestHead, path};
+use crate::http::format::Format;
+use crate::http::openapi::errors;
 use crate::http::response::{PAGE_BYTES_MAX, content_type, data_headers, json_string_bytes};
+use crate::request::caller::Caller;
+use crate::request::pacer::Cost;
+use crate::request::problem::{Code, Problem};
+use crate::server::parameters::{Parameters, invalid_parameter};
 
 const LIMIT_DEFAULT: u64 = 100;
 /// In `next` and `after`, precedes the Base64 of a key that is not UTF-8. It is within the prefix

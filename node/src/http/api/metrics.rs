@@ -5,11 +5,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use hearth_monitoring::registry;
 
-use crate::http::app::App;
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::reject_query;
+use crate::request::app::App;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
+use crate::server::parameters::reject_query;
 
 /// Upper bound on the size of a scrape response.
 const RESPONSE_BYTES_MAX: usize = 256 * 1024;

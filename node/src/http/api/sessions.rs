@@ -13,16 +13,16 @@ use hearth_api::sessions::{OpenedSession, SessionInfo, SessionPage};
 use hearth_raft::{Op, Rejection, Reply, SESSION_TTL_MS, State, Store};
 use utoipa::IntoParams;
 
-use crate::http::app::pacer::Cost;
+use crate::http::extract::RequestHead;
+use crate::http::extract::session::{not_found, parse_id};
+use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::format::Format;
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::RequestHead;
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
-use crate::http::request::session::{not_found, parse_id};
-use crate::http::request::write::{WriteHeaders, WriteOptions};
 use crate::http::response::{data_headers, json_string_bytes, take_page};
+use crate::request::caller::Caller;
+use crate::request::pacer::Cost;
+use crate::request::problem::Problem;
+use crate::server::parameters::{Parameters, invalid_parameter, reject_query};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum and default number of sessions per page.

@@ -13,18 +13,18 @@ use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, Op, Rejection, Reply};
 use crate::addresses;
 use crate::audit::AuditObject;
 use crate::http::api::kv::validate_ttl;
-use crate::http::app::App;
+use crate::http::extract::RequestHead;
+use crate::http::extract::body::receive_json;
+use crate::http::extract::path::percent_decode;
+use crate::http::extract::write::WriteOptions;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::RequestHead;
-use crate::http::request::body::receive_json;
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{parse_duration, reject_query};
-use crate::http::request::path::percent_decode;
-use crate::http::request::write::WriteOptions;
+use crate::request::app::App;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
 use crate::security::grant::{Grant, Role};
 use crate::security::tokens::{Token, TokenRecord};
+use crate::server::parameters::{parse_duration, reject_query};
 
 /// Memory for one listed token, excluding its name and prefixes.
 const ITEM_BYTES: usize = 256;
@@ -281,7 +281,7 @@ fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::request::body::parse_json;
+    use crate::http::extract::body::parse_json;
 
     #[test]
     fn validates_new_token() {

@@ -15,16 +15,16 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::http::api::kv::{validate_content_type, validate_ttl};
-use crate::http::app::pacer::Cost;
+use crate::http::extract::body::{JsonInteger, ReceivedBody, receive, strip_bom};
+use crate::http::extract::operation::{Binary, BoundedList, OperationFields};
+use crate::http::extract::write::{WriteHeaders, WriteOptions};
+use crate::http::extract::{RequestHead, path, session};
 use crate::http::format::{Format, read_json};
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{JsonInteger, ReceivedBody, receive, strip_bom};
-use crate::http::request::caller::Caller;
-use crate::http::request::operation::{Binary, BoundedList, OperationFields};
-use crate::http::request::parameters::{self, reject_query};
-use crate::http::request::write::{WriteHeaders, WriteOptions};
-use crate::http::request::{RequestHead, path, session};
+use crate::request::caller::Caller;
+use crate::request::pacer::Cost;
+use crate::request::problem::{Code, Problem};
+use crate::server::parameters::{self, reject_query};
 
 /// Maximum size of a transaction's request body.
 const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;

@@ -21,12 +21,12 @@ use crate::http::api::batch::results::{
     failed_result, not_found, precondition_failed, written_result,
 };
 use crate::http::api::txn;
-use crate::http::app::buffers::Reservation;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::caller::Caller;
-use crate::http::request::session;
-use crate::http::request::write::WriteOptions;
+use crate::http::extract::session;
+use crate::http::extract::write::WriteOptions;
 use crate::http::response::content_type;
+use crate::request::buffers::Reservation;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
 
 /// Maximum total size of the values that a batch reads, in bytes.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;

@@ -27,17 +27,17 @@ use utoipa::ToSchema;
 
 use crate::http::api::batch::executor::{BatchExecutor, OpTarget, ValidatedOp};
 use crate::http::api::txn::{self, Base64Text};
-use crate::http::app::pacer::Cost;
+use crate::http::extract::body::{JsonInteger, ReceivedBody, receive, strip_bom};
+use crate::http::extract::operation::{Binary, BoundedList, OperationFields};
+use crate::http::extract::write::{WriteHeaders, WriteOptions};
+use crate::http::extract::{RequestHead, path};
 use crate::http::format::{Format, read_cbor, read_json};
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{JsonInteger, ReceivedBody, receive, strip_bom};
-use crate::http::request::caller::Caller;
-use crate::http::request::operation::{Binary, BoundedList, OperationFields};
-use crate::http::request::parameters::reject_query;
-use crate::http::request::write::{WriteHeaders, WriteOptions};
-use crate::http::request::{RequestHead, path};
 use crate::http::response::data_headers;
+use crate::request::caller::Caller;
+use crate::request::pacer::Cost;
+use crate::request::problem::{Code, Problem};
+use crate::server::parameters::reject_query;
 
 errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidAge, BodyTooLarge,
     KeyTooLong, Overloaded);

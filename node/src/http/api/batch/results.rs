@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use hearth_api::batch::BatchOpResult;
 
-use crate::http::problem::{Code, Problem};
+use crate::request::problem::{Code, Problem};
 
 pub(super) fn not_found() -> Problem {
     Problem::new(Code::KeyNotFound, "the key does not exist")

@@ -9,9 +9,9 @@ use hearth_raft::{ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, Risk, 
 use utoipa::IntoParams;
 
 use crate::audit::AuditObject;
-use crate::http::problem::Problem;
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid_parameter};
+use crate::request::caller::Caller;
+use crate::request::problem::Problem;
+use crate::server::parameters::{Parameters, invalid_parameter};
 
 /// Query parameters of a membership change.
 #[derive(IntoParams)]

@@ -6,11 +6,11 @@ use hearth_api::membership::{MembershipChangeResponse, NewLeader};
 use hearth_raft::MemberChange;
 
 use crate::http::api::cluster::change::{ChangeQuery, execute_change};
+use crate::http::extract::RequestHead;
+use crate::http::extract::body::receive_json;
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::RequestHead;
-use crate::http::request::body::receive_json;
-use crate::http::request::caller::Caller;
+use crate::request::caller::Caller;
+use crate::request::problem::Problem;
 
 errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, NoOpChange, InvalidChange,
     NotCaughtUp, MemberUnreachable, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,

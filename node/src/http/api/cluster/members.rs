@@ -9,12 +9,12 @@ use hearth_raft::{ChangeError, Member, MemberChange, Role};
 
 use crate::addresses::parse_address;
 use crate::http::api::cluster::change::{ChangeQuery, execute_change};
+use crate::http::extract::RequestHead;
+use crate::http::extract::body::receive_json;
+use crate::http::extract::path::percent_decode;
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::RequestHead;
-use crate::http::request::body::receive_json;
-use crate::http::request::caller::Caller;
-use crate::http::request::path::percent_decode;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
 
 /// The common prefix of all single-member paths.
 const MEMBER_PATH_PREFIX: &str = "/v1/cluster/members/";
@@ -226,7 +226,7 @@ fn member_from_path(uri: &Uri, suffix: &str) -> Result<String, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::request::body::parse_json;
+    use crate::http::extract::body::parse_json;
 
     #[test]
     fn extracts_member_from_path() {

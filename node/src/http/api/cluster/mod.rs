@@ -17,10 +17,10 @@ use hearth_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
 use hearth_api::membership::MemberRole;
 use hearth_raft::{MemberStatus, Role, quorum};
 
-use crate::http::app::App;
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::parameters::reject_query;
+use crate::request::app::App;
+use crate::request::problem::Problem;
+use crate::server::parameters::reject_query;
 
 /// Topic of the member RPC that returns the URL of the etcd API, or nothing if it is disabled.
 pub(crate) const ETCD_URL_TOPIC: &str = "etcd_url";

@@ -7,8 +7,8 @@ use hearth_raft::MemberChange;
 
 use crate::http::api::cluster::change::{ChangeQuery, execute_change};
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::caller::Caller;
+use crate::request::caller::Caller;
+use crate::request::problem::Problem;
 
 errors!(UpgradeErrors: InvalidParameter, NoOpChange, UnsafeChange, InvalidChange, MemberUnreachable,
     ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);

@@ -6,9 +6,9 @@ use hearth_api::verification::{FindingKind, MemberVerification, VerifyResponse};
 use hearth_raft::{Finding, Verification, VerifiedMember};
 
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::reject_query;
+use crate::request::caller::Caller;
+use crate::request::problem::Problem;
+use crate::server::parameters::reject_query;
 
 errors!(VerifyErrors: InvalidParameter, Overloaded, NoLeader);
 

@@ -17,12 +17,12 @@ use hearth_monitoring::logs::recent::LogQuery;
 use serde::Serialize;
 
 use crate::http::api::{cluster, health, metrics};
-use crate::http::app::App;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::Parameters;
+use crate::request::app::App;
+use crate::request::caller::Caller;
+use crate::request::problem::Problem;
+use crate::server::parameters::Parameters;
 
 /// The topic of the peer RPC that requests a diagnosis.
 pub(crate) const TOPIC: &str = "diagnosis";

@@ -13,11 +13,11 @@ use hearth_raft::{
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::http::app::access::REVALIDATION_INTERVAL;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::caller::Caller;
-use crate::http::request::session;
-use crate::http::request::write::WriteOptions;
+use crate::http::extract::session;
+use crate::http::extract::write::WriteOptions;
+use crate::request::access::REVALIDATION_INTERVAL;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
 
 /// A cancellation that failed is retried in the background for this long.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);

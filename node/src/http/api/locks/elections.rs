@@ -17,19 +17,19 @@ use hearth_raft::{KeyRange, LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watch
 use utoipa::IntoParams;
 
 use crate::http::api::locks::{AcquireErrors, ReleaseErrors, ReleaseQuery, request_lock};
-use crate::http::app::App;
-use crate::http::app::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
+use crate::http::extract::body::{ReceivedBody, receive};
+use crate::http::extract::write::WriteHeaders;
+use crate::http::extract::{RequestHead, path};
 use crate::http::format::Format;
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{ReceivedBody, receive};
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::Parameters;
-use crate::http::request::write::WriteHeaders;
-use crate::http::request::{RequestHead, path};
 use crate::http::response::{
     EVENT_STREAM, X_ACCEL_BUFFERING, data_headers, json_line, json_string_bytes,
 };
+use crate::request::app::App;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
+use crate::request::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
+use crate::server::parameters::Parameters;
 
 /// Delay before a browser reconnects a broken event stream.
 const RETRY_MS: u32 = 1000;

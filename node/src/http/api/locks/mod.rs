@@ -25,15 +25,15 @@ use hearth_raft::{LOCK_PERMITS_MAX, LockEntry, Op, Reply, State};
 use utoipa::IntoParams;
 
 use crate::http::api::locks::acquire::{AcquireRequest, QueueTicket, acquire, lock_lost};
+use crate::http::extract::session::parse_id;
+use crate::http::extract::write::{WriteHeaders, WriteOptions};
+use crate::http::extract::{RequestHead, path};
 use crate::http::format::Format;
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid_parameter, reject_query};
-use crate::http::request::session::parse_id;
-use crate::http::request::write::{WriteHeaders, WriteOptions};
-use crate::http::request::{RequestHead, path};
 use crate::http::response::{RequestedWait, data_headers, json_string_bytes, take_page};
+use crate::request::caller::Caller;
+use crate::request::problem::Problem;
+use crate::server::parameters::{Parameters, invalid_parameter, reject_query};
 
 /// Maximum time that one request may wait for a lock.
 const WAIT_MAX: Duration = Duration::from_secs(60 * 60);

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::http::api::logs::rpc;
 use crate::http::api::logs::rpc::Filter;
-use crate::http::app::App;
+use crate::request::app::App;
 
 /// Interval at which members are polled for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -20,11 +20,11 @@ use utoipa::IntoParams;
 
 use crate::http::api::logs::follow::{LogReader, StreamMode};
 use crate::http::api::logs::rpc::{Filter, Level};
-use crate::http::app::App;
 use crate::http::openapi::errors;
-use crate::http::problem::Problem;
-use crate::http::request::parameters::{Parameters, invalid_parameter};
 use crate::http::response::{X_ACCEL_BUFFERING, escape_line_separators};
+use crate::request::app::App;
+use crate::request::problem::Problem;
+use crate::server::parameters::{Parameters, invalid_parameter};
 
 /// Maximum and default number of lines per request.
 const LIMIT_MAX: u64 = 10_000;

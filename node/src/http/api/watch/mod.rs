@@ -3,7 +3,7 @@
 //! A stream has no queue. It reads the store's history at the client's pace, and ends with an
 //! `overflow` event if unread events are compacted. The cost of a client is therefore bounded, and
 //! the events that it receives have no gaps. Streams are mostly idle, so they do not count as
-//! in-flight requests ([`admission`](crate::http::app::admission)) and have their own limit,
+//! in-flight requests ([`admission`](crate::request::admission)) and have their own limit,
 //! `watch.streams_max`.
 
 mod stream;
@@ -18,14 +18,14 @@ use hearth_raft::EventId;
 use utoipa::IntoParams;
 
 use crate::http::api::watch::stream::{EventContents, EventStream};
-use crate::http::app::streams::IsStream;
+use crate::http::extract::RequestHead;
+use crate::http::extract::range::{RangeQuery, Selection};
 use crate::http::openapi::errors;
-use crate::http::problem::{Code, Problem};
-use crate::http::request::RequestHead;
-use crate::http::request::caller::Caller;
-use crate::http::request::parameters::{Parameters, invalid_parameter};
-use crate::http::request::range::{RangeQuery, Selection};
 use crate::http::response::{EVENT_STREAM, X_ACCEL_BUFFERING, data_headers};
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
+use crate::request::streams::IsStream;
+use crate::server::parameters::{Parameters, invalid_parameter};
 
 errors!(WatchErrors: InvalidKey, InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Overloaded,
     NoLeader, RevisionNotReached);

@@ -24,10 +24,10 @@ use hyper::body::{Body, Frame};
 use serde::Serialize;
 use tokio::time::{Instant, Sleep};
 
-use crate::http::app::streams::{INTERRUPTED_EVENT, StreamPermit};
-use crate::http::problem::Problem;
-use crate::http::request::caller::Caller;
 use crate::http::response::{content_type, json_line};
+use crate::request::caller::Caller;
+use crate::request::problem::Problem;
+use crate::request::streams::{INTERRUPTED_EVENT, StreamPermit};
 
 /// Maximum number of events read from the history at once. They keep inline values in memory.
 const EVENT_BATCH_MAX: usize = 64;

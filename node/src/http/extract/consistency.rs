@@ -1,0 +1,200 @@
+//! Consistency levels of reads, and the views that provide them.
+
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderValue, Uri};
+use hearth_api::headers::{HEARTH_REVISION, HEARTH_STALENESS_MS};
+use hearth_raft::View;
+use utoipa::IntoParams;
+
+use crate::http::response::data_headers;
+use crate::request::caller::Caller;
+use crate::request::problem::Problem;
+use crate::server::parameters::{Parameters, invalid_parameter};
+
+/// OpenAPI description of the mutually exclusive parameters that [`Consistency::from_query`]
+/// parses.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(
+    dead_code,
+    reason = "only documents the parameters, which are parsed separately"
+)]
+pub(crate) struct ReadQuery {
+    /// `linearizable` (the default) reflects every write acknowledged before the read started.
+    /// `local` reads the state that this node has applied, which may be stale.
+    #[param(pattern = "^(linearizable|local)$")]
+    consistency: Option<String>,
+    /// Maximum staleness, such as `500ms`. The node serves the read locally if it can prove that
+    /// its state is no older than this, and otherwise performs a linearizable read. Cannot be
+    /// combined with `consistency`.
+    #[param(pattern = "^((0*[1-9][0-9]{0,12}|0+)(ms|s|m|h|d|w|y))+$")]
+    max_staleness: Option<String>,
+}
+
+/// OpenAPI description of the parameter that selects a past revision.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(
+    dead_code,
+    reason = "only documents the parameter, which is parsed separately"
+)]
+pub(crate) struct RevisionQuery {
+    /// Read the store exactly as it was at this revision, which must not have been compacted.
+    #[param(minimum = 1)]
+    revision: Option<u64>,
+}
+
+/// Consistency level of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    /// Reflects every write acknowledged before the read started.
+    Linearizable,
+    /// Reflects every write acknowledged at least this long before the read started.
+    BoundedStaleness(Duration),
+    /// Reflects the writes that this node has applied.
+    Local,
+}
+
+impl Consistency {
+    /// Query parameters that select the consistency level.
+    pub(crate) const PARAMETERS: [&str; 2] = ["consistency", "max_staleness"];
+
+    /// Parses `?consistency=` or `?max_staleness=`, defaulting to linearizable. Rejects any other
+    /// parameter.
+    pub(crate) fn from_query(uri: &Uri) -> Result<Self, Problem> {
+        Self::from_parameters(&Parameters::parse(uri, &Self::PARAMETERS)?)
+    }
+
+    /// Returns the level that the parameters select, defaulting to linearizable.
+    pub(crate) fn from_parameters(parameters: &Parameters) -> Result<Self, Problem> {
+        match (
+            parameters.get("consistency"),
+            parameters.duration("max_staleness")?,
+        ) {
+            (None, None) | (Some("linearizable"), None) => Ok(Self::Linearizable),
+            (None, Some(staleness_max)) => Ok(Self::BoundedStaleness(staleness_max)),
+            (Some("local"), None) => Ok(Self::Local),
+            (Some(_), Some(_)) => Err(invalid_parameter(
+                "consistency and max_staleness are mutually exclusive".to_owned(),
+            )),
+            (Some(other), None) => Err(invalid_parameter(format!(
+                "consistency: expected linearizable or local, got {other:?}"
+            ))),
+        }
+    }
+}
+
+/// Returns a view with the requested consistency, and the response headers that describe it.
+pub(crate) async fn read_view(
+    caller: &Caller,
+    consistency: Consistency,
+) -> Result<(View, HeaderMap), Problem> {
+    let store = caller.store().await?;
+    let local = match consistency {
+        Consistency::Local => Some(store.local_view()?),
+        Consistency::BoundedStaleness(age_max) => {
+            let (view, age) = store.local_view()?;
+            age.is_some_and(|age| age <= age_max)
+                .then_some((view, None))
+        }
+        Consistency::Linearizable => None,
+    };
+    let (view, age_max) = match local {
+        Some(local) => caller.revalidate().map(|()| local)?,
+        None => (caller.linearizable_view().await?, None),
+    };
+    let mut headers = data_headers(store, view.revision());
+    if let Some(age_max) = age_max {
+        let ms = u64::try_from(age_max.as_millis()).unwrap_or(u64::MAX);
+        // Round up, because this is an upper bound.
+        headers.insert(HEARTH_STALENESS_MS, HeaderValue::from(ms.saturating_add(1)));
+    }
+    Ok((view, headers))
+}
+
+/// Returns a view from which to read at `revision`, and the headers of that read. The view lacks
+/// the revision only if it does not exist yet: a stale local view is replaced by a linearizable
+/// one.
+pub(crate) async fn historical_read_view(
+    caller: &Caller,
+    consistency: Consistency,
+    revision: u64,
+) -> Result<(View, HeaderMap), Problem> {
+    let (mut view, mut headers) = read_view(caller, consistency).await?;
+    if view.revision() < revision && consistency != Consistency::Linearizable {
+        drop(view);
+        (view, headers) = read_view(caller, Consistency::Linearizable).await?;
+    }
+    headers.insert(HEARTH_REVISION, revision.into());
+    Ok((view, headers))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn parses_consistency_parameters() {
+        let cases = [
+            ("/k", Ok(Consistency::Linearizable)),
+            ("/k?", Ok(Consistency::Linearizable)),
+            ("/k?consistency=local", Ok(Consistency::Local)),
+            (
+                "/k?consistency=Local",
+                Err("consistency: expected linearizable or local, got \\\"Local\\\""),
+            ),
+            (
+                "/k?consistancy=local",
+                Err("consistancy: unknown parameter"),
+            ),
+            (
+                "/k?max_staleness=500ms",
+                Ok(Consistency::BoundedStaleness(Duration::from_millis(500))),
+            ),
+            ("/k?max_staleness=5", Err("max_staleness: time unit needed")),
+            (
+                "/k?max_staleness=1s&consistency=local",
+                Err("mutually exclusive"),
+            ),
+        ];
+        for (uri, expected) in cases {
+            let actual = Consistency::from_query(&uri.parse().unwrap());
+            match (actual, expected) {
+                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected),
+                (Err(problem), Err(expected)) => {
+                    assert!(format!("{problem:?}").contains(expected), "{problem:?}")
+                }
+                (actual, _) => panic!("{uri}: {actual:?}"),
+            }
+        }
+    }
+
+    proptest! {
+        /// No query makes the parser panic, and any accepted query round-trips through its
+        /// canonical form.
+        #[test]
+        fn arbitrary_queries_round_trip(
+            query in "((consistency|max_staleness|c|)(=|)\
+                (linearizable|local|[0-9]{0,25}(ms|s|h|y|)|\\PC{0,5})(&|)){0,3}"
+        ) {
+            let Ok(uri) = Uri::try_from(format!("/k?{query}")) else { return Ok(()) };
+            let Ok(parsed) = Consistency::from_query(&uri) else { return Ok(()) };
+            let canonical = match parsed {
+                Consistency::Linearizable => "consistency=linearizable".to_owned(),
+                Consistency::Local => "consistency=local".to_owned(),
+                Consistency::BoundedStaleness(time) => {
+                    // No number may have more than 13 digits.
+                    const YEAR_SECONDS: u64 = 31_557_600;
+                    let (seconds, ms) = (time.as_secs(), time.subsec_millis());
+                    let (years, seconds) = (seconds / YEAR_SECONDS, seconds % YEAR_SECONDS);
+                    format!("max_staleness={years}y{seconds}s{ms}ms")
+                }
+            };
+            let reparsed = Consistency::from_query(&format!("/k?{canonical}").parse().unwrap());
+            prop_assert_eq!(reparsed.unwrap(), parsed);
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! State shared by the handlers: the store with its admission limits, supporting services and
+//! metrics.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::http::HeaderValue;
+use bytes::Bytes;
+use hearth_monitoring::traces::Tracer;
+use prometheus::Registry;
+
+use crate::audit::DenialLimiter;
+use crate::compute::cpu::CpuPriority;
+use crate::compute::endpoints::Compute;
+use crate::request::access::AccessControl;
+use crate::request::activity::WriteActivity;
+use crate::request::admission::AdmissionGate;
+use crate::request::buffers::Buffers;
+use crate::request::diagnostics::Diagnostics;
+use crate::request::metrics::HttpMetrics;
+use crate::request::problem::Problem;
+use crate::request::store_cell::StoreCell;
+use crate::request::streams::Streams;
+
+/// The capacity of [`App::diagnostic_buffers`].
+const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
+
+/// Time limits for requests.
+pub(crate) struct Timeouts {
+    /// Maximum time that a request waits for a leader or for this node to start.
+    pub(crate) request_timeout: Duration,
+    /// Requests that take longer than this are logged as warnings.
+    pub(crate) slow_request_threshold: Duration,
+}
+
+/// The destinations of this node's metrics and traces.
+pub(crate) struct Telemetry {
+    /// The registry that `/metrics` serves.
+    pub(crate) registry: Registry,
+    /// The tracer for request spans, or `None` if tracing is disabled.
+    pub(crate) tracer: Option<Arc<Tracer>>,
+}
+
+/// State shared by all handlers.
+pub(crate) struct App {
+    /// This node's name, for `Hearth-Node`.
+    pub(crate) name: String,
+    /// The store, which handlers wait for with [`App::store`].
+    pub(crate) store: StoreCell,
+    /// The value of `Hearth-Cluster-Id`, set when the store opens.
+    pub(crate) cluster_id: OnceLock<HeaderValue>,
+    /// The advertised URL of the etcd API, set at startup if it is enabled.
+    pub(crate) etcd_url: OnceLock<String>,
+    pub(crate) denial_limiter: DenialLimiter,
+    /// Set once shutdown has been requested.
+    pub(crate) stopping: AtomicBool,
+    /// Authentication and authorization, or `None` if they are disabled.
+    pub(crate) access: Option<AccessControl>,
+    /// The endpoints that never touch the store.
+    pub(crate) compute: Compute,
+    /// Detects ongoing writes, which take priority over compute requests.
+    write_activity: WriteActivity,
+    /// The open watch streams.
+    pub(crate) streams: Streams,
+    /// The diagnostic data that this node provides about itself.
+    pub(crate) diagnostics: Diagnostics,
+    /// Memory for metrics and diagnostics, which must stay available when the store's buffers are
+    /// full.
+    pub(crate) diagnostic_buffers: Buffers,
+    /// See [`Telemetry`].
+    pub(crate) registry: Registry,
+    pub(crate) tracer: Option<Arc<Tracer>>,
+    pub(crate) http_metrics: HttpMetrics,
+    pub(crate) timeouts: Timeouts,
+    /// The body of `/openapi.json`.
+    pub(crate) openapi_document: OnceLock<Bytes>,
+}
+
+impl App {
+    pub(crate) fn new(
+        name: String,
+        access: Option<AccessControl>,
+        compute: Compute,
+        streams: Streams,
+        diagnostics: Diagnostics,
+        Telemetry { registry, tracer }: Telemetry,
+        timeouts: Timeouts,
+    ) -> Result<Arc<Self>, prometheus::Error> {
+        let http_metrics = HttpMetrics::register(&registry)?;
+        Ok(Arc::new(Self {
+            name,
+            store: StoreCell::new(timeouts.request_timeout),
+            diagnostic_buffers: Buffers::new(DIAGNOSTIC_BUFFER_BYTES, timeouts.request_timeout),
+            cluster_id: OnceLock::new(),
+            etcd_url: OnceLock::new(),
+            denial_limiter: DenialLimiter::default(),
+            stopping: AtomicBool::new(false),
+            access,
+            compute,
+            write_activity: WriteActivity::new(),
+            streams,
+            diagnostics,
+            registry,
+            tracer,
+            http_metrics,
+            timeouts,
+            openapi_document: OnceLock::new(),
+        }))
+    }
+
+    /// Waits for the store to open and returns it.
+    ///
+    /// # Errors
+    /// See [`StoreCell::wait_until_open`].
+    pub(crate) async fn store(&self) -> Result<&AdmissionGate, Problem> {
+        self.store.wait_until_open().await
+    }
+
+    /// Returns the priority of compute work. It yields to writes, regardless of which node received
+    /// them.
+    pub(crate) fn cpu_priority(&self) -> CpuPriority {
+        match self.store.get() {
+            Some(store) if self.write_activity.is_writing(store.applied_index()) => {
+                CpuPriority::Background
+            }
+            _ => CpuPriority::Immediate,
+        }
+    }
+
+    /// Sets the body of `/openapi.json`. Only the first call has an effect.
+    pub(crate) fn set_openapi_document(&self, json: Vec<u8>) {
+        // A second document would be identical.
+        let _ = self.openapi_document.set(json.into());
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,235 @@
+//! Request count and latency metrics.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use axum::http::{Method, StatusCode};
+use prometheus::{
+    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
+};
+
+use crate::request::admission::AdmissionGate;
+use crate::request::rejections::RejectionCounters;
+
+/// The values of the `method` label. Clients can invent methods, so all others share one value to
+/// limit cardinality.
+const METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "other"];
+
+/// The statuses whose counters are cached, most frequent first.
+const STATUSES: [u16; 22] = [
+    200, 201, 204, 404, 304, 401, 403, 429, 503, 412, 400, 405, 504, 413, 507, 422, 410, 414, 431,
+    408, 500, 502,
+];
+
+/// The `class` labels of `hearth_http_responses_total`; see [`class_index`].
+const CLASSES: [&str; 4] = ["ok", "4xx", "429", "5xx"];
+/// Routes whose failures report the node's state, and are not errors of the service.
+const PROBE_ROUTES: [&str; 4] = ["/livez", "/readyz", "/leader", "/metrics"];
+
+const DURATION_SECONDS: &str = "hearth_http_request_duration_seconds";
+
+/// Request counts and latencies, labelled by route template and never by key or name.
+pub(crate) struct HttpMetrics {
+    requests: IntCounterVec,
+    responses: [IntCounter; CLASSES.len()],
+    duration_seconds: HistogramVec,
+    pub(crate) in_flight: IntGauge,
+    pub(crate) connections: IntGauge,
+    pub(crate) rejections: RejectionCounters,
+    queued_requests: IntGauge,
+    buffer_bytes: IntGauge,
+}
+
+impl HttpMetrics {
+    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let requests = IntCounterVec::new(
+            Opts::new(
+                "hearth_http_requests_total",
+                "Number of completed requests.",
+            ),
+            &["method", "route", "status"],
+        )?;
+        // `rate()` ignores the value of a series' first sample, so alerts use these counters, which
+        // start at zero.
+        let responses = IntCounterVec::new(
+            Opts::new(
+                "hearth_http_responses_total",
+                "Number of responses by status class, excluding health checks and metrics.",
+            ),
+            &["class"],
+        )?;
+        registry.register(Box::new(responses.clone()))?;
+        let responses = CLASSES.map(|class| responses.with_label_values(&[class]));
+        let buckets = prometheus::exponential_buckets(0.000_1, 2.0, 18)?;
+        let duration_seconds = HistogramVec::new(
+            HistogramOpts::new(
+                DURATION_SECONDS,
+                "Time from reading the request headers to the start of the response, including \
+                 any throttling delay.",
+            )
+            .buckets(buckets),
+            &["method", "route"],
+        )?;
+        let in_flight = IntGauge::new("hearth_http_in_flight", "Number of requests in flight.")?;
+        let connections = IntGauge::new(
+            "hearth_http_connections",
+            "Number of open client connections.",
+        )?;
+        let waiting = IntGauge::new(
+            "hearth_http_waiting",
+            "Number of requests queued for admission. Limited by http.queue_max.",
+        )?;
+        let buffer_bytes = IntGauge::new(
+            "hearth_http_buffer_bytes",
+            "Memory reserved for request bodies and large responses, in bytes. Limited by \
+             http.buffer_bytes_max.",
+        )?;
+        registry.register(Box::new(waiting.clone()))?;
+        registry.register(Box::new(buffer_bytes.clone()))?;
+        registry.register(Box::new(connections.clone()))?;
+        registry.register(Box::new(requests.clone()))?;
+        registry.register(Box::new(duration_seconds.clone()))?;
+        registry.register(Box::new(in_flight.clone()))?;
+        let rejections = RejectionCounters::register(registry)?;
+        Ok(Self {
+            requests,
+            responses,
+            duration_seconds,
+            in_flight,
+            connections,
+            rejections,
+            queued_requests: waiting,
+            buffer_bytes,
+        })
+    }
+
+    /// Updates the gauges that are sampled instead of being maintained per request.
+    pub(crate) fn update_gauges(&self, store: &AdmissionGate) {
+        self.queued_requests
+            .set(i64::try_from(store.queue_len()).unwrap_or(i64::MAX));
+        self.buffer_bytes
+            .set(i64::try_from(store.buffers.reserved_bytes()).unwrap_or(i64::MAX));
+    }
+
+    /// Returns the metric handles for one route.
+    pub(crate) fn for_route(&self, template: &str) -> RouteMetrics {
+        RouteMetrics {
+            template: template.into(),
+            requests: self.requests.clone(),
+            responses: (!PROBE_ROUTES.contains(&template)).then(|| self.responses.clone()),
+            duration_seconds: self.duration_seconds.clone(),
+            handles: Default::default(),
+        }
+    }
+}
+
+/// The metrics of one route. Looking up a label set hashes three strings under a lock, so each
+/// handle is cached. A label set that never occurs has no series.
+pub(crate) struct RouteMetrics {
+    pub(crate) template: Box<str>,
+    requests: IntCounterVec,
+    responses: Option<[IntCounter; CLASSES.len()]>,
+    duration_seconds: HistogramVec,
+    /// Handles, indexed by method.
+    handles: [OnceLock<MethodHandles>; METHODS.len()],
+}
+
+struct MethodHandles {
+    duration_seconds: Histogram,
+    /// Counters, indexed by status.
+    requests: [OnceLock<IntCounter>; STATUSES.len()],
+}
+
+impl RouteMetrics {
+    /// Creates the latency series of `method` at zero, so that alerts see its first slow requests.
+    pub(crate) fn initialize(&self, method: &Method) {
+        self.handles(method_index(Some(method)));
+    }
+
+    fn handles(&self, method: usize) -> &MethodHandles {
+        self.handles[method].get_or_init(|| MethodHandles {
+            duration_seconds: self
+                .duration_seconds
+                .with_label_values(&[METHODS[method], self.template.as_ref()]),
+            requests: Default::default(),
+        })
+    }
+
+    /// Records one response. `method` is `None` if the request could not be parsed that far.
+    pub(crate) fn record(&self, method: Option<&Method>, status: StatusCode, elapsed: Duration) {
+        let method = method_index(method);
+        let handles = self.handles(method);
+        if let Some(responses) = &self.responses {
+            responses[class_index(status)].inc();
+        }
+        handles.duration_seconds.observe(elapsed.as_secs_f64());
+        let look_up = || {
+            self.requests.with_label_values(&[
+                METHODS[method],
+                self.template.as_ref(),
+                status.as_str(),
+            ])
+        };
+        match STATUSES.iter().position(|known| *known == status.as_u16()) {
+            Some(known) => handles.requests[known].get_or_init(look_up).inc(),
+            None => look_up().inc(),
+        }
+    }
+}
+
+fn class_index(status: StatusCode) -> usize {
+    match status.as_u16() {
+        ..400 => 0,
+        429 => 2,
+        400..500 => 1,
+        _ => 3,
+    }
+}
+
+/// Returns the low-cardinality label for `method`.
+pub(crate) fn method_label(method: &Method) -> &'static str {
+    METHODS[method_index(Some(method))]
+}
+
+fn method_index(method: Option<&Method>) -> usize {
+    match method {
+        Some(&Method::GET) => 0,
+        Some(&Method::HEAD) => 1,
+        Some(&Method::PUT) => 2,
+        Some(&Method::POST) => 3,
+        Some(&Method::DELETE) => 4,
+        Some(&Method::OPTIONS) => 5,
+        _ => 6,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_monitoring::registry;
+
+    use super::*;
+
+    #[test]
+    fn counts_each_response_once_with_bounded_labels() {
+        let registry = Registry::new();
+        let route = HttpMetrics::register(&registry)
+            .unwrap()
+            .for_route("/v1/kv/{*key}");
+        let custom = Method::from_bytes(b"BREW").unwrap();
+        for method in [Some(&Method::GET), Some(&Method::GET), Some(&custom), None] {
+            route.record(method, StatusCode::OK, Duration::from_millis(1));
+        }
+        route.record(Some(&Method::GET), StatusCode::IM_A_TEAPOT, Duration::ZERO);
+        let text = registry::encode(&registry).unwrap();
+        for line in [
+            r#"hearth_http_requests_total{method="GET",route="/v1/kv/{*key}",status="200"} 2"#,
+            r#"hearth_http_requests_total{method="other",route="/v1/kv/{*key}",status="200"} 2"#,
+            r#"hearth_http_requests_total{method="GET",route="/v1/kv/{*key}",status="418"} 1"#,
+            r#"hearth_http_responses_total{class="ok"} 4"#,
+            r#"hearth_http_responses_total{class="5xx"} 0"#,
+            r#"hearth_http_request_duration_seconds_count{method="GET",route="/v1/kv/{*key}"} 3"#,
+        ] {
+            assert!(text.contains(line), "{line} is not in\n{text}");
+        }
+    }
+}

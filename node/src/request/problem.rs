@@ -1,0 +1,419 @@
+//! Client-facing errors: RFC 9457 problem details with a stable code, whether the request is
+//! retryable, and whether it was applied.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{HeaderMap, HeaderValue};
+use axum::response::{IntoResponse, Response};
+pub(crate) use hearth_api::error::{Code, Outcome, ProblemDetails};
+pub(crate) use hearth_api::headers::PROBLEM_JSON;
+use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK};
+use hearth_raft::{ChangeError, ReadError, Rejection, WatchError, WriteError};
+
+use crate::compute::cpu::CpuError;
+use crate::compute::local_program::error::LocalProgramError;
+use crate::http::response::RequestedWait;
+use crate::request::rejections::Limit;
+
+/// Maximum length of a detail, which may quote megabytes of a request.
+const DETAIL_BYTES_MAX: usize = 2048;
+
+/// An error to return to the client. Its body is written later by [`render_body`], which has the
+/// request ID.
+#[derive(Debug, Clone)]
+pub(crate) struct Problem {
+    code: Code,
+    detail: Cow<'static, str>,
+    /// Whether resending the identical request is safe and may succeed.
+    retryable: bool,
+    retry_after: Option<Duration>,
+    /// Extra response headers. Boxed because they are rare and handlers pass problems by value.
+    headers: Option<Box<HeaderMap>>,
+    /// The limit that the request exceeded, if any.
+    limit: Option<Limit>,
+    /// Time spent waiting at the client's request, such as for a lock.
+    requested_wait: RequestedWait,
+    /// The oldest and newest readable revisions, if the request named one outside them.
+    revisions: Option<(u64, u64)>,
+}
+
+impl Problem {
+    /// Creates a problem. `detail` should name the field and the limit, or state the remedy.
+    pub(crate) fn new(code: Code, detail: impl Into<Cow<'static, str>>) -> Self {
+        let mut detail = detail.into();
+        if detail.len() > DETAIL_BYTES_MAX {
+            detail = format!(
+                "{}…",
+                &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)]
+            )
+            .into();
+        }
+        Self {
+            code,
+            detail,
+            retryable: code.retryable(),
+            retry_after: code.retry_after(),
+            headers: None,
+            limit: None,
+            requested_wait: RequestedWait::default(),
+            revisions: None,
+        }
+    }
+
+    /// Returns whether the request failed authentication or authorization.
+    pub(crate) fn is_denial(&self) -> bool {
+        self.code == Code::TooManyAttempts || matches!(self.code.status().as_u16(), 401 | 403)
+    }
+
+    /// Returns a 401 with its challenge (RFC 9110, section 15.5.2).
+    pub(crate) fn unauthenticated(detail: impl Into<Cow<'static, str>>) -> Self {
+        let bearer = HeaderValue::from_static("Bearer realm=\"hearth\"");
+        Self::new(Code::Unauthenticated, detail)
+            .with_headers(HeaderMap::from_iter([(WWW_AUTHENTICATE, bearer)]))
+    }
+
+    /// Returns the error for a store response that does not match the write, which indicates a bug.
+    pub(crate) fn unexpected_response() -> Self {
+        Self::new(
+            Code::OutcomeUnknown,
+            "the store returned an unexpected response type",
+        )
+    }
+
+    /// Returns the error for a response that cannot be serialized as JSON or CBOR, which indicates
+    /// a bug.
+    pub(crate) fn serialization_failed(error: &dyn std::error::Error) -> Self {
+        Self::new(
+            Code::Internal,
+            format!("cannot serialize the response: {error}"),
+        )
+    }
+
+    /// Overrides the code's default for `retryable`.
+    pub(crate) fn with_retryable(self, retryable: bool) -> Self {
+        Self { retryable, ..self }
+    }
+
+    /// Returns whether resending the identical request is safe and may succeed.
+    pub(crate) fn is_retryable(&self) -> bool {
+        self.retryable
+    }
+
+    /// Sets the `Retry-After` delay.
+    pub(crate) fn with_retry_after(mut self, wait: Duration) -> Self {
+        self.retry_after = Some(wait);
+        self
+    }
+
+    /// Records the limit that caused the problem.
+    pub(crate) fn with_limit(mut self, limit: Limit) -> Self {
+        self.limit = Some(limit);
+        self
+    }
+
+    /// Records the time spent waiting at the client's request.
+    pub(crate) fn with_wait_time(mut self, waited: RequestedWait) -> Self {
+        self.requested_wait = waited;
+        self
+    }
+
+    /// Reports the range of readable revisions.
+    fn with_revisions(mut self, oldest: u64, newest: u64) -> Self {
+        self.revisions = Some((oldest, newest));
+        match self.code {
+            Code::Compacted => self.with_headers(HeaderMap::from_iter([(
+                HEARTH_OLDEST_REVISION,
+                oldest.into(),
+            )])),
+            _ => self,
+        }
+    }
+
+    /// Converts the failure to start a watch on a node that is at revision `newest`.
+    pub(crate) fn from_watch_error(error: WatchError, newest: u64) -> Self {
+        match error {
+            WatchError::Read(error) => error.into(),
+            WatchError::Compacted { oldest, .. } => {
+                Self::new(Code::Compacted, format!("the watch position {error}"))
+                    .with_revisions(oldest, newest)
+            }
+        }
+    }
+
+    /// Returns the limit that caused the problem, if any.
+    pub(crate) fn limit(&self) -> Option<Limit> {
+        self.limit
+    }
+
+    /// Sets extra response headers.
+    pub(crate) fn with_headers(mut self, headers: HeaderMap) -> Self {
+        self.headers = Some(Box::new(headers));
+        self
+    }
+
+    /// Returns the code and the detail.
+    pub(crate) fn into_parts(self) -> (Code, String) {
+        (self.code, self.detail.into_owned())
+    }
+
+    /// Returns the error code.
+    pub(crate) fn code(&self) -> Code {
+        self.code
+    }
+
+    /// Serializes the response body.
+    pub(crate) fn to_json(&self, request_id: &str) -> String {
+        let code = self.code;
+        let details = ProblemDetails {
+            r#type: format!("urn:hearth:problem:{}", code.as_str()),
+            title: code.title().into(),
+            status: code.status().as_u16(),
+            detail: Cow::Borrowed(&self.detail),
+            code: code.as_str().into(),
+            retryable: self.retryable,
+            outcome: code.outcome(),
+            request_id: request_id.into(),
+            oldest_revision: self.revisions.map(|(oldest, _)| oldest),
+            newest_revision: self.revisions.map(|(_, newest)| newest),
+        };
+        // Serializing strings and numbers cannot fail.
+        serde_json::to_string(&details).unwrap_or_default()
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = self.code.status();
+        if self.requested_wait != RequestedWait::default() {
+            response.extensions_mut().insert(self.requested_wait);
+        }
+        response.extensions_mut().insert(self);
+        response
+    }
+}
+
+/// Writes the body of a response that carries a [`Problem`].
+pub(crate) fn render_body(response: &mut Response, request_id: &HeaderValue) {
+    let Some(mut problem) = response.extensions_mut().remove::<Problem>() else {
+        return;
+    };
+    let headers = response.headers_mut();
+    if let Some(extra) = problem.headers.take() {
+        headers.extend(*extra);
+    }
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
+    if let Some(after) = problem.retry_after {
+        // Round up to whole seconds, so that the client never retries too early.
+        let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
+        headers.insert(RETRY_AFTER, HeaderValue::from(seconds.max(1)));
+    }
+    // Client-supplied IDs are accepted only if they are visible ASCII.
+    let request_id = request_id.to_str().unwrap_or_default();
+    *response.body_mut() = Body::from(problem.to_json(request_id));
+}
+
+impl From<WriteError> for Problem {
+    fn from(error: WriteError) -> Self {
+        let (code, limit) = match &error {
+            WriteError::NoLeader { .. } | WriteError::Removed(_) => (Code::NoLeader, None),
+            WriteError::Unreadable(_) => (Code::ReadFailed, None),
+            WriteError::Overloaded => (Code::Overloaded, Some(Limit::Proposals)),
+            WriteError::Rejected(rejection) => return (*rejection).into(),
+            WriteError::MemoryFull { .. } => (Code::StorageFull, Some(Limit::MemoryBytes)),
+            WriteError::LowDiskSpace { .. } => (Code::StorageFull, Some(Limit::DiskFree)),
+            WriteError::IdempotencyTableFull { .. } => {
+                (Code::IdempotencyFull, Some(Limit::IdempotencyBytes))
+            }
+            WriteError::OutcomeUnknown { .. } => (Code::OutcomeUnknown, None),
+            WriteError::Invalid(_) => (Code::InvalidBody, None),
+        };
+        let mut problem = Self {
+            limit,
+            ..Self::new(code, error.to_string())
+        };
+        if let WriteError::IdempotencyTableFull { retry_after, .. } = error {
+            problem.retry_after = Some(retry_after);
+        }
+        problem
+    }
+}
+
+impl From<Rejection> for Problem {
+    fn from(rejection: Rejection) -> Self {
+        let detail = rejection.to_string();
+        match rejection {
+            Rejection::TokenRevoked | Rejection::TokenExpired => Self::unauthenticated(detail),
+            Rejection::ForeignSession(_) => Self::new(Code::Forbidden, detail),
+            Rejection::QuotaExceeded(_) => {
+                Self::new(Code::StorageFull, detail).with_limit(Limit::DataBytes)
+            }
+            Rejection::TooManySessions(_) => Self::new(Code::Overloaded, detail),
+            Rejection::TooManyTokens(_) => Self::new(Code::TokensFull, detail),
+            Rejection::TokenNameTaken => Self::new(Code::NameTaken, detail),
+            Rejection::FutureRevision { .. } => Self::new(Code::FutureRevision, detail),
+        }
+    }
+}
+
+impl From<ReadError> for Problem {
+    fn from(error: ReadError) -> Self {
+        let code = match &error {
+            ReadError::NoLeader { .. } | ReadError::Removed(_) => Code::NoLeader,
+            ReadError::RevisionNotReached { .. } | ReadError::AwaitingSnapshot => {
+                Code::RevisionNotReached
+            }
+            ReadError::Quarantined(_) => Code::StateDamaged,
+            ReadError::Compacted { .. } => Code::Compacted,
+            ReadError::FutureRevision { .. } => Code::FutureRevision,
+            ReadError::Io(_) => Code::ReadFailed,
+        };
+        let problem = Self::new(code, error.to_string());
+        match error {
+            ReadError::Compacted { oldest, newest, .. }
+            | ReadError::FutureRevision { oldest, newest, .. } => {
+                problem.with_revisions(oldest, newest)
+            }
+            _ => problem,
+        }
+    }
+}
+
+impl From<ChangeError> for Problem {
+    fn from(error: ChangeError) -> Self {
+        let code = match &error {
+            ChangeError::NotLeader(_) => Code::NoLeader,
+            ChangeError::UnknownMember { .. } => Code::MemberNotFound,
+            ChangeError::NameTaken { .. } => Code::NameTaken,
+            ChangeError::AddressTaken { .. } => Code::AddressTaken,
+            ChangeError::Invalid { .. } => Code::InvalidBody,
+            ChangeError::NoEffect(_) => Code::NoOpChange,
+            ChangeError::Risky { .. } => Code::UnsafeChange,
+            ChangeError::Impossible(_) => Code::InvalidChange,
+            ChangeError::NotCaughtUp { .. } => Code::NotCaughtUp,
+            ChangeError::Unreachable { .. } => Code::MemberUnreachable,
+            ChangeError::InProgress(_) => Code::ChangeUnderway,
+            ChangeError::NoQuorum { .. } => Code::NoQuorum,
+            ChangeError::LevelTooLow(_) => Code::LevelTooLow,
+            ChangeError::OutcomeUnknown(_) => Code::OutcomeUnknown,
+        };
+        let problem = Self::new(code, error.to_string());
+        match error {
+            ChangeError::Risky { risk, .. } => {
+                let name = HeaderValue::from_static(risk.name());
+                problem.with_headers(HeaderMap::from_iter([(HEARTH_RISK, name)]))
+            }
+            _ => problem,
+        }
+    }
+}
+
+impl From<CpuError> for Problem {
+    fn from(error: CpuError) -> Self {
+        match &error {
+            CpuError::Overloaded { .. } => {
+                Self::new(Code::Overloaded, error.to_string()).with_limit(Limit::CpuWaiting)
+            }
+            CpuError::WorkerExited => Self::new(Code::Internal, error.to_string()),
+        }
+    }
+}
+
+impl From<LocalProgramError> for Problem {
+    fn from(error: LocalProgramError) -> Self {
+        let code = match &error {
+            LocalProgramError::Overloaded { .. } => Code::Overloaded,
+            LocalProgramError::ExecutableNotFound { .. }
+            | LocalProgramError::NotExecutable { .. }
+            | LocalProgramError::WorkingDirInaccessible { .. }
+            | LocalProgramError::Spawn(_) => Code::ProgramNotStarted,
+            LocalProgramError::Timeout { .. } => Code::ProgramTimeout,
+            LocalProgramError::Signal { .. }
+            | LocalProgramError::OutputLimit { .. }
+            | LocalProgramError::ExitStatusLost(_) => Code::ProgramFailed,
+        };
+        let mut problem = Self::new(code, error.to_string());
+        if let LocalProgramError::Overloaded { retry_after } = error {
+            problem = problem.with_limit(Limit::ProgramsWaiting);
+            problem.retry_after = Some(retry_after);
+        }
+        problem
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_raft::Divergence;
+
+    use super::*;
+
+    /// Covers the errors that `tests/integration/transcripts.rs` cannot trigger.
+    #[test]
+    fn formats_errors_not_covered_by_transcripts() {
+        let divergence = Divergence {
+            index: 77,
+            local_hash: 0xab,
+            majority_hash: 0xaa,
+        };
+        let level = "the cluster is at level 5, but n4 supports only 4: upgrade it first";
+        let lagging = ChangeError::NotCaughtUp {
+            member: "n4".to_owned(),
+            lag_entries: 5000,
+            lag_max: 1000,
+        };
+        let unreadable = ReadError::Io("too many open files".to_owned());
+        let unreadable_detail = unreadable.to_string();
+        for (problem, status, code, title, detail, is_retryable) in [
+            (
+                Problem::from(ChangeError::LevelTooLow(level.to_owned())),
+                409,
+                "level_too_low",
+                "Feature level too low",
+                level,
+                false,
+            ),
+            (
+                Problem::from(lagging),
+                409,
+                "not_caught_up",
+                "Member not caught up",
+                "n4 lags by 5000 log entries, but the maximum for promotion is 1000. Retry after \
+                 it has caught up",
+                true,
+            ),
+            (
+                Problem::from(ChangeError::InProgress("add n4".to_owned())),
+                409,
+                "change_underway",
+                "Membership change in progress",
+                "another membership change is in progress: add n4",
+                true,
+            ),
+            (
+                Problem::from(ReadError::Quarantined(divergence)),
+                503,
+                "state_damaged",
+                "Node out of service due to data corruption",
+                "this node is out of service: state hash 00000000000000ab differs from the \
+                 majority's hash 00000000000000aa at log index 77; replace this node",
+                true,
+            ),
+            (
+                Problem::from(unreadable),
+                503,
+                "read_failed",
+                "Stored data could not be read",
+                unreadable_detail.as_str(),
+                true,
+            ),
+        ] {
+            let body = format!(
+                "{{\"type\":\"urn:hearth:problem:{code}\",\"title\":\"{title}\",\"status\":{status},\"detail\":\"{detail}\",\"code\":\"{code}\",\"retryable\":{is_retryable},\"outcome\":\"not_applied\",\"request_id\":\"t1\"}}"
+            );
+            assert_eq!(problem.to_json("t1"), body);
+        }
+    }
+}

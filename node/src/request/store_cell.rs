@@ -1,0 +1,61 @@
+//! A cell for the store, on which requests wait until the store is open.
+
+use std::time::Duration;
+
+use tokio::sync::SetOnce;
+use tokio::time::timeout;
+
+use crate::request::admission::AdmissionGate;
+use crate::request::problem::{Code, Problem};
+
+/// A cell that holds the store. It is empty until the cluster is formed and the state is loaded.
+pub(crate) struct StoreCell {
+    store: SetOnce<AdmissionGate>,
+    /// Maximum time that a request waits for the store.
+    request_timeout: Duration,
+}
+
+impl StoreCell {
+    /// Creates an empty cell.
+    pub(crate) fn new(request_timeout: Duration) -> Self {
+        Self {
+            store: SetOnce::new(),
+            request_timeout,
+        }
+    }
+
+    /// Sets the store and wakes all waiting requests.
+    ///
+    /// # Errors
+    /// Fails if the store is already set.
+    pub(crate) fn set(&self, store: AdmissionGate) -> anyhow::Result<()> {
+        anyhow::ensure!(self.store.set(store).is_ok(), "the store was opened twice");
+        Ok(())
+    }
+
+    /// Returns the store if it is open.
+    pub(crate) fn get(&self) -> Option<&AdmissionGate> {
+        self.store.get()
+    }
+
+    /// Waits for the store to open and returns it. Requests wait for this as they do for a leader,
+    /// because a load balancer may send requests to a restarted container before its first health
+    /// check.
+    ///
+    /// # Errors
+    /// Returns 503 if the store does not open within the request timeout.
+    pub(crate) async fn wait_until_open(&self) -> Result<&AdmissionGate, Problem> {
+        if let Some(store) = self.store.get() {
+            return Ok(store);
+        }
+        timeout(self.request_timeout, self.store.wait())
+            .await
+            .map_err(|_| {
+                Problem::new(
+                    Code::NoLeader,
+                    "this node is starting: it is waiting for the cluster to form or loading its \
+                     state. Retry later",
+                )
+            })
+    }
+}

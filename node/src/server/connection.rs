@@ -1,0 +1,238 @@
+//! State shared by the stream, requests and responses of one client connection.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::HeaderMap;
+use axum::routing::future::RouteFuture;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tower::Service;
+
+use crate::request::app::App;
+use crate::request::problem::Problem;
+use crate::security::https::ClientCertIdentity;
+use crate::server::HttpServer;
+use crate::server::body::UnreadBodySlot;
+use crate::server::pause_detector::ReadDelay;
+
+/// Idle timeouts near the connection limit, before and after the connection's first request.
+const PRESSURE_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const PRESSURE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Idle timeout of the etcd API, whose clients open many connections at startup and keep them.
+const ETCD_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Maximum delay of a response to a client that retried too early.
+const THROTTLE_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Position of a connection in the request-response cycle.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(super) enum Phase {
+    /// All responses have been written to the kernel.
+    Idle = 0,
+    /// The service is handling a request.
+    Handling = 1,
+    /// hyper has the complete response, but may not have written all of it.
+    Encoded = 2,
+    /// HTTP/2: there may be several concurrent requests, each in its own phase.
+    Multiplexed = 3,
+}
+
+/// State shared by the stream, the service and the response body of one connection.
+pub(super) struct Connection {
+    pub(super) server: Arc<HttpServer>,
+    /// A handle to the server's router. Calling it needs `&mut`, and this uncontended lock is
+    /// cheaper than a clone per request, whose reference count all threads share.
+    router: Mutex<Router>,
+    /// Remote address, which is that of the load balancer if there is one.
+    pub(super) client: IpAddr,
+    /// Connection permits. The number available shows whether the server is near its limit.
+    permits: Arc<Semaphore>,
+    connections_max: usize,
+    /// A [`Phase`]. Only one task accesses it; it is atomic so that the task can move between
+    /// threads.
+    phase: AtomicU8,
+    pub(super) linger: AtomicBool,
+    /// Unread body of the current request.
+    unread_body: Arc<UnreadBodySlot>,
+    had_request: AtomicBool,
+    /// Whether the current response is a watch stream.
+    pub(super) is_stream: AtomicBool,
+    /// Whether the request in progress must end when its client disconnects, although nothing is
+    /// being written: a lock wait, or a stream of the etcd API, which has no heartbeats.
+    pub(super) is_long_poll: AtomicBool,
+    /// Earliest time the client may retry after a rejection, in µs since `started`. 0 before the
+    /// first rejection.
+    retry_at_us: AtomicU64,
+    started: Instant,
+    /// Upper bound on how long the next request has waited to be read.
+    pub(super) read_delay: ReadDelay,
+    /// Identity from the client's TLS certificate. Set when the handshake completes.
+    pub(super) client_identity: OnceLock<ClientCertIdentity>,
+}
+
+impl Connection {
+    pub(super) fn new(
+        server: Arc<HttpServer>,
+        permits: Arc<Semaphore>,
+        connections_max: usize,
+        client: IpAddr,
+        read_delay: ReadDelay,
+    ) -> Arc<Self> {
+        server.app.http_metrics.connections.inc();
+        Arc::new(Self {
+            router: Mutex::new(server.router.clone()),
+            server,
+            client,
+            permits,
+            connections_max,
+            phase: AtomicU8::new(Phase::Idle as u8),
+            linger: AtomicBool::default(),
+            unread_body: Arc::default(),
+            had_request: AtomicBool::default(),
+            is_stream: AtomicBool::default(),
+            is_long_poll: AtomicBool::default(),
+            retry_at_us: AtomicU64::default(),
+            started: Instant::now(),
+            read_delay,
+            client_identity: OnceLock::new(),
+        })
+    }
+
+    /// Routes a request. The returned future handles it.
+    pub(super) fn route(&self, request: Request) -> RouteFuture<Infallible> {
+        // A router is always ready.
+        self.router
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .call(request)
+    }
+
+    /// Delays a rejection if the client retried before the previous `retry_after` elapsed. Called
+    /// before sending any rejection that has a `retry_after`.
+    ///
+    /// Rejecting a request costs about as much as serving it, so clients that retry immediately
+    /// would starve useful work, whereas a waiting client costs nothing. The first rejection is
+    /// never delayed.
+    pub(super) async fn throttle_rejection(&self, retry_after: Duration) {
+        let retry_at =
+            self.started + Duration::from_micros(self.retry_at_us.load(Ordering::Relaxed));
+        if retry_at > Instant::now() {
+            tokio::time::sleep_until(retry_at).await;
+        }
+        let next_retry_at_us =
+            (self.started.elapsed() + retry_after.min(THROTTLE_DELAY_MAX)).as_micros();
+        self.retry_at_us.store(
+            u64::try_from(next_retry_at_us).unwrap_or(u64::MAX),
+            Ordering::Relaxed,
+        );
+    }
+
+    pub(super) fn begin_request(&self) {
+        self.set_phase(Phase::Handling);
+        self.had_request.store(true, Ordering::Relaxed);
+    }
+
+    /// Switches to concurrent requests. From here on, the stream enforces only the write timeout.
+    pub(super) fn set_multiplexed(&self) {
+        self.set_phase(Phase::Multiplexed);
+        self.had_request.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns how long the connection may stay open without a request.
+    pub(super) fn idle_timeout(&self) -> Duration {
+        let limit = self.server.limits.idle_timeout;
+        match (self.is_near_limit(), self.had_request()) {
+            (false, true) if self.server.serves_etcd() => ETCD_IDLE_TIMEOUT.max(limit),
+            (false, _) => limit,
+            (true, false) => PRESSURE_FIRST_REQUEST_TIMEOUT.min(limit),
+            (true, true) => PRESSURE_IDLE_TIMEOUT.min(limit),
+        }
+    }
+
+    fn had_request(&self) -> bool {
+        self.had_request.load(Ordering::Relaxed)
+    }
+
+    /// Enables a lingering close: the rest of the request is drained before the connection is
+    /// closed.
+    pub(super) fn enable_linger(&self) {
+        self.linger.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the slot that receives the current request's body if it is dropped before its end.
+    pub(super) fn unread_body(&self) -> &Arc<UnreadBodySlot> {
+        &self.unread_body
+    }
+
+    /// Records whether the response about to be sent is a watch stream.
+    pub(super) fn set_streaming(&self, is_stream: bool) {
+        self.is_stream.store(is_stream, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_phase(&self, phase: Phase) {
+        self.phase.store(phase as u8, Ordering::Relaxed);
+    }
+
+    pub(super) fn in_phase(&self, phase: Phase) -> bool {
+        self.phase.load(Ordering::Relaxed) == phase as u8
+    }
+
+    fn is_near_limit(&self) -> bool {
+        self.permits.available_permits() <= self.connections_max / 16
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.server.app.http_metrics.connections.dec();
+    }
+}
+
+/// The connection of a request, as the etcd API sees it.
+pub(crate) struct ClientConnection(Arc<Connection>);
+
+impl ClientConnection {
+    /// Takes the connection that the server attaches to every request that it routes.
+    pub(crate) fn take(request: &mut Request) -> Option<Self> {
+        request.extensions_mut().remove().map(Self)
+    }
+
+    pub(crate) fn app(&self) -> &Arc<App> {
+        &self.0.server.app
+    }
+
+    /// Returns the client's address, which a trusted proxy may have put in `headers`.
+    pub(crate) fn address(&self, headers: &HeaderMap) -> IpAddr {
+        self.0.server.proxies.client_address(self.0.client, headers)
+    }
+
+    /// Returns the result of verifying the client certificate.
+    pub(crate) fn certificate(&self) -> &ClientCertIdentity {
+        self.0.client_identity.get().unwrap_or(&None)
+    }
+
+    /// Enforces the header limits, and rejects malformed and cross-site requests.
+    pub(crate) fn validate_headers(&self, request: &Request) -> Result<(), Problem> {
+        self.0.server.validate_headers(request)
+    }
+
+    /// Delays an overload rejection if it closely follows another one.
+    pub(crate) async fn throttle_rejection(&self) {
+        self.0.throttle_rejection(THROTTLE_DELAY_MAX).await;
+    }
+}
+
+/// Guard held by a response body. Moves the connection to `Phase::Encoded` on drop.
+pub(super) struct EncodingGuard(pub(super) Arc<Connection>);
+
+impl Drop for EncodingGuard {
+    fn drop(&mut self) {
+        self.0.set_phase(Phase::Encoded);
+    }
+}

@@ -1,0 +1,250 @@
+//! Query parameter parsing. Parameters are percent-decoded, and unknown or repeated ones are
+//! rejected.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use axum::http::Uri;
+
+use crate::http::extract::path::percent_decode;
+use crate::request::problem::{Code, Problem};
+
+/// Query parameters of one request.
+pub(crate) struct Parameters(Vec<(&'static str, String)>);
+
+impl Parameters {
+    /// Parses the query. A `+` is decoded as a space, as in HTML forms and most clients.
+    ///
+    /// # Errors
+    /// Fails, naming the parameter, if it is not in `known`, is repeated, or is badly encoded. A
+    /// misspelled parameter must not be silently ignored.
+    pub(crate) fn parse(uri: &Uri, known: &[&'static str]) -> Result<Self, Problem> {
+        Self::parse_with_repeated(uri, known, &[])
+    }
+
+    /// Parses the query, allowing the parameters in `repeated` to occur more than once.
+    ///
+    /// # Errors
+    /// See [`Parameters::parse`].
+    pub(crate) fn parse_with_repeated(
+        uri: &Uri,
+        known: &[&'static str],
+        repeated: &[&str],
+    ) -> Result<Self, Problem> {
+        let mut parsed: Vec<(&'static str, String)> = Vec::new();
+        for pair in uri
+            .query()
+            .unwrap_or_default()
+            .split('&')
+            .filter(|pair| !pair.is_empty())
+        {
+            let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
+            let name = percent_decode("parameter", Code::InvalidParameter, raw_name)?;
+            let Some(name) = known.iter().find(|known| **known == name) else {
+                return Err(invalid_parameter(format!("{name}: unknown parameter")));
+            };
+            if !repeated.contains(name) && parsed.iter().any(|(other, _)| other == name) {
+                return Err(invalid_parameter(format!(
+                    "{name}: specified more than once"
+                )));
+            }
+            parsed.push((name, decode_value(name, raw_value)?));
+        }
+        Ok(Self(parsed))
+    }
+
+    /// Returns the value of `name`.
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.0
+            .iter()
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| value.as_str())
+    }
+
+    /// Returns all values of `name`.
+    pub(crate) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.0
+            .iter()
+            .filter(move |(key, _)| *key == name)
+            .map(|(_, value)| value.as_str())
+    }
+
+    /// Parses `name` as `true` or `false`, defaulting to false.
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
+        match self.get(name) {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(other) => Err(invalid_parameter(format!(
+                "{name}: expected true or false, got {other:?}"
+            ))),
+        }
+    }
+
+    /// Parses `name` as an integer from `min` to `max`.
+    pub(crate) fn number(&self, name: &str, min: u64, max: u64) -> Result<Option<u64>, Problem> {
+        let Some(text) = self.get(name) else {
+            return Ok(None);
+        };
+        // `parse` would also accept a leading plus sign.
+        let digits = Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
+        match digits
+            .and_then(|text| text.parse().ok())
+            .filter(|number| (min..=max).contains(number))
+        {
+            Some(number) => Ok(Some(number)),
+            None => Err(invalid_parameter(format!(
+                "{name}: {text:?} is not an integer from {min} to {max}"
+            ))),
+        }
+    }
+
+    /// Parses `name` as a duration, such as `500ms`.
+    pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Problem> {
+        let Some(text) = self.get(name) else {
+            return Ok(None);
+        };
+        parse_duration(text).map(Some).map_err(|error| {
+            invalid_parameter(format!("{name}: {error}. Use a duration such as 500ms"))
+        })
+    }
+}
+
+/// Returns the first value of `name`, ignoring all other parameters.
+///
+/// # Errors
+/// Fails if the query is badly encoded.
+pub(crate) fn first_value(uri: &Uri, name: &'static str) -> Result<Option<String>, Problem> {
+    for pair in uri.query().unwrap_or_default().split('&') {
+        let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
+        if percent_decode("parameter", Code::InvalidParameter, raw_name)? == name {
+            return decode_value(name, raw_value).map(Some);
+        }
+    }
+    Ok(None)
+}
+
+/// Decodes a query value, treating `+` as a space.
+fn decode_value(name: &str, raw: &str) -> Result<String, Problem> {
+    // Replace before decoding, so that `%2B` stays a plus sign.
+    let raw = match raw.contains('+') {
+        true => Cow::Owned(raw.replace('+', " ")),
+        false => Cow::Borrowed(raw),
+    };
+    percent_decode(name, Code::InvalidParameter, &raw).map(Cow::into_owned)
+}
+
+/// Rejects any query, so that a misspelled parameter is not silently ignored.
+pub(crate) fn reject_query(uri: &Uri) -> Result<(), Problem> {
+    match uri.query() {
+        None | Some("") => Ok(()),
+        Some(query) => Err(Problem::new(
+            Code::InvalidParameter,
+            format!("{query}: this route takes no query parameters"),
+        )),
+    }
+}
+
+/// Parses a duration such as `500ms` or `1h30m`: integers, each followed by a unit, as the OpenAPI
+/// document specifies.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    /// Fits the maximum TTL, 100 years, in milliseconds.
+    const DIGITS_MAX: usize = 13;
+    const UNITS: [&str; 7] = ["ms", "s", "m", "h", "d", "w", "y"];
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let numbers = text
+        .split(|c: char| c.is_ascii_lowercase())
+        .filter(|part| !part.is_empty());
+    let mut units = text
+        .split(|c: char| c.is_ascii_digit())
+        .filter(|part| !part.is_empty());
+    let is_integer = |number: &str| {
+        number.trim_start_matches('0').len() <= DIGITS_MAX
+            && number.bytes().all(|byte| byte.is_ascii_digit())
+    };
+    let are_integers = numbers.clone().all(is_integer);
+    // humantime accepts 0 without a unit.
+    let has_unit = text.ends_with(|c: char| c.is_ascii_lowercase());
+    match has_unit && are_integers && units.all(|unit| UNITS.contains(&unit)) {
+        true => Ok(duration),
+        false => Err(format!(
+            "{text:?} must consist of integers with the units {}",
+            UNITS.join(", ")
+        )),
+    }
+}
+
+/// Returns an `invalid_parameter` problem.
+pub(crate) fn invalid_parameter(detail: String) -> Problem {
+    Problem::new(Code::InvalidParameter, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(uri: &str) -> Result<Parameters, Problem> {
+        Parameters::parse(
+            &uri.parse().unwrap(),
+            &["prefix", "limit", "values", "max_staleness", "consistency"],
+        )
+    }
+
+    #[test]
+    fn decodes_and_validates_values() {
+        let parameters = parse("/?prefix=a%2Fb+c%2B&limit=10&&values=true").unwrap();
+        assert_eq!(parameters.get("prefix"), Some("a/b c+"));
+        assert_eq!(parameters.number("limit", 1, 10).unwrap(), Some(10));
+        assert!(parameters.flag("values").unwrap());
+        assert_eq!(parameters.get("consistency"), None);
+
+        let absent = parse("/").unwrap();
+        assert_eq!(
+            (
+                absent.number("limit", 1, 10).unwrap(),
+                absent.flag("values").unwrap()
+            ),
+            (None, false)
+        );
+    }
+
+    #[test]
+    fn parses_the_maximum_ttl_in_milliseconds() {
+        let ttl = Duration::from_secs(100 * 366 * 24 * 60 * 60);
+        assert_eq!(parse_duration(&format!("{}ms", ttl.as_millis())), Ok(ttl));
+    }
+
+    #[test]
+    fn errors_name_the_parameter() {
+        for (uri, expected) in [
+            ("/?prefx=a", "prefx: unknown parameter"),
+            ("/?prefix=a&prefix=b", "prefix: specified more than once"),
+            ("/?prefix=%f", "prefix: % must be followed by two"),
+            ("/?prefix=%ff", "prefix: not valid UTF-8"),
+        ] {
+            let problem = parse(uri)
+                .err()
+                .map(|problem| format!("{problem:?}"))
+                .unwrap();
+            assert!(problem.contains(expected), "{uri}: {problem}");
+        }
+        for (uri, expected) in [
+            (
+                "/?limit=0",
+                "limit: \\\"0\\\" is not an integer from 1 to 10",
+            ),
+            ("/?limit=11", "from 1 to 10"),
+            ("/?limit=-1", "from 1 to 10"),
+        ] {
+            let problem = format!(
+                "{:?}",
+                parse(uri).unwrap().number("limit", 1, 10).unwrap_err()
+            );
+            assert!(problem.contains(expected), "{uri}: {problem}");
+        }
+        let problem = format!(
+            "{:?}",
+            parse("/?values=yes").unwrap().flag("values").unwrap_err()
+        );
+        assert!(problem.contains("expected true or false"), "{problem}");
+    }
+}
