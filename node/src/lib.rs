@@ -1,10 +1,10 @@
 //! The Hearth node: HTTP endpoints, compute, configuration and process lifecycle.
 //!
 //! **Overview.** [`node`] implements the process lifecycle. The other components are [`config`]
-//! (one list of settings for flags, environment variables and the configuration file), `http`
-//! (routing and request handling), `etcd` (the etcd v3 API), `security` (authentication and
-//! credentials), [`compute`] (endpoints that do not use the store) and [`dev`] (a cluster on one
-//! machine). All replicated state is accessed through `hearth_raft::Store`.
+//! (one list of settings for flags, environment variables and the configuration file), `server`
+//! (listeners and connections), `http` and `etcd` (the two APIs), `request` (the layer beneath
+//! both), `security` (credentials), [`compute`] (endpoints that do not use the store) and [`dev`]
+//! (a cluster on one machine). All replicated state is accessed through `hearth_raft::Store`.
 //!
 //! **Extending.** To add an endpoint, write its handler in `http/api/` and register it in
 //! `http/routes.rs`. To add a setting, add a field in `config/settings.rs`. Each component

@@ -2,13 +2,12 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use axum::http::HeaderValue;
@@ -19,7 +18,7 @@ use hearth_monitoring::traces::Tracer;
 use hearth_raft::{OpenError, RecoveryError, Store, StoreOptions, stored_name};
 use prometheus::{IntGauge, Opts, Registry};
 use sd_notify::NotifyState;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -30,7 +29,8 @@ use crate::compute::endpoints::Compute;
 use crate::config::options::NodeOptions;
 use crate::etcd::call::ListenerState;
 use crate::etcd::metrics::EtcdMetrics;
-use crate::http::routes;
+use crate::http::router::ApiSurface;
+use crate::http::{router, routes};
 use crate::limits::ADMIN_CONNECTIONS_MAX;
 use crate::request::access::AccessControl;
 use crate::request::admission::AdmissionGate;
@@ -38,22 +38,14 @@ use crate::request::app::{App, Telemetry, Timeouts};
 use crate::request::diagnostics::Diagnostics;
 use crate::request::streams::Streams;
 use crate::security::{Security, SecurityMetrics};
+use crate::server::bind::bind;
 use crate::server::listener::ConnectionLimit;
-use crate::server::{ApiSurface, HttpServer, listener};
+use crate::server::{Server, Service, listener};
 use crate::{allocator, config, descriptors, etcd, recovery};
 
 /// Maximum time to wait for another process to release the data directory. A killed process
 /// releases it only after freeing its memory, which may be many GiB.
 const DATA_DIR_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time to retry binding an address that is in use. A node that is killed while spawning a
-/// local program leaves a child that holds the node's sockets until it calls exec, and a supervisor
-/// may restart the node before that. The child may have idle priority, so on a saturated machine
-/// this can take seconds; see `findings/idle-thread-delays-exit.sh`.
-const BIND_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
-const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// Length of the accept queue. A client that finds it full does not retry for one second. The
-/// kernel caps it at `net.core.somaxconn` (4,096).
-const LISTEN_BACKLOG: u32 = 4096;
 /// Exit code when SIGINT aborts the shutdown. It matches what shells report for a process killed by
 /// that signal.
 const EXIT_INTERRUPTED: libc::c_int = 128 + libc::SIGINT;
@@ -192,19 +184,19 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     )?;
 
     let (stop, stopped) = watch::channel(false);
-    let serve = |listener: TcpListener, surface: ApiSurface, limit: ConnectionLimit| {
+    let serve = |listener: TcpListener, service: Service, limit: ConnectionLimit| {
         let (trust, https, ip) = (
             options.trust.clone(),
             security.https.clone(),
             listener.local_addr()?.ip(),
         );
-        let server = HttpServer::new(
+        let server = Server::new(
             Arc::clone(&app),
             options.request_limits,
             trust,
             https,
             ip,
-            surface,
+            service,
         )?;
         anyhow::Ok(tokio::spawn(listener::serve(
             listener,
@@ -234,13 +226,21 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
             stopped: stopped.clone(),
             member_urls: Mutex::default(),
         };
-        let surface = etcd::server::surface(state, etcd_metrics);
-        listener_tasks.push(serve(listener, surface, client_limit.clone())?);
+        let service = etcd::server::service(state, etcd_metrics);
+        listener_tasks.push(serve(listener, service, client_limit.clone())?);
     }
-    listener_tasks.push(serve(http_listener, surface, client_limit)?);
+    listener_tasks.push(serve(
+        http_listener,
+        router::service(&app, surface)?,
+        client_limit,
+    )?);
     if let Some(listener) = admin_listener {
         let limit = ConnectionLimit::new(ADMIN_CONNECTIONS_MAX);
-        listener_tasks.push(serve(listener, ApiSurface::Full, limit)?);
+        listener_tasks.push(serve(
+            listener,
+            router::service(&app, ApiSurface::Full)?,
+            limit,
+        )?);
     }
     tokio::spawn(
         Arc::clone(&security).run_reloader(security_metrics, signal(SignalKind::hangup())?),
@@ -478,56 +478,4 @@ fn exit_on_interrupt() {
             handle_sigint as extern "C" fn(libc::c_int) as libc::sighandler_t,
         );
     }
-}
-
-/// Listens on `address`, which is the value of `setting`. Retries for [`BIND_RETRY_TIMEOUT`] while
-/// the address is in use.
-async fn bind(setting: &str, address: &str) -> anyhow::Result<TcpListener> {
-    let deadline = Instant::now() + BIND_RETRY_TIMEOUT;
-    let mut has_logged = false;
-    loop {
-        match listen(address).await {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
-                if !std::mem::replace(&mut has_logged, true) {
-                    tracing::info!(
-                        setting,
-                        address,
-                        "the address is in use; retrying for up to {BIND_RETRY_TIMEOUT:?}"
-                    );
-                }
-                tokio::time::sleep(BIND_RETRY_INTERVAL).await;
-            }
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => anyhow::bail!(
-                "{setting} {address}: {error}. Stop the process that uses it, or change {setting}"
-            ),
-            bound => return bound.with_context(|| format!("{setting} {address}")),
-        }
-    }
-}
-
-/// Resolves `address` and listens on the first result that can be bound.
-async fn listen(address: &str) -> io::Result<TcpListener> {
-    let mut result = Err(io::Error::new(
-        io::ErrorKind::InvalidInput,
-        "the host name does not resolve to any address",
-    ));
-    for address in tokio::net::lookup_host(address).await? {
-        result = listen_on(address);
-        if result.is_ok() {
-            break;
-        }
-    }
-    result
-}
-
-fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()
-    } else {
-        TcpSocket::new_v6()
-    }?;
-    // Like the standard library, allow a quickly restarted node to rebind its previous address.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(LISTEN_BACKLOG)
 }

@@ -11,41 +11,34 @@ use hearth_etcd::proto::{AuthenticateRequest, AuthenticateResponse};
 
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
-use crate::request::access::{AccessControl, ClientIdentity};
-use crate::server::connection::ClientConnection;
+use crate::request::access::{AccessControl, ClientIdentity, PresentedToken};
+use crate::server::connection::Connection;
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
 
 /// Identifies the client by the token in `headers` or, if there is none, by its certificate.
 pub(super) async fn identify(
     access: &AccessControl,
-    connection: &ClientConnection,
+    connection: &Connection,
     address: IpAddr,
     headers: &HeaderMap,
 ) -> Result<ClientIdentity, Error> {
-    let (store, certificate) = (&connection.app().store, connection.certificate());
-    let identity = match find_token(headers) {
-        Ok(Some(token)) => access.authenticate_token(token, address, store).await,
-        Ok(None) => {
-            let no_headers = HeaderMap::new();
-            let identity = access
-                .authenticate(&no_headers, certificate, address, store)
-                .await;
-            if certificate.is_none() {
-                return identity
-                    .map_err(|problem| Error::from_authentication(problem, EtcdError::UserEmpty));
-            }
-            identity
+    let (token, certificate) = (find_token(headers), connection.certificate());
+    let is_anonymous = token == Ok(None) && certificate.is_none();
+    let identity = access.authenticate(token, certificate, address, &connection.server.app.store);
+    identity.await.map_err(|problem| {
+        if is_anonymous {
+            Error::from_authentication(problem, EtcdError::UserEmpty)
+        } else {
+            problem.into()
         }
-        Err(detail) => Err(access.deny_credentials(detail)),
-    };
-    Ok(identity?)
+    })
 }
 
 /// Returns the token in the metadata `token` or `authorization`, where `Bearer` is optional. Some
 /// clients send their token twice, but different tokens are rejected: a proxy may have checked
 /// a different token than the one that this node would use.
-fn find_token(headers: &HeaderMap) -> Result<Option<&str>, &'static str> {
+fn find_token(headers: &HeaderMap) -> PresentedToken<'_> {
     let values = headers.get_all(TOKEN).into_iter();
     let mut found = None;
     for value in values.chain(headers.get_all(header::AUTHORIZATION)) {
@@ -67,7 +60,7 @@ pub(super) async fn authenticate(
     AuthenticateRequest { name, password }: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Error> {
     let access = call.app.access.as_ref().ok_or(EtcdError::AuthNotEnabled)?;
-    let identity = access.authenticate_token(&password, call.address, &call.app.store);
+    let identity = access.authenticate_token(&password, call.record.address, &call.app.store);
     let checked = identity
         .await
         .and_then(|identity| match identity.grant.name == name {

@@ -1,21 +1,19 @@
 //! One call of the etcd API, and its access to the store.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::http::StatusCode;
 use bytes::Bytes;
 use hearth_etcd::proto::ResponseHeader;
 use hearth_raft::{CommittedWrite, KeyRange, Op, TXN_READ_BYTES_MAX, View, WriteContext};
 use tokio::sync::watch;
 
-use crate::audit::AuditRecord;
 use crate::etcd::error::{Error, EtcdError};
 use crate::request::buffers::Reservation;
 use crate::request::caller::Caller;
+use crate::request::record::RequestRecord;
 use crate::security::grant::Role;
 
 /// Maximum size of a message that is not charged to the buffer budget, because it is smaller than
@@ -51,14 +49,11 @@ pub(crate) struct MemberUrl {
 pub(super) struct Call {
     pub(super) caller: Caller,
     pub(super) listener: &'static ListenerState,
-    pub(super) address: IpAddr,
-    method: &'static str,
+    pub(super) record: RequestRecord<'static>,
     /// Whether the method needs no authentication.
     is_public: bool,
     /// Whether the call must fail while this node has no leader: the metadata `hasleader`.
     pub(super) requires_leader: bool,
-    /// The object of the audit line, until that line is logged.
-    audit_object: Mutex<Option<String>>,
     /// Memory for the next response.
     reservation: Mutex<Option<Reservation>>,
 }
@@ -75,21 +70,23 @@ impl Call {
     pub(super) fn new(
         caller: Caller,
         listener: &'static ListenerState,
-        address: IpAddr,
-        method: &'static str,
+        record: RequestRecord<'static>,
         is_public: bool,
         requires_leader: bool,
     ) -> Self {
         Self {
             caller,
             listener,
-            address,
-            method,
+            record,
             is_public,
             requires_leader,
-            audit_object: Mutex::default(),
             reservation: Mutex::default(),
         }
+    }
+
+    /// Ends the call and frees its memory and turn, which a throttled response must not hold.
+    pub(super) fn into_record(self) -> RequestRecord<'static> {
+        self.record
     }
 
     /// Returns the header of a response at `revision`. It is always `Some`.
@@ -117,34 +114,6 @@ impl Call {
     pub(super) fn authorize(&self, role: Role, range: &KeyRange) -> Result<(), Error> {
         self.authorize_role(role)?;
         Ok(self.authorize_range("key", range)?)
-    }
-
-    /// Adds this call to the audit log. `object` describes what the call acts on.
-    pub(super) fn audit(&self, object: impl FnOnce() -> String) {
-        *lock(&self.audit_object) = Some(object());
-    }
-
-    /// Logs the outcome of the call if it is audited or was denied.
-    pub(super) fn log_outcome(&self, error: Option<&Error>) {
-        let status = error.map_or(StatusCode::OK, Error::http_status);
-        let object = lock(&self.audit_object).take();
-        if object.is_some() {
-            self.audit_record(object).finish(status, None);
-        } else if error.is_some_and(Error::is_denial) {
-            self.audit_record(None)
-                .log_denial(status, &self.app.denial_limiter);
-        }
-    }
-
-    fn audit_record(&self, object: Option<String>) -> AuditRecord<'_> {
-        AuditRecord {
-            request_id: "-",
-            address: self.address,
-            method: "etcd",
-            route: self.method,
-            principal: self.principal().cloned().map(Arc::new),
-            object,
-        }
     }
 
     /// Returns whether a request message of `bytes` must be charged to the buffer budget.
@@ -214,17 +183,6 @@ impl Call {
             ..WriteContext::default()
         };
         Ok(store.write_with_context(&context, op).await?)
-    }
-}
-
-impl Drop for Call {
-    /// A client that cancels an audited call may still have caused its action. Dropping the
-    /// unfinished record logs that the result is unknown.
-    fn drop(&mut self) {
-        let object = self.audit_object.get_mut();
-        if let Some(object) = object.unwrap_or_else(PoisonError::into_inner).take() {
-            drop(self.audit_record(Some(object)));
-        }
     }
 }
 

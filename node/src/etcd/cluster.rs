@@ -22,9 +22,8 @@ use tonic::Code;
 
 use crate::etcd::call::{Call, ListenerState, MemberUrl, lock};
 use crate::etcd::error::{Error, EtcdError};
-use crate::http::api::cluster::ETCD_URL_TOPIC;
-use crate::http::api::health::unready_reason;
-use crate::request::app::App;
+use crate::request::app::{App, ETCD_URL_TOPIC};
+use crate::request::health::unready_reason;
 use crate::request::problem::Problem;
 use crate::server::parameters::Parameters;
 
@@ -203,7 +202,7 @@ pub(super) async fn move_leader(
     let change = MemberChange::Transfer {
         to: Some(member.name),
     };
-    call.audit(|| change.to_string());
+    call.record.audit(change.to_string());
     let request = ChangeRequest {
         change,
         accepted: None,

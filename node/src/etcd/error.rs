@@ -6,6 +6,7 @@ use hearth_raft::{ReadError, WriteError};
 use tonic::{Code, Status};
 
 use crate::request::problem::{self, Outcome, Problem};
+use crate::request::record::Completion;
 use crate::request::rejections::Limit;
 
 /// Declares [`EtcdError`] from a table of variant, gRPC code and text.
@@ -84,14 +85,17 @@ impl Error {
         &self.status
     }
 
-    /// Returns whether the call failed authentication or authorization.
-    pub(super) fn is_denial(&self) -> bool {
-        self.cause == Some(problem::Code::TooManyAttempts)
-            || matches!(self.http_status().as_u16(), 401 | 403)
+    /// Returns the outcome for the logs, with the status that the HTTP API would report.
+    pub(super) fn completion(&self) -> Completion {
+        Completion {
+            status: self.http_status(),
+            code: self.cause,
+            limit: self.limit,
+            ..Completion::default()
+        }
     }
 
-    /// Returns the status that the HTTP API would report, for the audit log.
-    pub(super) fn http_status(&self) -> StatusCode {
+    fn http_status(&self) -> StatusCode {
         match (self.cause, self.status.code()) {
             (Some(cause), _) => cause.status(),
             (None, Code::Unauthenticated) => StatusCode::UNAUTHORIZED,

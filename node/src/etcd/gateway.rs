@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
-use crate::http::extract::body::{BODY_COPIES, ChunkBuffer};
+use crate::request::body::{BODY_COPIES, ChunkBuffer};
 use crate::request::buffers::Reservation;
 use crate::request::pacer::Cost;
 

@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
-use crate::http::extract::body::{BODY_COPIES, ChunkBuffer};
+use crate::request::body::{BODY_COPIES, ChunkBuffer};
 use crate::request::buffers::Reservation;
 
 /// Maximum size of a received message, as in etcd.

@@ -1,7 +1,8 @@
-//! The etcd v3 API: an adapter that translates etcd's requests into operations on the store.
+//! The etcd v3 API: a translation between etcd's messages and the
+//! [request layer](crate::request).
 //!
-//! The listener is the HTTP server with other routes, so TLS, connection limits and timeouts are
-//! the same. [`server`] finds the call in the table of [`methods`], authenticates it with [`auth`]
+//! The listener is a [`Server`](crate::server::Server) like that of the HTTP API, with another
+//! service. [`server`] finds the call in the table of [`methods`], authenticates it with [`auth`]
 //! and records [`metrics`]. The [`transport`] is [`grpc`] or the JSON [`gateway`]. The handlers in
 //! [`kv`], [`watch`], [`lease`], [`cluster`] and [`import`] know neither: they take a [`call`] and
 //! a message, and return a message or an [`error`].

@@ -2,11 +2,12 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
 use axum::http::header::ALLOW;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method as HttpMethod, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
@@ -18,11 +19,13 @@ use crate::etcd::methods::{self, Handler, METHODS, Method};
 use crate::etcd::metrics::{EtcdMetrics, MethodMetrics};
 use crate::etcd::transport::Transport;
 use crate::etcd::{auth, cluster, grpc};
-use crate::http::api::health::leader_contact_error;
+use crate::request::app::App;
 use crate::request::caller::Caller;
+use crate::request::health::leader_contact_error;
+use crate::request::record::{Completion, RequestRecord};
 use crate::security::grant::Role;
-use crate::server::ApiSurface;
-use crate::server::connection::ClientConnection;
+use crate::server::Service;
+use crate::server::connection::Connection;
 
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 const GATEWAY_HAS_LEADER: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");
@@ -35,8 +38,8 @@ struct Server {
     other_metrics: MethodMetrics,
 }
 
-/// Returns the routes of the etcd API, for an HTTP server to serve.
-pub(crate) fn surface(state: ListenerState, metrics: EtcdMetrics) -> ApiSurface {
+/// Returns the etcd API, for a server to serve.
+pub(crate) fn service(state: ListenerState, metrics: EtcdMetrics) -> Service {
     // Leaked, because all threads would contend for a reference count.
     let server: &'static Server = Box::leak(Box::new(Server {
         state,
@@ -47,128 +50,105 @@ pub(crate) fn surface(state: ListenerState, metrics: EtcdMetrics) -> ApiSurface 
         other_metrics: metrics.for_method("other"),
     }));
     let service = tower::service_fn(move |request| server.handle(request).map(Ok::<_, Infallible>));
-    ApiSurface::Etcd {
+    Service {
         router: Router::new().fallback_service(service),
-        is_stream: methods::is_stream,
+        serves_grpc: true,
+        is_request_stream: methods::is_stream,
+        is_long_poll: |uri| methods::is_stream(uri.path()),
     }
 }
 
 impl Server {
+    /// Handles a request and records its outcome.
     async fn handle(&'static self, mut request: Request) -> Response {
-        let Some(connection) = ClientConnection::take(&mut request) else {
-            // Unreachable: only the HTTP server calls the router.
+        let Some(connection) = Connection::take(&mut request) else {
+            // Unreachable: only the server calls the router.
             return StatusCode::INTERNAL_SERVER_ERROR.into_response();
         };
-        let (app, started) = (connection.app(), Instant::now());
-        let transport = match grpc::is_grpc(&request) {
-            true => Transport::Grpc,
-            false => Transport::Gateway,
+        let app = &connection.server.app;
+        let (transport, validated) = if grpc::is_grpc(&request) {
+            (Transport::Grpc, Ok(()))
+        } else {
+            let is_mutating = !request.method().is_safe();
+            (
+                Transport::Gateway,
+                connection.server.validate_headers(&request, is_mutating),
+            )
         };
-        let index = methods::find(transport, request.uri().path());
-        let metrics = index.map_or(&self.other_metrics, |index| &self.metrics[index]);
-        let validated = match transport {
-            Transport::Grpc => Ok(()),
-            Transport::Gateway => connection.validate_headers(&request),
-        };
-        let result = match (validated, index) {
-            (Err(problem), _) => Err(problem.into()),
-            (Ok(()), Some(index)) if request.method() == HttpMethod::POST => {
-                self.call(&connection, transport, index, request).await
-            }
-            (Ok(()), Some(_)) => {
-                let message = "this endpoint supports only POST";
-                let mut response =
-                    transport.error_response(&Error::new(Code::Unimplemented, message));
-                *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-                response
-                    .headers_mut()
-                    .insert(ALLOW, HeaderValue::from_static("POST"));
-                self.other_metrics
-                    .record(Code::Unimplemented, started.elapsed());
-                return response;
-            }
-            (Ok(()), None) => match (request.method().is_safe(), request.uri().clone()) {
-                (true, uri) if uri.path() == "/version" => Ok(cluster::version()),
-                (true, uri) if uri.path() == "/health" => {
-                    Box::pin(cluster::health(app, &uri)).await
-                }
-                (_, uri) => Err(methods::unknown_method(transport, uri.path())),
-            },
-        };
-        let (method, elapsed) = (metrics.name, started.elapsed());
-        if elapsed > app.timeouts.slow_request_threshold {
-            let duration_ms = elapsed.as_secs_f64() * 1000.0;
-            tracing::warn!(method, duration_ms, "slow etcd call");
-        }
-        let error = match result {
-            Ok(response) => {
-                metrics.record(Code::Ok, elapsed);
-                return response;
-            }
-            Err(error) => error,
-        };
-        if let Some(limit) = error.limit {
-            app.http_metrics.rejections.record(limit);
-        }
-        if error.http_status() == StatusCode::TOO_MANY_REQUESTS {
-            Box::pin(connection.throttle_rejection()).await;
-        }
-        metrics.record(error.status().code(), started.elapsed());
-        transport.error_response(&error)
-    }
-
-    /// Authenticates and runs a call of the method at `index`, and logs its outcome.
-    async fn call(
-        &'static self,
-        connection: &ClientConnection,
-        transport: Transport,
-        index: usize,
-        request: Request,
-    ) -> Result<Response, Error> {
-        let (method, app) = (&METHODS[index], connection.app());
         let (parts, body) = request.into_parts();
-        let address = connection.address(&parts.headers);
-        let identified = match (&app.access, method.role) {
-            (Some(access), Some(_)) => {
-                let identity = auth::identify(access, connection, address, &parts.headers);
-                Box::pin(identity).await.map(Some)
-            }
-            _ => Ok(None),
-        };
-        let (identity, denial) = match identified {
-            Ok(identity) => (identity, None),
-            Err(error) => (None, Some(error)),
-        };
-        let caller = Caller::new(Arc::clone(app), identity);
-        let (name, requires_leader) = (self.metrics[index].name, requires_leader(&parts.headers));
-        drop(parts);
-        let is_public = method.role.is_none();
-        let call = Call::new(
-            caller,
-            &self.state,
-            address,
-            name,
-            is_public,
-            requires_leader,
-        );
-        let admitted = match denial {
-            Some(error) => Err(error),
-            None => admit(&call, method).await,
-        };
-        admitted.inspect_err(|error| call.log_outcome(Some(error)))?;
-        match method.handler {
-            Handler::Unary(handler) => {
-                let result = handler(&call, transport, body).await;
-                call.log_outcome(result.as_ref().err());
-                result
-            }
-            Handler::Stream(handler) => {
-                let call = Arc::new(call);
-                let result = handler(Arc::clone(&call), transport, body).await;
-                call.log_outcome(result.as_ref().err());
-                result
-            }
+        let index = methods::find(transport, parts.uri.path());
+        if validated.is_ok() && index.is_some() && parts.method != HttpMethod::POST {
+            self.other_metrics
+                .record(Code::Unimplemented, Duration::ZERO);
+            return method_not_allowed(transport);
         }
+        let method = index.map(|index| &METHODS[index]);
+        let metrics = index.map_or(&self.other_metrics, |index| &self.metrics[index]);
+        let address = connection.client_address(&parts.headers);
+        let mut call = Call::new(
+            Caller::new(Arc::clone(app), None),
+            &self.state,
+            RequestRecord::new("-", address, "etcd", metrics.name),
+            method.is_none_or(|method| method.role.is_none()),
+            requires_leader(&parts.headers),
+        );
+        let result = match (validated, method) {
+            (Err(problem), _) => Err(problem.into()),
+            (Ok(()), None) => Box::pin(respond_without_method(app, transport, &parts)).await,
+            (Ok(()), Some(method)) => {
+                let admitted = admit(&mut call, &connection, method, parts).await;
+                match (admitted, &method.handler) {
+                    (Err(error), _) => Err(error),
+                    (Ok(()), Handler::Unary(handler)) => handler(&call, transport, body).await,
+                    (Ok(()), Handler::Stream(handler)) => {
+                        let call = Arc::new(call);
+                        let result = handler(Arc::clone(&call), transport, body).await;
+                        return finish(&call.record, &connection, metrics, transport, result).await;
+                    }
+                }
+            }
+        };
+        finish(&call.into_record(), &connection, metrics, transport, result).await
+    }
+}
+
+/// Records the outcome of a call, and returns its response.
+async fn finish(
+    record: &RequestRecord<'_>,
+    connection: &Connection,
+    metrics: &MethodMetrics,
+    transport: Transport,
+    result: Result<Response, Error>,
+) -> Response {
+    let (code, completion) = match &result {
+        Ok(_) => (Code::Ok, Completion::default()),
+        Err(error) => (error.status().code(), error.completion()),
+    };
+    let elapsed = record.finish(&connection.server.app, &connection.throttle, completion);
+    metrics.record(code, elapsed.await);
+    result.unwrap_or_else(|error| transport.error_response(&error))
+}
+
+fn method_not_allowed(transport: Transport) -> Response {
+    let error = Error::new(Code::Unimplemented, "this endpoint supports only POST");
+    let mut response = transport.error_response(&error);
+    *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+    response
+        .headers_mut()
+        .insert(ALLOW, HeaderValue::from_static("POST"));
+    response
+}
+
+/// Responds to a request whose path is not in the table of methods.
+async fn respond_without_method(
+    app: &App,
+    transport: Transport,
+    parts: &Parts,
+) -> Result<Response, Error> {
+    match (parts.method.is_safe(), parts.uri.path()) {
+        (true, "/version") => Ok(cluster::version()),
+        (true, "/health") => cluster::health(app, &parts.uri).await,
+        (_, path) => Err(methods::unknown_method(transport, path)),
     }
 }
 
@@ -179,14 +159,26 @@ fn requires_leader(headers: &HeaderMap) -> bool {
     value.is_some_and(|value| value == "true")
 }
 
-/// Performs the checks that need no request message.
-async fn admit(call: &Call, method: &Method) -> Result<(), Error> {
+/// Authenticates the client, and performs the checks that need no request message.
+async fn admit(
+    call: &mut Call,
+    connection: &Connection,
+    method: &Method,
+    parts: Parts,
+) -> Result<(), Error> {
+    let app = &connection.server.app;
+    if let (Some(access), Some(_)) = (&app.access, method.role) {
+        let identity = auth::identify(access, connection, call.record.address, &parts.headers);
+        let identity = Box::pin(identity).await?;
+        call.record.principal = Some(Arc::clone(&identity.principal));
+        call.caller = Caller::new(Arc::clone(app), Some(identity));
+    }
     if let Some(role) = method.role {
         call.authorize_role(role)?;
     }
     if method.role == Some(Role::Admin) {
         // The handler may name a more specific object.
-        call.audit(|| "cluster".to_owned());
+        call.record.audit("cluster".to_owned());
     }
     if call.requires_leader {
         let store = call.app.store.get().ok_or(EtcdError::NoLeader)?;

@@ -12,8 +12,8 @@ use hearth_etcd::Message;
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::{gateway, grpc};
-use crate::http::api::health::leader_contact_error;
 use crate::request::access::REVALIDATION_INTERVAL;
+use crate::request::health::leader_contact_error;
 use crate::request::pacer::Cost;
 use crate::request::streams::IsStream;
 
@@ -120,7 +120,7 @@ fn until_interrupted<M: Message>(
             }
         };
         if let Some(Err(error)) = &response {
-            call.log_outcome(Some(error));
+            call.record.audit_outcome(&call.app, error.completion());
             interrupted = None;
         }
         Poll::Ready(response)

@@ -15,7 +15,12 @@ use crate::http::permissions::Permission;
 use crate::request::app::App;
 
 /// Path on which even a GET may have side effects, because the local program can do anything.
-pub(crate) const MUTATING_GET_PATH: &str = "/local_program";
+const MUTATING_GET_PATH: &str = "/local_program";
+
+/// Returns whether a request may modify state.
+pub(crate) fn is_mutating(method: &Method, path: &str) -> bool {
+    !method.is_safe() || (path == MUTATING_GET_PATH && method != Method::OPTIONS)
+}
 
 /// Runs the extractors of an axum handler, and then the handler.
 pub(crate) type HandlerFn = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;

@@ -1,25 +1,28 @@
-//! The HTTP API and its server.
+//! The HTTP API: a translation between HTTP and the [request layer](crate::request).
 //!
-//! A request passes through these modules in order. [`server`] accepts the connection, routes the
-//! request, assigns its ID, enforces limits and records metrics. The handler is in [`api`], which
-//! has one file per resource. It parses its input with [`request`] and makes a single call to the
-//! store or the compute endpoints. [`problem`] converts errors to problem details. [`routes`]
-//! lists all endpoints with their required permissions, and is the source of the OpenAPI document.
-//!
-//! Dependencies also run in one direction: [`server`] → [`routes`] → [`api`] → [`openapi`] →
-//! [`endpoint`] → [`permissions`] → [`request`] → [`app`] (the handlers' shared state) →
-//! [`problem`].
+//! A request passes through these modules in order. [`router`] selects its [`route`]. [`exchange`]
+//! assigns its ID and checks its [`permissions`]. The handler is in [`api`], which has one file per
+//! resource. It parses its input with [`extract`] and makes a single call to the request layer or
+//! the compute endpoints. [`problem_details`] renders errors. [`routes`] lists all endpoints with
+//! their required permissions, and is the source of the OpenAPI document.
 //!
 //! **Invariants.** Every response carries `Hearth-Node` and `Hearth-Request-Id`. Every error is
 //! `application/problem+json` and states whether the request was applied, even if the request was
 //! not valid HTTP. Limits on headers, bodies, waits and store operations are enforced before memory
 //! is allocated for them.
 
-pub(crate) mod api;
-pub(crate) mod endpoint;
-pub(crate) mod extract;
-pub(crate) mod format;
-pub(crate) mod openapi;
-pub(crate) mod permissions;
-pub(crate) mod response;
+mod api;
+mod cors;
+mod endpoint;
+mod exchange;
+mod extract;
+mod format;
+mod openapi;
+mod permissions;
+mod problem_details;
+mod request_span;
+mod response;
+mod revocable;
+mod route;
+pub(crate) mod router;
 pub(crate) mod routes;

@@ -27,6 +27,7 @@
 //! Finally, call the operation in `cluster/acceptance/generated_client.py`.
 
 use axum::http::Method;
+use hearth_api::headers::PROBLEM_JSON;
 use utoipa::OpenApi;
 use utoipa::openapi::header::Header;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn};
@@ -35,9 +36,9 @@ use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, Schema, Type}
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponsesBuilder};
 
-use crate::http::endpoint::{Endpoint, MUTATING_GET_PATH};
+use crate::http::endpoint::{Endpoint, is_mutating};
 use crate::http::format::CBOR;
-use crate::request::problem::{self, Code, PROBLEM_JSON};
+use crate::request::problem::{self, Code};
 
 /// Name of the security scheme in the document.
 const SECURITY_SCHEME: &str = "token";
@@ -98,7 +99,8 @@ macro_rules! errors {
                 String,
                 utoipa::openapi::RefOr<utoipa::openapi::response::Response>,
             > {
-                crate::http::openapi::problems(&[$(crate::request::problem::Code::$code),+]).responses
+                let codes = [$(crate::request::problem::Code::$code),+];
+                crate::http::openapi::problems(&codes).responses
             }
         }
     };
@@ -171,7 +173,7 @@ pub(super) fn render_json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow
                 [role.to_string()],
             )]);
         }
-        if method != Method::GET || path == MUTATING_GET_PATH {
+        if is_mutating(method, path) {
             merge_responses(&mut operation, problems(&[Code::ForeignOrigin]));
         }
         // openapi-python-client warns about CBOR requests, so only descriptions mention them.

@@ -1,11 +1,16 @@
-//! Helpers shared by responses: store headers and page limits.
+//! Helpers shared by responses: encoding, store headers and page limits.
 
-use std::time::Duration;
-
+use axum::body::Body;
+use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::response::{IntoResponse, Response};
 use hearth_api::headers::{HEARTH_LEADER, HEARTH_REVISION};
 use hearth_raft::{Record, Store};
 use serde::Serialize;
+
+use crate::http::format::{CBOR, Format};
+use crate::request::buffers::Reservation;
+use crate::request::problem::Problem;
 
 /// Set to `no` on streaming responses, which nginx and similar proxies would otherwise buffer.
 pub(crate) const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
@@ -21,10 +26,35 @@ const HEADER_CAPACITY: usize = 16;
 /// A page ends with the item that makes it reach this size.
 pub(crate) const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// A response extension with the time spent waiting at the client's request, which is excluded from
-/// the node's latency.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct RequestedWait(pub(crate) Duration);
+/// A response extension that names what a request acted on, if its URL does not.
+#[derive(Clone)]
+pub(crate) struct AuditObject(pub(crate) String);
+
+impl Reservation {
+    /// Encodes `value`, which must fit into the reservation, as a response.
+    pub(crate) fn into_response(
+        self,
+        value: &impl Serialize,
+        format: Format,
+    ) -> Result<Response, Problem> {
+        let mut data = Vec::with_capacity(self.read_bytes());
+        let media_type = match format {
+            Format::Json => {
+                serde_json::to_writer(&mut data, value)
+                    .map_err(|error| Problem::serialization_failed(&error))?;
+                "application/json"
+            }
+            Format::Cbor => {
+                data = cbor4ii::serde::to_vec(data, value)
+                    .map_err(|error| Problem::serialization_failed(&error))?;
+                CBOR
+            }
+        };
+        data.shrink_to_fit();
+        let body = Body::from(self.into_body(data.into()));
+        Ok(([(CONTENT_TYPE, HeaderValue::from_static(media_type))], body).into_response())
+    }
+}
 
 /// Returns the headers of a data response: the store revision it reflects and the current leader.
 pub(crate) fn data_headers(store: &Store, revision: u64) -> HeaderMap {

@@ -15,7 +15,7 @@ use crate::http::api::{
 use crate::http::endpoint::Endpoint;
 use crate::http::permissions::KeySource::{Body, Key, Lock, Name, Prefix, Range};
 use crate::http::permissions::Permission::{Keys, Operator, Public, Role};
-use crate::request::app::App;
+use crate::request::app::{App, ETCD_URL_TOPIC};
 use crate::security::grant::Role::{Admin, Read, Write};
 
 /// Paths whose last parameter matches the rest of the path, including slashes.
@@ -107,7 +107,7 @@ pub(crate) async fn handle_member_request(
     match topic {
         rpc::TOPIC => rpc::handle_request(&app.diagnostics.recent_logs, request),
         diagnose::TOPIC => diagnose::collect_local(app).await,
-        cluster::ETCD_URL_TOPIC => Ok(app.etcd_url.get().cloned().unwrap_or_default().into()),
+        ETCD_URL_TOPIC => Ok(app.etcd_url.get().cloned().unwrap_or_default().into()),
         backups::TOPIC => {
             let store = app.store.get().ok_or("the node is starting")?;
             Ok(backups::unavailable_reason(store).into())

@@ -16,8 +16,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
-use axum::http::HeaderMap;
-use axum::http::header::AUTHORIZATION;
 use hearth_raft::{KeyRange, Principal, Rejection};
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use tokio::time::Instant;
@@ -39,6 +37,9 @@ const FAILURES_PERIOD: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: usize = 10_000;
 /// Maximum number of series of the token expiry metric.
 const EXPIRING_TOKENS_MAX: usize = 32;
+
+/// The token of a request, if it has one, or the reason why its credentials are ambiguous.
+pub(crate) type PresentedToken<'a> = Result<Option<&'a str>, &'static str>;
 
 /// The authenticated identity of a client.
 #[derive(Debug, Clone)]
@@ -130,27 +131,20 @@ impl AccessControl {
         })
     }
 
-    /// Authenticates a request from `client` with these `headers`. `client_cert` is the result of
-    /// verifying the connection's client certificate.
+    /// Authenticates a request from `client` by its token or, if it has none, by `client_cert`: the
+    /// result of verifying the connection's client certificate.
     ///
     /// # Errors
     /// Returns 401 if the credentials are missing or invalid, 429 after too many failures, and 503
     /// if the token needs a lookup through the leader and there is none.
     pub(crate) async fn authenticate(
         &self,
-        headers: &HeaderMap,
+        token: PresentedToken<'_>,
         client_cert: &ClientCertIdentity,
         client: IpAddr,
         store: &StoreCell,
     ) -> Result<ClientIdentity, Problem> {
-        if headers.get_all(AUTHORIZATION).iter().nth(1).is_some() {
-            // A proxy may have checked a different header than this node would.
-            return Err(self.deny(
-                AuthFailure::Invalid,
-                "Authorization: the header must appear only once",
-            ));
-        }
-        let Some(header) = headers.get(AUTHORIZATION) else {
+        let Some(token) = token.map_err(|detail| self.deny_credentials(detail))? else {
             return match client_cert {
                 Some(Ok((_, expires_at))) if *expires_at <= SystemTime::now() => Err(self.deny(
                     AuthFailure::Invalid,
@@ -174,12 +168,6 @@ impl AccessControl {
                 )),
             };
         };
-        let header = header
-            .to_str()
-            .ok()
-            .and_then(|header| header.split_once(' '));
-        let token = header.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let token = token.map_or("", |(_, token)| token);
         self.authenticate_token(token, client, store).await
     }
 

@@ -13,7 +13,7 @@
 //! Queueing before rejecting keeps an overloaded node productive: a rejection costs almost as much
 //! CPU time as a write, and a waiting client sends nothing in the meantime. For the same reason, if
 //! a client retries sooner than it was told to, its next rejection is delayed (see
-//! [`throttle_rejection`](crate::server::connection::Connection::throttle_rejection)).
+//! [`throttle`](crate::request::throttle)).
 
 use std::ops::Deref;
 use std::sync::Arc;

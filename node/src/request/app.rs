@@ -10,19 +10,21 @@ use bytes::Bytes;
 use hearth_monitoring::traces::Tracer;
 use prometheus::Registry;
 
-use crate::audit::DenialLimiter;
 use crate::compute::cpu::CpuPriority;
 use crate::compute::endpoints::Compute;
 use crate::request::access::AccessControl;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
 use crate::request::buffers::Buffers;
+use crate::request::denials::DenialLimiter;
 use crate::request::diagnostics::Diagnostics;
 use crate::request::metrics::HttpMetrics;
 use crate::request::problem::Problem;
 use crate::request::store_cell::StoreCell;
 use crate::request::streams::Streams;
 
+/// Topic of the member RPC that returns the URL of the etcd API, or nothing if it is disabled.
+pub(crate) const ETCD_URL_TOPIC: &str = "etcd_url";
 /// The capacity of [`App::diagnostic_buffers`].
 const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 

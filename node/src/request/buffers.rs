@@ -11,13 +11,8 @@
 
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
-use axum::http::HeaderValue;
-use axum::http::header::CONTENT_TYPE;
-use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use bytes::Bytes;
 
-use crate::http::format::{CBOR, Format};
 use crate::request::budget::{Budget, Permit};
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
@@ -210,32 +205,10 @@ impl Reservation {
         })
     }
 
-    /// Encodes `value`, which must fit into the reservation, as a response.
-    pub(crate) fn into_response(
-        self,
-        value: &impl Serialize,
-        format: Format,
-    ) -> Result<Response, Problem> {
-        // Size the buffer from the read reservation only. The rest of a write's reservation was for
-        // its request body.
-        let mut data = Vec::with_capacity(
-            self.read_permits.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES,
-        );
-        let media_type = match format {
-            Format::Json => {
-                serde_json::to_writer(&mut data, value)
-                    .map_err(|error| Problem::serialization_failed(&error))?;
-                "application/json"
-            }
-            Format::Cbor => {
-                data = cbor4ii::serde::to_vec(data, value)
-                    .map_err(|error| Problem::serialization_failed(&error))?;
-                CBOR
-            }
-        };
-        data.shrink_to_fit();
-        let body = Body::from(self.into_body(data.into()));
-        Ok(([(CONTENT_TYPE, HeaderValue::from_static(media_type))], body).into_response())
+    /// Returns the memory that is reserved for reads. The rest of a write's reservation is for its
+    /// request body.
+    pub(crate) fn read_bytes(&self) -> usize {
+        self.read_permits.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES
     }
 }
 
@@ -252,8 +225,6 @@ impl AsRef<[u8]> for ReservedBytes {
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::BodyExt;
-
     use super::*;
 
     fn buffers(units: usize) -> Buffers {
@@ -302,16 +273,7 @@ mod tests {
     async fn response_is_charged_until_last_byte_is_dropped() {
         let buffers = buffers(100);
         let reservation = buffers.reserve_read(None, 9000).await.unwrap();
-        let response = reservation
-            .into_response(&"x".repeat(3000), Format::Json)
-            .unwrap();
-        let rest = response
-            .into_body()
-            .collect()
-            .await
-            .unwrap()
-            .to_bytes()
-            .slice(3000..);
+        let rest = reservation.into_body(vec![0; 3002].into()).slice(3000..);
         assert_eq!(buffers.reserved_bytes(), 3 * UNIT_BYTES);
         drop(rest);
         assert_eq!(buffers.reserved_bytes(), 0);

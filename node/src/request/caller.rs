@@ -6,8 +6,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
 use bytes::Bytes;
 use hearth_raft::{KeyRange, PinnedRecord, Principal, State, View};
 
@@ -27,19 +25,8 @@ pub(crate) struct Caller {
     bulk_permit: OnceLock<BulkPermit>,
 }
 
-impl FromRequestParts<Arc<App>> for Caller {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Problem> {
-        match parts.extensions.remove() {
-            // Fail closed if a route was declared public by mistake.
-            None if app.access.is_some() => Err(not_authenticated()),
-            identity => Ok(Self::new(Arc::clone(app), identity)),
-        }
-    }
-}
-
-fn not_authenticated() -> Problem {
+/// Returns the error for a request that reached a handler without its identity, which is a bug.
+pub(crate) fn not_authenticated() -> Problem {
     Problem::new(Code::Internal, "the request was not authenticated")
 }
 

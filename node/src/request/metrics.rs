@@ -23,6 +23,8 @@ const STATUSES: [u16; 22] = [
 
 /// The `class` labels of `hearth_http_responses_total`; see [`class_index`].
 const CLASSES: [&str; 4] = ["ok", "4xx", "429", "5xx"];
+/// The `route` label of requests that match no route.
+pub(crate) const UNKNOWN_ROUTE: &str = "unknown";
 /// Routes whose failures report the node's state, and are not errors of the service.
 const PROBE_ROUTES: [&str; 4] = ["/livez", "/readyz", "/leader", "/metrics"];
 

@@ -4,38 +4,36 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::WWW_AUTHENTICATE;
 use axum::http::{HeaderMap, HeaderValue};
-use axum::response::{IntoResponse, Response};
 pub(crate) use hearth_api::error::{Code, Outcome, ProblemDetails};
-pub(crate) use hearth_api::headers::PROBLEM_JSON;
 use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK};
 use hearth_raft::{ChangeError, ReadError, Rejection, WatchError, WriteError};
 
-use crate::compute::cpu::CpuError;
-use crate::compute::local_program::error::LocalProgramError;
-use crate::http::response::RequestedWait;
 use crate::request::rejections::Limit;
 
 /// Maximum length of a detail, which may quote megabytes of a request.
 const DETAIL_BYTES_MAX: usize = 2048;
 
-/// An error to return to the client. Its body is written later by [`render_body`], which has the
-/// request ID.
+/// A response extension with the time spent waiting at the client's request, which is excluded from
+/// the node's latency.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct RequestedWait(pub(crate) Duration);
+
+/// An error to return to the client. Each API translates it into its own response.
 #[derive(Debug, Clone)]
 pub(crate) struct Problem {
     code: Code,
     detail: Cow<'static, str>,
     /// Whether resending the identical request is safe and may succeed.
     retryable: bool,
-    retry_after: Option<Duration>,
+    pub(crate) retry_after: Option<Duration>,
     /// Extra response headers. Boxed because they are rare and handlers pass problems by value.
-    headers: Option<Box<HeaderMap>>,
+    pub(crate) headers: Option<Box<HeaderMap>>,
     /// The limit that the request exceeded, if any.
     limit: Option<Limit>,
     /// Time spent waiting at the client's request, such as for a lock.
-    requested_wait: RequestedWait,
+    pub(crate) requested_wait: RequestedWait,
     /// The oldest and newest readable revisions, if the request named one outside them.
     revisions: Option<(u64, u64)>,
 }
@@ -61,11 +59,6 @@ impl Problem {
             requested_wait: RequestedWait::default(),
             revisions: None,
         }
-    }
-
-    /// Returns whether the request failed authentication or authorization.
-    pub(crate) fn is_denial(&self) -> bool {
-        self.code == Code::TooManyAttempts || matches!(self.code.status().as_u16(), 401 | 403)
     }
 
     /// Returns a 401 with its challenge (RFC 9110, section 15.5.2).
@@ -184,38 +177,6 @@ impl Problem {
     }
 }
 
-impl IntoResponse for Problem {
-    fn into_response(self) -> Response {
-        let mut response = Response::new(Body::empty());
-        *response.status_mut() = self.code.status();
-        if self.requested_wait != RequestedWait::default() {
-            response.extensions_mut().insert(self.requested_wait);
-        }
-        response.extensions_mut().insert(self);
-        response
-    }
-}
-
-/// Writes the body of a response that carries a [`Problem`].
-pub(crate) fn render_body(response: &mut Response, request_id: &HeaderValue) {
-    let Some(mut problem) = response.extensions_mut().remove::<Problem>() else {
-        return;
-    };
-    let headers = response.headers_mut();
-    if let Some(extra) = problem.headers.take() {
-        headers.extend(*extra);
-    }
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
-    if let Some(after) = problem.retry_after {
-        // Round up to whole seconds, so that the client never retries too early.
-        let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
-        headers.insert(RETRY_AFTER, HeaderValue::from(seconds.max(1)));
-    }
-    // Client-supplied IDs are accepted only if they are visible ASCII.
-    let request_id = request_id.to_str().unwrap_or_default();
-    *response.body_mut() = Body::from(problem.to_json(request_id));
-}
-
 impl From<WriteError> for Problem {
     fn from(error: WriteError) -> Self {
         let (code, limit) = match &error {
@@ -308,39 +269,6 @@ impl From<ChangeError> for Problem {
             }
             _ => problem,
         }
-    }
-}
-
-impl From<CpuError> for Problem {
-    fn from(error: CpuError) -> Self {
-        match &error {
-            CpuError::Overloaded { .. } => {
-                Self::new(Code::Overloaded, error.to_string()).with_limit(Limit::CpuWaiting)
-            }
-            CpuError::WorkerExited => Self::new(Code::Internal, error.to_string()),
-        }
-    }
-}
-
-impl From<LocalProgramError> for Problem {
-    fn from(error: LocalProgramError) -> Self {
-        let code = match &error {
-            LocalProgramError::Overloaded { .. } => Code::Overloaded,
-            LocalProgramError::ExecutableNotFound { .. }
-            | LocalProgramError::NotExecutable { .. }
-            | LocalProgramError::WorkingDirInaccessible { .. }
-            | LocalProgramError::Spawn(_) => Code::ProgramNotStarted,
-            LocalProgramError::Timeout { .. } => Code::ProgramTimeout,
-            LocalProgramError::Signal { .. }
-            | LocalProgramError::OutputLimit { .. }
-            | LocalProgramError::ExitStatusLost(_) => Code::ProgramFailed,
-        };
-        let mut problem = Self::new(code, error.to_string());
-        if let LocalProgramError::Overloaded { retry_after } = error {
-            problem = problem.with_limit(Limit::ProgramsWaiting);
-            problem.retry_after = Some(retry_after);
-        }
-        problem
     }
 }
 

@@ -61,8 +61,11 @@ impl RejectionCounters {
         })))
     }
 
-    pub(crate) fn record(&self, limit: Limit) {
-        self.0[limit as usize].inc();
+    /// Counts a response if a `limit` caused it.
+    pub(crate) fn record(&self, limit: Option<Limit>) {
+        if let Some(limit) = limit {
+            self.0[limit as usize].inc();
+        }
     }
 }
 
@@ -94,7 +97,7 @@ mod tests {
                 keys.contains(&format!("\n{} = ", name.replace('.', "_"))) || fixed.contains(limit),
                 "{section}.{name} is not a configuration key"
             );
-            (0..times).for_each(|_| counters.record(*limit));
+            (0..times).for_each(|_| counters.record(Some(*limit)));
         }
         let counts: Vec<u64> = counters.0.iter().map(IntCounter::get).collect();
         assert!(

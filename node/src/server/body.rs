@@ -10,8 +10,6 @@ use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use tokio::time::Sleep;
 
-use crate::http::extract::body::BodyTimeout;
-
 /// Maximum time and bytes spent draining a request after an early rejection, so that the client
 /// sees the response instead of a connection reset.
 pub(super) const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,6 +17,11 @@ pub(super) const LINGER_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum bytes and time spent draining an unread request body to keep the connection reusable.
 const DRAIN_BYTES_MAX: u64 = 64 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Error for a request body that took longer than `http.body_timeout` to arrive.
+#[derive(Debug, thiserror::Error)]
+#[error("not fully received within {0:?}")]
+pub(crate) struct BodyTimeout(pub(crate) Duration);
 
 /// Unread remainder of a dropped request body.
 pub(super) struct UnreadBody {

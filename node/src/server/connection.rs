@@ -2,32 +2,31 @@
 
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::HeaderMap;
+use axum::http::header::CONTENT_LENGTH;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
 use axum::routing::future::RouteFuture;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tower::Service;
 
-use crate::request::app::App;
-use crate::request::problem::Problem;
+use crate::request::throttle::Throttle;
 use crate::security::https::ClientCertIdentity;
-use crate::server::HttpServer;
+use crate::server::Server;
 use crate::server::body::UnreadBodySlot;
 use crate::server::pause_detector::ReadDelay;
 
 /// Idle timeouts near the connection limit, before and after the connection's first request.
 const PRESSURE_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const PRESSURE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Idle timeout of the etcd API, whose clients open many connections at startup and keep them.
-const ETCD_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Maximum delay of a response to a client that retried too early.
-const THROTTLE_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Idle timeout for gRPC clients, which open many connections at startup and keep them.
+const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Position of a connection in the request-response cycle.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,13 +43,13 @@ pub(super) enum Phase {
 }
 
 /// State shared by the stream, the service and the response body of one connection.
-pub(super) struct Connection {
-    pub(super) server: Arc<HttpServer>,
+pub(crate) struct Connection {
+    pub(crate) server: Arc<Server>,
     /// A handle to the server's router. Calling it needs `&mut`, and this uncontended lock is
     /// cheaper than a clone per request, whose reference count all threads share.
     router: Mutex<Router>,
     /// Remote address, which is that of the load balancer if there is one.
-    pub(super) client: IpAddr,
+    client: IpAddr,
     /// Connection permits. The number available shows whether the server is near its limit.
     permits: Arc<Semaphore>,
     connections_max: usize,
@@ -64,12 +63,9 @@ pub(super) struct Connection {
     /// Whether the current response is a watch stream.
     pub(super) is_stream: AtomicBool,
     /// Whether the request in progress must end when its client disconnects, although nothing is
-    /// being written: a lock wait, or a stream of the etcd API, which has no heartbeats.
+    /// being written: a lock wait, or a stream without heartbeats.
     pub(super) is_long_poll: AtomicBool,
-    /// Earliest time the client may retry after a rejection, in µs since `started`. 0 before the
-    /// first rejection.
-    retry_at_us: AtomicU64,
-    started: Instant,
+    pub(crate) throttle: Throttle,
     /// Upper bound on how long the next request has waited to be read.
     pub(super) read_delay: ReadDelay,
     /// Identity from the client's TLS certificate. Set when the handshake completes.
@@ -78,7 +74,7 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn new(
-        server: Arc<HttpServer>,
+        server: Arc<Server>,
         permits: Arc<Semaphore>,
         connections_max: usize,
         client: IpAddr,
@@ -86,7 +82,7 @@ impl Connection {
     ) -> Arc<Self> {
         server.app.http_metrics.connections.inc();
         Arc::new(Self {
-            router: Mutex::new(server.router.clone()),
+            router: Mutex::new(server.service.router.clone()),
             server,
             client,
             permits,
@@ -97,15 +93,25 @@ impl Connection {
             had_request: AtomicBool::default(),
             is_stream: AtomicBool::default(),
             is_long_poll: AtomicBool::default(),
-            retry_at_us: AtomicU64::default(),
-            started: Instant::now(),
+            throttle: Throttle::new(),
             read_delay,
             client_identity: OnceLock::new(),
         })
     }
 
+    /// Passes a request to the service.
+    pub(super) async fn dispatch(self: &Arc<Self>, mut request: Request) -> Response {
+        request.extensions_mut().insert(Arc::clone(self));
+        let Ok(mut response) = self.route(request).await;
+        // axum adds `Content-Length: 0`, which RFC 9110, section 8.6, forbids for these statuses.
+        if let StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED = response.status() {
+            response.headers_mut().remove(CONTENT_LENGTH);
+        }
+        response
+    }
+
     /// Routes a request. The returned future handles it.
-    pub(super) fn route(&self, request: Request) -> RouteFuture<Infallible> {
+    fn route(&self, request: Request) -> RouteFuture<Infallible> {
         // A router is always ready.
         self.router
             .lock()
@@ -113,24 +119,24 @@ impl Connection {
             .call(request)
     }
 
-    /// Delays a rejection if the client retried before the previous `retry_after` elapsed. Called
-    /// before sending any rejection that has a `retry_after`.
-    ///
-    /// Rejecting a request costs about as much as serving it, so clients that retry immediately
-    /// would starve useful work, whereas a waiting client costs nothing. The first rejection is
-    /// never delayed.
-    pub(super) async fn throttle_rejection(&self, retry_after: Duration) {
-        let retry_at =
-            self.started + Duration::from_micros(self.retry_at_us.load(Ordering::Relaxed));
-        if retry_at > Instant::now() {
-            tokio::time::sleep_until(retry_at).await;
-        }
-        let next_retry_at_us =
-            (self.started.elapsed() + retry_after.min(THROTTLE_DELAY_MAX)).as_micros();
-        self.retry_at_us.store(
-            u64::try_from(next_retry_at_us).unwrap_or(u64::MAX),
-            Ordering::Relaxed,
-        );
+    /// Takes the connection that the server attaches to every request that it passes to a service.
+    pub(crate) fn take(request: &mut Request) -> Option<Arc<Self>> {
+        request.extensions_mut().remove()
+    }
+
+    /// Returns the client's address, which a trusted proxy may have put in `headers`.
+    pub(crate) fn client_address(&self, headers: &HeaderMap) -> IpAddr {
+        self.server.proxies.client_address(self.client, headers)
+    }
+
+    /// Returns the result of verifying the client certificate.
+    pub(crate) fn certificate(&self) -> &ClientCertIdentity {
+        self.client_identity.get().unwrap_or(&None)
+    }
+
+    /// Returns an upper bound on how long the current request had waited to be read at `now`.
+    pub(crate) fn read_delay_max(&self, now: Instant) -> Duration {
+        self.read_delay.upper_bound(now)
     }
 
     pub(super) fn begin_request(&self) {
@@ -148,7 +154,7 @@ impl Connection {
     pub(super) fn idle_timeout(&self) -> Duration {
         let limit = self.server.limits.idle_timeout;
         match (self.is_near_limit(), self.had_request()) {
-            (false, true) if self.server.serves_etcd() => ETCD_IDLE_TIMEOUT.max(limit),
+            (false, true) if self.server.service.serves_grpc => GRPC_IDLE_TIMEOUT.max(limit),
             (false, _) => limit,
             (true, false) => PRESSURE_FIRST_REQUEST_TIMEOUT.min(limit),
             (true, true) => PRESSURE_IDLE_TIMEOUT.min(limit),
@@ -191,40 +197,6 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.server.app.http_metrics.connections.dec();
-    }
-}
-
-/// The connection of a request, as the etcd API sees it.
-pub(crate) struct ClientConnection(Arc<Connection>);
-
-impl ClientConnection {
-    /// Takes the connection that the server attaches to every request that it routes.
-    pub(crate) fn take(request: &mut Request) -> Option<Self> {
-        request.extensions_mut().remove().map(Self)
-    }
-
-    pub(crate) fn app(&self) -> &Arc<App> {
-        &self.0.server.app
-    }
-
-    /// Returns the client's address, which a trusted proxy may have put in `headers`.
-    pub(crate) fn address(&self, headers: &HeaderMap) -> IpAddr {
-        self.0.server.proxies.client_address(self.0.client, headers)
-    }
-
-    /// Returns the result of verifying the client certificate.
-    pub(crate) fn certificate(&self) -> &ClientCertIdentity {
-        self.0.client_identity.get().unwrap_or(&None)
-    }
-
-    /// Enforces the header limits, and rejects malformed and cross-site requests.
-    pub(crate) fn validate_headers(&self, request: &Request) -> Result<(), Problem> {
-        self.0.server.validate_headers(request)
-    }
-
-    /// Delays an overload rejection if it closely follows another one.
-    pub(crate) async fn throttle_rejection(&self) {
-        self.0.throttle_rejection(THROTTLE_DELAY_MAX).await;
     }
 }
 

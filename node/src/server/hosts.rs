@@ -15,9 +15,8 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use axum::http::{HeaderMap, HeaderName, Method, header};
+use axum::http::{HeaderMap, HeaderName, header};
 
-use crate::http::endpoint::MUTATING_GET_PATH;
 use crate::request::problem::{Code, Problem};
 use crate::server::cors::Cors;
 
@@ -63,11 +62,6 @@ impl AllowedHosts {
         );
         Err(Problem::new(Code::UnknownHost, detail))
     }
-}
-
-/// Returns whether a request may modify state.
-pub(super) fn is_mutating(method: &Method, path: &str) -> bool {
-    !method.is_safe() || (path == MUTATING_GET_PATH && method != Method::OPTIONS)
 }
 
 /// Rejects a mutating request that a cross-site page sent. `host` is the requested host.

@@ -28,7 +28,6 @@ use crate::request::streams::IsStream;
 use crate::server::authority_repair::AuthorityRepair;
 use crate::server::body::{DrainLimits, RequestBody, UnreadBodySlot};
 use crate::server::connection::Connection;
-use crate::server::exchange::dispatch;
 use crate::server::timeout_stream::{ClientStream, TIMEOUT_CHECK_INTERVAL, TimeoutStream};
 use crate::server::write_batcher::WriteBatcher;
 
@@ -55,7 +54,7 @@ const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
 };
 /// A gRPC client sends all its calls over one connection, and ends a stream by cancelling it. One
 /// stream that is not being read must not use up the window of the others.
-const ETCD_LIMITS: ConnectionLimits = ConnectionLimits {
+const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     streams_max: 1024,
     stream_window_bytes: 256 * 1024,
     window_bytes: 512 * 1024,
@@ -77,13 +76,13 @@ where
     S: ClientStream + Send + 'static,
 {
     connection.set_multiplexed();
-    let limits = match connection.server.serves_etcd() {
-        true => ETCD_LIMITS,
+    let limits = match connection.server.service.serves_grpc {
+        true => GRPC_LIMITS,
         false => HTTP_LIMITS,
     };
     let activity = Arc::new(ActivityTracker::new(limits.resets_per_second_max));
     let mut builder = http2_builder(&connection.server.limits, limits);
-    if connection.server.serves_etcd() {
+    if connection.server.service.serves_grpc {
         // A burst of calls whose deadlines have passed must not end the client's watches.
         builder.max_pending_accept_reset_streams(limits.streams_max as usize);
     }
@@ -93,8 +92,8 @@ where
             handle_stream(Arc::clone(&connection), Arc::clone(&activity), request)
         })
     };
-    let is_etcd = connection.server.serves_etcd();
-    let stream = WriteBatcher::new(AuthorityRepair::new(stream, is_etcd), is_etcd);
+    let is_grpc = connection.server.service.serves_grpc;
+    let stream = WriteBatcher::new(AuthorityRepair::new(stream, is_grpc), is_grpc);
     let mut connection_future = pin!(builder.serve_connection(TokioIo::new(stream), service));
     let mut closing_since = None;
     loop {
@@ -166,7 +165,7 @@ async fn handle_stream(
         true => Body::empty(),
         false => Body::new(RequestBody::new(body, body_timeout, Arc::clone(&unread))),
     });
-    let response = dispatch(&connection, request).await;
+    let response = connection.dispatch(request).await;
     if let Some(rest) = unread.take() {
         // Dropping the body immediately would reset the stream after the response. RFC 9113,
         // section 8.1, requires clients to read the response anyway, but curl 7.88 does not.

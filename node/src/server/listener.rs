@@ -7,7 +7,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::server::conn::http1;
+use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use hyper_util::server::graceful::{GracefulConnection, GracefulShutdown};
@@ -22,7 +22,7 @@ use crate::security::https::HttpsAcceptor;
 use crate::server::connection::Connection;
 use crate::server::pause_detector::{PauseDetector, ReadDelay};
 use crate::server::timeout_stream::{ClientStream, TimeoutStream};
-use crate::server::{HttpServer, exchange, http2};
+use crate::server::{Server, http1, http2};
 
 /// Delay before accepting again after an error such as too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -33,8 +33,7 @@ const HYPER_INLINE_HEADERS_MAX: usize = 100;
 /// Size of a connection's buffers: large enough to read a big value in a few calls, small enough to
 /// support many connections.
 const BUFFER_BYTES: usize = 64 * 1024;
-/// Idle time before the first TCP keepalive probe on a connection of the etcd API, and between
-/// probes.
+/// Idle time before the first TCP keepalive probe on a gRPC connection, and between probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Limit on the number of open connections. Clones share it.
@@ -61,7 +60,7 @@ impl ConnectionLimit {
 /// and beyond that in the kernel.
 pub(crate) async fn serve(
     listener: TcpListener,
-    server: Arc<HttpServer>,
+    server: Arc<Server>,
     limit: ConnectionLimit,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -138,8 +137,8 @@ pub(crate) async fn serve(
     graceful.shutdown().await;
 }
 
-fn configure_socket(stream: &TcpStream, server: &HttpServer) -> io::Result<()> {
-    if server.serves_etcd() {
+fn configure_socket(stream: &TcpStream, server: &Server) -> io::Result<()> {
+    if server.service.serves_grpc {
         // Its streams have no heartbeats, so nothing else would detect a client that vanished.
         sockopt::set_socket_keepalive(stream, true)?;
         sockopt::set_tcp_keepidle(stream, KEEPALIVE_INTERVAL)?;
@@ -152,11 +151,11 @@ fn configure_socket(stream: &TcpStream, server: &HttpServer) -> io::Result<()> {
 async fn handshake_and_serve(
     mut stream: TcpStream,
     connection: Arc<Connection>,
-    http1: http1::Builder,
+    builder: Builder,
     mut stop: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let Some(https) = connection.server.https.clone() else {
-        return serve_client(stream, connection, http1, stop).await;
+        return serve_client(stream, connection, builder, stop).await;
     };
     let handshake_timeout = connection
         .server
@@ -188,14 +187,14 @@ async fn handshake_and_serve(
     drop(connection.client_identity.set(client_identity));
     // Boxed because most nodes serve plaintext, and every connection's future would otherwise be
     // sized for both paths.
-    Box::pin(serve_client(stream, connection, http1, stop)).await
+    Box::pin(serve_client(stream, connection, builder, stop)).await
 }
 
 /// Detects the client's HTTP version and serves the connection.
 async fn serve_client<S>(
     stream: S,
     connection: Arc<Connection>,
-    http1: http1::Builder,
+    builder: Builder,
     mut stop: watch::Receiver<bool>,
 ) -> anyhow::Result<()>
 where
@@ -212,9 +211,8 @@ where
         // Boxed because this future is larger than that of HTTP/1, which most connections use.
         return Ok(Box::pin(http2::serve(stream, connection, stop)).await?);
     }
-    let service =
-        service_fn(move |request| exchange::handle_http1(Arc::clone(&connection), request));
-    let connection_future = pin!(http1.serve_connection(TokioIo::new(stream), service));
+    let service = service_fn(move |request| http1::handle(Arc::clone(&connection), request));
+    let connection_future = pin!(builder.serve_connection(TokioIo::new(stream), service));
     Ok(serve_until(connection_future, stop).await?)
 }
 
@@ -282,8 +280,8 @@ impl LogThrottle {
     }
 }
 
-fn http1_builder(limits: &RequestLimits) -> http1::Builder {
-    let mut builder = http1::Builder::new();
+fn http1_builder(limits: &RequestLimits) -> Builder {
+    let mut builder = Builder::new();
     // `TimeoutStream` enforces the timeouts.
     builder.header_read_timeout(None).keep_alive(true);
     // A client may shut down its write side after the request and still expect the response.
@@ -315,8 +313,7 @@ mod tests {
             .unwrap();
         let service =
             service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::from("yes"))) });
-        let connection =
-            pin!(http1::Builder::new().serve_connection(TokioIo::new(server), service));
+        let connection = pin!(Builder::new().serve_connection(TokioIo::new(server), service));
         let (_stop, stopped) = watch::channel(true);
         serve_until(connection, stopped).await.unwrap();
         let mut response = String::new();

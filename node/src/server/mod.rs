@@ -1,105 +1,116 @@
-//! The HTTP server: connection handling, and the processing common to all requests that handlers
-//! never see.
+//! Listeners, connections, TLS and timeouts. The server knows no API: each listener is given a
+//! [`Service`] that handles its requests.
 //!
-//! [`listener`] accepts connections. [`timeout_stream`] enforces timeouts on a connection's stream,
-//! and [`http2`] does so for multiplexed connections. [`router`] selects the handler, and
-//! [`exchange`] assigns a request ID and records metrics. Before the handler runs, [`HttpServer`]
-//! enforces the header limits and permissions, [`protocol`] rejects malformed or ambiguous
-//! requests, and [`hosts`] rejects cross-site writes.
+//! [`bind`] opens a socket, and [`listener`] accepts its connections. [`timeout_stream`] enforces
+//! the timeouts on a connection's stream. [`http1`] or [`http2`] then passes each request to the
+//! service, together with its [`connection`]. Unless the request is a gRPC call, the service first
+//! calls [`Server::validate_headers`]: [`protocol`] rejects malformed or ambiguous requests, and
+//! [`hosts`] rejects cross-site writes.
 
 mod authority_repair;
-mod body;
+pub(crate) mod bind;
+pub(crate) mod body;
 pub(crate) mod connection;
-mod cors;
-mod exchange;
-mod guarded_body;
+pub(crate) mod cors;
+pub(crate) mod guarded_body;
 mod hosts;
+mod http1;
 mod http2;
 pub(crate) mod listener;
 pub(crate) mod parameters;
 mod pause_detector;
 mod protocol;
 mod proxies;
-mod request_id;
-mod request_span;
-mod revocable;
-mod route;
-mod router;
+pub(crate) mod request_id;
 mod timeout_stream;
 mod write_batcher;
 
+use std::net::IpAddr;
 use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
-use axum::response::{IntoResponse, Response};
+use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
+use hearth_api::headers::PROBLEM_JSON;
 
-use crate::audit::AuditRecord;
-use crate::http::permissions::Permission;
+use crate::addresses::TrustConfig;
 use crate::limits::RequestLimits;
-use crate::request::access::ClientIdentity;
 use crate::request::app::App;
-use crate::request::metrics::RouteMetrics;
-use crate::request::problem::{Code, PROBLEM_JSON, Problem};
+use crate::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
+use crate::request::problem::{Code, Problem};
+use crate::request::record::ACCESS_LOG_TARGET;
 use crate::request::rejections::Limit;
-use crate::security::https::{ClientCertIdentity, HttpsAcceptor};
-use crate::security::tokens::redact;
+use crate::security::https::HttpsAcceptor;
 use crate::server::cors::Cors;
 use crate::server::hosts::AllowedHosts;
 use crate::server::proxies::TrustedProxies;
 use crate::server::request_id::new_request_id;
-use crate::server::route::Route;
 
-/// State shared by all connections of one HTTP listener.
-pub(crate) struct HttpServer {
-    app: Arc<App>,
+/// State shared by all connections of one listener.
+pub(crate) struct Server {
+    pub(crate) app: Arc<App>,
     limits: RequestLimits,
-    router: Router,
-    /// Metrics for requests that match no route.
-    unknown_route_metrics: Arc<RouteMetrics>,
-    cors: Cors,
+    service: Service,
+    /// Metrics for requests that are not valid HTTP.
+    unknown_route_metrics: RouteMetrics,
+    pub(crate) cors: Cors,
     hosts: AllowedHosts,
     proxies: TrustedProxies,
     /// TLS configuration, or `None` for plaintext.
     https: Option<Arc<HttpsAcceptor>>,
-    surface: ApiSurface,
-    node_name: HeaderValue,
     /// Ensures that the warning about a peer connecting to this port is logged only once.
     peer_warning: Once,
 }
 
-/// Set of endpoints that a listener serves.
-pub(crate) enum ApiSurface {
-    /// All endpoints.
-    Full,
-    /// All except the admin endpoints, which have their own listener.
-    ClientOnly,
-    /// The etcd API, which has its own authentication and metrics.
-    Etcd {
-        /// Handles every request. See [`connection::ClientConnection`].
-        router: Router,
-        /// Returns whether the request and the response on a path stay open indefinitely.
-        is_stream: fn(&str) -> bool,
-    },
+/// The API that a listener serves.
+pub(crate) struct Service {
+    /// Handles every request. See [`Connection::take`](connection::Connection::take).
+    pub(crate) router: Router,
+    /// Whether the clients use gRPC. Each sends all its calls over one connection that it keeps
+    /// open, and its streams have no heartbeats.
+    pub(crate) serves_grpc: bool,
+    /// Returns whether the request body on a path may stay open indefinitely.
+    pub(crate) is_request_stream: fn(&str) -> bool,
+    /// Returns whether a request may wait for long without writing. It is cancelled if its client
+    /// disconnects.
+    pub(crate) is_long_poll: fn(&Uri) -> bool,
 }
 
-impl HttpServer {
-    fn serves_etcd(&self) -> bool {
-        matches!(self.surface, ApiSurface::Etcd { .. })
-    }
-
-    fn is_etcd_stream(&self, uri: &Uri) -> bool {
-        matches!(self.surface, ApiSurface::Etcd { is_stream, .. } if is_stream(uri.path()))
+impl Server {
+    /// Creates the server for a listener on `address`.
+    ///
+    /// # Errors
+    /// Fails if an origin is not a valid header value.
+    pub(crate) fn new(
+        app: Arc<App>,
+        limits: RequestLimits,
+        trust: TrustConfig,
+        https: Option<Arc<HttpsAcceptor>>,
+        address: IpAddr,
+        service: Service,
+    ) -> anyhow::Result<Arc<Self>> {
+        let checks_host = trust.always_check_host || address.to_canonical().is_loopback();
+        Ok(Arc::new(Self {
+            unknown_route_metrics: app.http_metrics.for_route(UNKNOWN_ROUTE),
+            app,
+            limits,
+            service,
+            cors: Cors::new(&trust.cors_origins)?,
+            hosts: AllowedHosts::new(checks_host.then_some(trust.hosts)),
+            proxies: TrustedProxies::new(trust.proxies),
+            https,
+            peer_warning: Once::new(),
+        }))
     }
 
     /// Returns the maximum time to receive the body of a request for `uri`.
     fn body_timeout(&self, uri: &Uri) -> Duration {
-        match self.is_etcd_stream(uri) {
-            true => Duration::MAX,
-            false => self.limits.body_timeout,
+        if (self.service.is_request_stream)(uri.path()) {
+            Duration::MAX
+        } else {
+            self.limits.body_timeout
         }
     }
 
@@ -114,72 +125,13 @@ impl HttpServer {
         });
     }
 
-    /// Validates and authorizes a request, fills in `audit` and runs its handler. `client_cert`
-    /// is the result of verifying the connection's client certificate.
-    async fn authorize_and_handle(
-        &self,
-        client_cert: &ClientCertIdentity,
-        audit: &mut AuditRecord<'_>,
-        route: &Route,
-        mut request: Request,
-    ) -> Response {
-        if let Err(problem) = self.validate_headers(&request) {
-            return problem.into_response();
-        }
-        if let Some(allow) = &route.allow
-            && cors::is_preflight(request.method(), request.headers())
-            && self.cors.allowed_origin(request.headers()).is_some()
-        {
-            return cors::preflight_response(allow.clone());
-        }
-        let Some(requirements) = &route.requirements else {
-            return route.respond_without_endpoint(request.method(), request.uri());
-        };
-        let (permission, headers, uri) =
-            (requirements.permission, request.headers(), request.uri());
-        let authorized = self.authorize(permission, client_cert, audit, headers, uri);
-        let identity = match authorized.await {
-            Ok(identity) => identity,
-            Err(problem) => return problem.into_response(),
-        };
-        audit.object = permission.is_audited().then(|| redact(&uri.to_string()));
-        let Some(identity) = identity else {
-            return requirements.check_and_run(request, &self.app).await;
-        };
-        request.extensions_mut().insert(identity.clone());
-        let request = revocable::wrap_request(request, &self.app, &identity);
-        let response = requirements.check_and_run(request, &self.app).await;
-        revocable::wrap_response(response, &self.app, &identity)
-    }
-
-    /// Authenticates and authorizes the caller. Returns `None` if authentication is disabled or the
-    /// endpoint is public.
-    async fn authorize(
-        &self,
-        permission: Permission,
-        client_cert: &ClientCertIdentity,
-        audit: &mut AuditRecord<'_>,
-        headers: &HeaderMap,
-        uri: &Uri,
-    ) -> Result<Option<ClientIdentity>, Problem> {
-        if let (ApiSurface::ClientOnly, Permission::Operator(_)) = (&self.surface, permission) {
-            let detail = format!("{} is served only on http.admin_listen", uri.path());
-            return Err(Problem::new(Code::NotFound, detail));
-        }
-        let (Some(access), Some(_)) = (&self.app.access, permission.role()) else {
-            return Ok(None);
-        };
-        let identity = access
-            .authenticate(headers, client_cert, audit.address, &self.app.store)
-            .await?;
-        audit.principal = Some(Arc::clone(&identity.principal));
-        permission.check(access, &identity, uri, headers)?;
-        Ok(Some(identity))
-    }
-
     /// Enforces the limits that hyper does not enforce, or enforces less strictly, and validates
-    /// the headers.
-    fn validate_headers(&self, request: &Request) -> Result<(), Problem> {
+    /// the headers. A request that `is_mutating` must not be cross-site.
+    pub(crate) fn validate_headers(
+        &self,
+        request: &Request,
+        is_mutating: bool,
+    ) -> Result<(), Problem> {
         let RequestLimits {
             uri_bytes_max,
             headers_max,
@@ -203,16 +155,10 @@ impl HttpServer {
         protocol::validate_request(method, request.version(), uri, headers)?;
         let host = protocol::request_host(uri, headers);
         self.hosts.check(host)?;
-        match hosts::is_mutating(method, uri.path()) {
-            true => hosts::check_origin(headers, host, &self.cors),
-            false => Ok(()),
+        if is_mutating {
+            hosts::check_origin(headers, host, &self.cors)?;
         }
-    }
-
-    fn record_rejection(&self, limit: Option<Limit>) {
-        if let Some(limit) = limit {
-            self.app.http_metrics.rejections.record(limit);
-        }
+        Ok(())
     }
 
     /// Returns the serialized response to a request that hyper could not parse, of which only the
@@ -269,8 +215,9 @@ impl HttpServer {
         let body = problem.to_json(id);
         self.unknown_route_metrics
             .record(None, status, Duration::ZERO);
-        self.record_rejection(problem.limit());
+        self.app.http_metrics.rejections.record(problem.limit());
         tracing::debug!(
+            target: ACCESS_LOG_TARGET,
             request_id = id,
             status = status.as_u16(),
             "rejected a malformed request"

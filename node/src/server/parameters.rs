@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::http::Uri;
+use percent_encoding::percent_decode_str;
 
-use crate::http::extract::path::percent_decode;
 use crate::request::problem::{Code, Problem};
 
 /// Query parameters of one request.
@@ -176,6 +176,31 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Returns an `invalid_parameter` problem.
 pub(crate) fn invalid_parameter(detail: String) -> Problem {
     Problem::new(Code::InvalidParameter, detail)
+}
+
+/// Percent-decodes `raw`, without checking its length.
+pub(crate) fn percent_decode<'a>(
+    field: &str,
+    code: Code,
+    raw: &'a str,
+) -> Result<Cow<'a, str>, Problem> {
+    // Reject a percent sign without two hex digits, which the decoder would treat as a literal.
+    let mut rest = raw.as_bytes();
+    while let Some(offset) = rest.iter().position(|byte| *byte == b'%') {
+        if !rest
+            .get(offset + 1..offset + 3)
+            .is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
+        {
+            return Err(Problem::new(
+                code,
+                format!("{field}: % must be followed by two hexadecimal digits"),
+            ));
+        }
+        rest = &rest[offset + 3..];
+    }
+    percent_decode_str(raw)
+        .decode_utf8()
+        .map_err(|_| Problem::new(code, format!("{field}: not valid UTF-8")))
 }
 
 #[cfg(test)]

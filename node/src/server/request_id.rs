@@ -8,7 +8,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-pub(super) const HEARTH_REQUEST_ID: HeaderName = HeaderName::from_static("hearth-request-id");
+pub(crate) const HEARTH_REQUEST_ID: HeaderName = HeaderName::from_static("hearth-request-id");
 
 /// Maximum length of a client-supplied request ID.
 const REQUEST_ID_BYTES_MAX: usize = 128;
@@ -18,7 +18,7 @@ const REQUEST_ID_BYTES: usize = 16;
 const REQUEST_IDS_PER_ALLOCATION: usize = 64;
 
 /// Returns the client's request ID if it is valid, otherwise a random one.
-pub(super) fn request_id(headers: &HeaderMap) -> HeaderValue {
+pub(crate) fn request_id(headers: &HeaderMap) -> HeaderValue {
     let is_valid = |id: &&HeaderValue| {
         (1..=REQUEST_ID_BYTES_MAX).contains(&id.len())
             && id.as_bytes().iter().all(u8::is_ascii_graphic)
@@ -31,7 +31,7 @@ pub(super) fn request_id(headers: &HeaderMap) -> HeaderValue {
 }
 
 /// Generates a random 64-bit ID. Collisions are unlikely, but the ID is not a secret.
-pub(super) fn new_request_id() -> HeaderValue {
+pub(crate) fn new_request_id() -> HeaderValue {
     thread_local! {
         static IDS: RefCell<(SmallRng, BytesMut)> =
             RefCell::new((SmallRng::from_rng(&mut rand::rng()), BytesMut::new()));

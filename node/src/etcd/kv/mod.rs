@@ -96,12 +96,10 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     }
     if let Some((key, range_end)) = summary.range_deletes.first() {
         let more = summary.range_deletes.len() - 1;
-        call.audit(|| {
-            let (key, range_end) = (key.escape_ascii(), range_end.escape_ascii());
-            match more {
-                0 => format!("[{key}, {range_end})"),
-                _ => format!("[{key}, {range_end}) and {more} more ranges"),
-            }
+        let (key, range_end) = (key.escape_ascii(), range_end.escape_ascii());
+        call.record.audit(match more {
+            0 => format!("[{key}, {range_end})"),
+            _ => format!("[{key}, {range_end}) and {more} more ranges"),
         });
     }
     call.pace(txn_cost(call, &summary).await?).await?;
@@ -304,7 +302,7 @@ pub(super) async fn compact(
     call: &Call,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Error> {
-    call.audit(|| format!("revision {}", request.revision));
+    call.record.audit(format!("revision {}", request.revision));
     let view = call.read_view(false).await?;
     let (oldest, current) = (view.oldest_complete_revision(), view.revision());
     drop(view);

@@ -233,8 +233,10 @@ impl WatchStream {
             return Err(EtcdError::Compacted.message().to_owned());
         }
         if self.call.authorize(Role::Read, &range).is_err() {
-            let denial = EtcdError::PermissionDenied.into();
-            self.call.log_outcome(Some(&denial));
+            let denial = Error::from(EtcdError::PermissionDenied);
+            self.call
+                .record
+                .audit_outcome(&self.call.app, denial.completion());
             return Err(PERMISSION_DENIED.to_owned());
         }
         if request.range_end.is_empty() && request.key.len() > KEY_BYTES_MAX {

@@ -11,20 +11,19 @@ use hearth_api::tokens::{CreatedToken, NewToken, TokenInfo, TokenList, TokenSour
 use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, Op, Rejection, Reply};
 
 use crate::addresses;
-use crate::audit::AuditObject;
 use crate::http::api::kv::validate_ttl;
 use crate::http::extract::RequestHead;
 use crate::http::extract::body::receive_json;
-use crate::http::extract::path::percent_decode;
 use crate::http::extract::write::WriteOptions;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
+use crate::http::response::AuditObject;
 use crate::request::app::App;
 use crate::request::caller::Caller;
 use crate::request::problem::{Code, Problem};
 use crate::security::grant::{Grant, Role};
 use crate::security::tokens::{Token, TokenRecord};
-use crate::server::parameters::{parse_duration, reject_query};
+use crate::server::parameters::{parse_duration, percent_decode, reject_query};
 
 /// Memory for one listed token, excluding its name and prefixes.
 const ITEM_BYTES: usize = 256;

@@ -1,7 +1,5 @@
 //! Receives request bodies within their limits, and parses JSON bodies.
 
-use std::time::Duration;
-
 use axum::body::{Body, Bytes};
 use axum::http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue};
@@ -11,17 +9,15 @@ use serde_json::Number;
 
 use crate::http::extract::RequestHead;
 use crate::request::access::CredentialError;
+use crate::request::body::{BODY_COPIES, ChunkBuffer};
 use crate::request::buffers::Reservation;
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Problem};
+use crate::server::body::BodyTimeout;
 
 /// Maximum size of a JSON body. A 256-byte name takes at most six times that when escaped.
 pub(crate) const JSON_BYTES_MAX: usize = 64 * 1024;
-
-/// Number of copies of a body held in memory: as received, parsed, encoded as a command, and in
-/// transit to the leader.
-pub(crate) const BODY_COPIES: usize = 4;
 
 /// Body of a write, with the memory reservation that covers the body and the write.
 pub(crate) struct ReceivedBody {
@@ -124,36 +120,6 @@ pub(crate) fn parse_json<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, P
         .map_err(|error| Problem::new(Code::InvalidBody, format!("body: {error}")))
 }
 
-/// Accumulates the chunks of a body. A single chunk is kept without copying. Multiple chunks are
-/// concatenated immediately, because each one pins its read buffer and many small chunks would
-/// use far more memory than their length.
-#[derive(Default)]
-pub(crate) struct ChunkBuffer {
-    /// The only chunk so far. Empty once a second chunk has arrived.
-    first: Bytes,
-    joined: Vec<u8>,
-}
-
-impl ChunkBuffer {
-    pub(crate) fn push(&mut self, chunk: Bytes) {
-        if self.joined.is_empty() && self.first.is_empty() {
-            self.first = chunk;
-            return;
-        }
-        self.joined
-            .extend_from_slice(&std::mem::take(&mut self.first));
-        self.joined.extend_from_slice(&chunk);
-    }
-
-    pub(crate) fn into_bytes(self) -> Bytes {
-        if self.joined.is_empty() {
-            self.first
-        } else {
-            self.joined.into()
-        }
-    }
-}
-
 /// Rejects a body whose `Content-Type` is not JSON. A missing type is accepted, and so is
 /// `application/x-www-form-urlencoded`, which `curl -d` sends for any body.
 ///
@@ -230,11 +196,6 @@ impl<T: TryFrom<i128>> TryFrom<Number> for JsonInteger<T> {
     }
 }
 
-/// Error for a request body that took longer than `http.body_timeout` to arrive.
-#[derive(Debug, thiserror::Error)]
-#[error("not fully received within {0:?}")]
-pub(crate) struct BodyTimeout(pub(crate) Duration);
-
 /// Returns whether `error` or any of its sources is an `E`.
 fn is_caused_by<E: std::error::Error + 'static>(error: &(dyn std::error::Error + 'static)) -> bool {
     error.is::<E>() || error.source().is_some_and(is_caused_by::<E>)
@@ -243,31 +204,6 @@ fn is_caused_by<E: std::error::Error + 'static>(error: &(dyn std::error::Error +
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn many_small_chunks_use_bounded_memory() {
-        let mut chunks = ChunkBuffer::default();
-        assert_eq!(ChunkBuffer::default().into_bytes(), "");
-        let body: Bytes = (0..100_000)
-            .map(|number: u32| number.to_le_bytes()[0])
-            .collect();
-        // Include empty chunks.
-        for range in [0..0, 0..1, 1..1]
-            .into_iter()
-            .chain((1..body.len()).map(|at| at..at + 1))
-        {
-            chunks.push(body.slice(range));
-        }
-        assert!(chunks.first.is_empty() && chunks.joined.capacity() <= 2 * body.len());
-        assert_eq!(chunks.into_bytes(), body);
-        let mut single = ChunkBuffer::default();
-        single.push(body.clone());
-        assert_eq!(
-            single.into_bytes().as_ptr(),
-            body.as_ptr(),
-            "a single chunk must not be copied"
-        );
-    }
 
     /// Each nesting level would use stack space.
     #[test]

@@ -12,11 +12,16 @@ pub(crate) mod session;
 pub(crate) mod write;
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
+
+use crate::request::app::App;
+use crate::request::caller::{Caller, not_authenticated};
+use crate::request::problem::Problem;
 
 /// URI and headers of a request. They are moved out of the request, whereas axum's own extractors
 /// clone them.
@@ -45,5 +50,17 @@ impl<S: Sync> FromRequestParts<S> for RequestHead {
             headers: std::mem::take(&mut parts.headers),
             sent_at: sent,
         })
+    }
+}
+
+impl FromRequestParts<Arc<App>> for Caller {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Problem> {
+        match parts.extensions.remove() {
+            // Fail closed if a route was declared public by mistake.
+            None if app.access.is_some() => Err(not_authenticated()),
+            identity => Ok(Self::new(Arc::clone(app), identity)),
+        }
     }
 }

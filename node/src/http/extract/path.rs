@@ -5,9 +5,9 @@ use std::ops::Deref;
 
 use axum::http::Uri;
 use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, NAME_BYTES_MAX};
-use percent_encoding::percent_decode_str;
 
 use crate::request::problem::{Code, Problem};
+use crate::server::parameters::percent_decode;
 
 /// Returns the percent-decoded key that follows `/v1/kv/` in the path.
 pub(crate) fn key(uri: &Uri) -> Result<Cow<'_, str>, Problem> {
@@ -102,31 +102,6 @@ fn decode_path_suffix<'a>(
         text if text.is_empty() => Err(Problem::new(code, format!("{field}: must not be empty"))),
         text => Ok(text),
     }
-}
-
-/// Percent-decodes `raw`, without checking its length.
-pub(crate) fn percent_decode<'a>(
-    field: &str,
-    code: Code,
-    raw: &'a str,
-) -> Result<Cow<'a, str>, Problem> {
-    // Reject a percent sign without two hex digits, which the decoder would treat as a literal.
-    let mut rest = raw.as_bytes();
-    while let Some(offset) = rest.iter().position(|byte| *byte == b'%') {
-        if !rest
-            .get(offset + 1..offset + 3)
-            .is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
-        {
-            return Err(Problem::new(
-                code,
-                format!("{field}: % must be followed by two hexadecimal digits"),
-            ));
-        }
-        rest = &rest[offset + 3..];
-    }
-    percent_decode_str(raw)
-        .decode_utf8()
-        .map_err(|_| Problem::new(code, format!("{field}: not valid UTF-8")))
 }
 
 #[cfg(test)]

@@ -13,8 +13,9 @@ use hearth_api::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE, etag_r
 use hearth_raft::{FENCES_MAX, Fence, Precondition};
 use utoipa::IntoParams;
 
-use crate::http::extract::path::{percent_decode, validate_lock_name};
+use crate::http::extract::path::validate_lock_name;
 use crate::request::problem::{Code, Problem};
+use crate::server::parameters::percent_decode;
 
 /// Maximum length of a quoted revision.
 const ETAG_BYTES_MAX: usize = 22;

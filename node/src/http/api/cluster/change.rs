@@ -8,7 +8,7 @@ use hearth_api::membership::{MemberRole, MemberSummary, Membership, MembershipCh
 use hearth_raft::{ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, Risk, quorum};
 use utoipa::IntoParams;
 
-use crate::audit::AuditObject;
+use crate::http::response::AuditObject;
 use crate::request::caller::Caller;
 use crate::request::problem::Problem;
 use crate::server::parameters::{Parameters, invalid_parameter};

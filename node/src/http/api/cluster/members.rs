@@ -11,10 +11,10 @@ use crate::addresses::parse_address;
 use crate::http::api::cluster::change::{ChangeQuery, execute_change};
 use crate::http::extract::RequestHead;
 use crate::http::extract::body::receive_json;
-use crate::http::extract::path::percent_decode;
 use crate::http::openapi::errors;
 use crate::request::caller::Caller;
 use crate::request::problem::{Code, Problem};
+use crate::server::parameters::percent_decode;
 
 /// The common prefix of all single-member paths.
 const MEMBER_PATH_PREFIX: &str = "/v1/cluster/members/";

@@ -22,9 +22,6 @@ use crate::request::app::App;
 use crate::request::problem::Problem;
 use crate::server::parameters::reject_query;
 
-/// Topic of the member RPC that returns the URL of the etcd API, or nothing if it is disabled.
-pub(crate) const ETCD_URL_TOPIC: &str = "etcd_url";
-
 errors!(StatusErrors: InvalidParameter, NoLeader);
 
 /// Get the cluster status

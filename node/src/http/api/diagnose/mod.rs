@@ -16,11 +16,12 @@ use hearth_api::diagnosis::Diagnosis;
 use hearth_monitoring::logs::recent::LogQuery;
 use serde::Serialize;
 
-use crate::http::api::{cluster, health, metrics};
+use crate::http::api::{cluster, metrics};
 use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::request::app::App;
 use crate::request::caller::Caller;
+use crate::request::health;
 use crate::request::problem::Problem;
 use crate::server::parameters::Parameters;
 

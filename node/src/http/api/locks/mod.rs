@@ -30,9 +30,9 @@ use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path};
 use crate::http::format::Format;
 use crate::http::openapi::errors;
-use crate::http::response::{RequestedWait, data_headers, json_string_bytes, take_page};
+use crate::http::response::{data_headers, json_string_bytes, take_page};
 use crate::request::caller::Caller;
-use crate::request::problem::Problem;
+use crate::request::problem::{Problem, RequestedWait};
 use crate::server::parameters::{Parameters, invalid_parameter, reject_query};
 
 /// Maximum time that one request may wait for a lock.

@@ -25,6 +25,10 @@ pub(super) struct Route {
     pub(super) allow: Option<HeaderValue>,
     /// `None` for unknown paths, unsupported methods and OPTIONS.
     pub(super) requirements: Option<Requirements>,
+    /// False if the operator endpoints have their own listener, and this is the other one.
+    pub(super) serves_operators: bool,
+    /// Value of the `Hearth-Node` header.
+    pub(super) node_name: HeaderValue,
 }
 
 impl Route {

@@ -1,0 +1,173 @@
+//! The end of every request, in either API: its audit line, the count of rejections, throttling and
+//! the access log.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use hearth_raft::Principal;
+
+use crate::audit;
+use crate::request::app::App;
+use crate::request::problem::{Code, RequestedWait};
+use crate::request::rejections::Limit;
+use crate::request::throttle::Throttle;
+
+/// The log target of the access log. Operators name it in `log.level`, so it must not follow the
+/// module's path.
+pub(crate) const ACCESS_LOG_TARGET: &str = "hearth_node::http";
+
+/// What the logs say about one request.
+pub(crate) struct RequestRecord<'a> {
+    request_id: &'a str,
+    pub(crate) address: IpAddr,
+    /// The HTTP method, or `etcd`.
+    method: &'a str,
+    /// The route template, such as `/v1/tokens/{token}`, or the name of the etcd method.
+    route: &'a str,
+    /// `None` until the client is authenticated.
+    pub(crate) principal: Option<Arc<Principal>>,
+    pub(crate) started: Instant,
+    /// The object of the audit line, until that line is logged. Only an audited request has the
+    /// lock.
+    audit_object: OnceLock<Mutex<Option<String>>>,
+}
+
+/// How a request ended.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Completion {
+    /// The HTTP status, or its equivalent for a gRPC call.
+    pub(crate) status: StatusCode,
+    /// The error code, if the request failed with one.
+    pub(crate) code: Option<Code>,
+    /// The limit that the request exceeded, if any.
+    pub(crate) limit: Option<Limit>,
+    pub(crate) requested_wait: RequestedWait,
+}
+
+impl<'a> RequestRecord<'a> {
+    /// Starts the record of a request whose headers have just been read.
+    pub(crate) fn new(
+        request_id: &'a str,
+        address: IpAddr,
+        method: &'a str,
+        route: &'a str,
+    ) -> Self {
+        Self {
+            request_id,
+            address,
+            method,
+            route,
+            principal: None,
+            started: Instant::now(),
+            audit_object: OnceLock::new(),
+        }
+    }
+
+    /// Adds the request to the audit log. `object` describes what it acts on, and replaces any
+    /// earlier description.
+    pub(crate) fn audit(&self, object: String) {
+        let slot = self.audit_object.get_or_init(Mutex::default);
+        *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(object);
+    }
+
+    /// Logs and counts the outcome, and delays an overload rejection that closely follows another.
+    /// Returns the latency that the client sees, without any wait that it asked for.
+    pub(crate) async fn finish(
+        &self,
+        app: &App,
+        throttle: &Throttle,
+        completion: Completion,
+    ) -> Duration {
+        self.audit_outcome(app, completion);
+        app.http_metrics.rejections.record(completion.limit);
+        let is_throttled = completion.status == StatusCode::TOO_MANY_REQUESTS;
+        if is_throttled {
+            // Boxed, so that the rare wait does not enlarge the future of every request.
+            Box::pin(throttle.delay_rejection()).await;
+        }
+        let elapsed = self
+            .started
+            .elapsed()
+            .saturating_sub(completion.requested_wait.0);
+        let Self {
+            request_id,
+            address: client,
+            method,
+            route,
+            ..
+        } = *self;
+        let (status, duration_ms) = (completion.status.as_u16(), elapsed.as_secs_f64() * 1000.0);
+        // A throttled response is slow on purpose.
+        if elapsed > app.timeouts.slow_request_threshold && !is_throttled {
+            tracing::warn!(
+                target: ACCESS_LOG_TARGET,
+                request_id, %client, method, route, status, duration_ms,
+                "slow request"
+            );
+        } else {
+            tracing::debug!(
+                target: ACCESS_LOG_TARGET,
+                request_id, %client, method, route, status, duration_ms,
+                "request"
+            );
+        }
+        elapsed
+    }
+
+    /// Writes the audit line if the request is audited or, subject to a rate limit, was denied. A
+    /// stream may be denied after its request has finished.
+    pub(crate) fn audit_outcome(&self, app: &App, Completion { status, code, .. }: Completion) {
+        let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+        if let Some(object) = self.take_audit_object() {
+            let result = match status {
+                _ if status.is_success() => "success",
+                _ if is_denied => "denied",
+                StatusCode::GATEWAY_TIMEOUT => "unknown",
+                _ => "failure",
+            };
+            self.log_audit(Some(&object), result, Some(status), None);
+        } else if (is_denied || code == Some(Code::TooManyAttempts))
+            && let Some(suppressed) = app.denial_limiter.admit(Instant::now())
+        {
+            let suppressed = Some(suppressed).filter(|count| *count > 0);
+            self.log_audit(None, "denied", Some(status), suppressed);
+        }
+    }
+
+    fn take_audit_object(&self) -> Option<String> {
+        let slot = self.audit_object.get()?;
+        slot.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    fn log_audit(
+        &self,
+        object: Option<&str>,
+        result: &str,
+        status: Option<StatusCode>,
+        suppressed: Option<u64>,
+    ) {
+        tracing::info!(
+            target: audit::TARGET,
+            principal = self.principal.as_ref().map_or("(anonymous)", |principal| &principal.name),
+            address = %self.address,
+            action = format!("{} {}", self.method, self.route),
+            object,
+            result,
+            status = status.map(|status| status.as_u16()),
+            request_id = self.request_id,
+            suppressed,
+            "audit"
+        );
+    }
+}
+
+impl Drop for RequestRecord<'_> {
+    /// A client that disconnects cancels the handler, but its action may still be applied.
+    fn drop(&mut self) {
+        if let Some(object) = self.take_audit_object() {
+            self.log_audit(Some(&object), "unknown", None, None);
+        }
+    }
+}
