@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_etcd::proto::ResponseHeader;
-use hearth_raft::{CommittedWrite, KeyRange, Op, TXN_READ_BYTES_MAX, View, WriteContext};
+use hearth_raft::{CommittedWrite, KeyRange, Op, View};
 use tokio::sync::watch;
 
 use crate::etcd::error::{Error, EtcdError};
 use crate::request::buffers::Reservation;
-use crate::request::caller::Caller;
+use crate::request::caller::{Caller, Consistency};
 use crate::request::record::RequestRecord;
 use crate::security::grant::Role;
 
@@ -145,44 +145,26 @@ impl Call {
         }
     }
 
-    /// Returns a view in which the credentials are valid: this node's own if `serializable`, and
-    /// otherwise a linearizable one.
-    pub(super) async fn read_view(&self, serializable: bool) -> Result<View, Error> {
-        if !serializable {
-            return Ok(self.linearizable_view().await?);
-        }
-        let (view, _) = self.store().await?.local_view()?;
-        self.revalidate()?;
-        Ok(view)
-    }
-
-    /// Admits `op` and writes it as the client's principal.
-    pub(super) async fn write(&self, op: &Op) -> Result<CommittedWrite, Error> {
-        self.write_reading(op, TXN_READ_BYTES_MAX).await
-    }
-
-    /// Like [`Call::write`], for a transaction that may read at most `read_bytes_max`.
-    pub(super) async fn write_reading(
+    /// Calls [`Caller::read`] with etcd's choice of consistency.
+    pub(super) async fn read_view(
         &self,
-        op: &Op,
-        read_bytes_max: u64,
-    ) -> Result<CommittedWrite, Error> {
-        let store = self.store().await?;
-        let _permit = store.admit_write(self.principal_name()).await?;
-        // The state machine cannot check credentials from this node's configuration.
-        if self
-            .principal()
-            .is_some_and(|principal| principal.token_id.is_none())
-        {
-            self.revalidate()?;
-        }
-        let context = WriteContext {
-            principal: self.principal().cloned(),
-            read_bytes_max,
-            bulk: self.is_bulk(),
-            ..WriteContext::default()
+        serializable: bool,
+        revision: Option<u64>,
+    ) -> Result<View, Error> {
+        let consistency = if serializable {
+            Consistency::Local
+        } else {
+            Consistency::Linearizable
         };
-        Ok(store.write_with_context(&context, op).await?)
+        Ok(self.read(consistency, revision).await?.0)
+    }
+
+    /// Calls [`Caller::write`] with the default context. etcd has no idempotency keys.
+    pub(super) async fn write(&self, op: &Op) -> Result<CommittedWrite, Error> {
+        Ok(self
+            .caller
+            .write(op, &mut self.write_context(), None)
+            .await?)
     }
 }
 

@@ -142,14 +142,11 @@ impl RequestText {
             return Err(EtcdError::RequestTooLarge.into());
         }
         if call.is_charged(self.bytes)? {
-            let (buffers, name) = (&call.store().await?.buffers, call.principal_name());
             let reservation = match &mut self.reservation {
                 Some(reservation) => reservation,
-                none => none.insert(buffers.reserve(name, 0).await?),
+                none => none.insert(call.reserve_body().await?),
             };
-            buffers
-                .grow(name, reservation, data.len() * BODY_COPIES)
-                .await?;
+            call.grow(reservation, data.len() * BODY_COPIES).await?;
         }
         self.chunks.push(data);
         Ok(())

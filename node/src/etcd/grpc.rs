@@ -131,24 +131,19 @@ impl MessageReader {
             filled += part.len();
         }
         let mut remaining = parse_prefix(prefix)?;
-        let mut charge = None;
+        let mut reservation = None;
         if call.is_charged(remaining)? {
-            let buffers = &call.store().await?.buffers;
-            charge = Some((buffers, buffers.reserve(call.principal_name(), 0).await?));
+            reservation = Some(call.reserve_body().await?);
         }
         let mut chunks = ChunkBuffer::default();
         while remaining > 0 {
             let part = self.take(remaining).await?;
             remaining -= part.len();
-            if let Some((buffers, reservation)) = &mut charge {
-                let bytes = part.len() * BODY_COPIES;
-                buffers
-                    .grow(call.principal_name(), reservation, bytes)
-                    .await?;
+            if let Some(reservation) = &mut reservation {
+                call.grow(reservation, part.len() * BODY_COPIES).await?;
             }
             chunks.push(part);
         }
-        let reservation = charge.map(|(_, reservation)| reservation);
         Ok((chunks.into_bytes(), reservation))
     }
 }

@@ -83,7 +83,7 @@ pub(super) async fn revoke(
     call.pace(Cost(keys)).await?;
     if is_restricted(call) {
         // An unrestricted client may have attached keys outside the owner's prefixes.
-        let view = call.read_view(false).await?;
+        let view = call.linearizable_view().await?;
         for key in visible_keys(&view, session) {
             call.authorize(Role::Write, &KeyRange::single(key))?;
         }
@@ -135,7 +135,7 @@ pub(super) async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Error> {
     let id = request.id.cast_unsigned();
-    let mut view = call.read_view(false).await?;
+    let mut view = call.linearizable_view().await?;
     if request.keys && find(call, &view, id)?.is_some() {
         let key_bytes = |key: &Key| ITEM_MEMORY_BYTES + KEY_MEMORY_FACTOR * key.len();
         let size_bytes = |view: &State| visible_keys(view, id).map(key_bytes).sum();
@@ -171,7 +171,7 @@ pub(super) async fn leases(
         let count = usize::try_from(view.session_count()).unwrap_or(usize::MAX);
         count.saturating_mul(ITEM_MEMORY_BYTES)
     };
-    let view = call.read_view(false).await?;
+    let view = call.linearizable_view().await?;
     let (view, reservation) = call.reserve_response(view, size_bytes).await?;
     call.hold(reservation);
     let leases = view

@@ -19,7 +19,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use hearth_raft::{Store, View};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::limits::AdmissionLimits;
 use crate::request::budget::{Budget, Permit};
@@ -37,6 +36,21 @@ const BATCH_OPERATIONS_MAX: usize = 4096;
 /// one of the store's scan threads.
 const SCANS_MAX: usize = 64;
 
+/// A kind of work, each with its own limit on concurrency.
+#[derive(Clone, Copy)]
+pub(crate) enum Work {
+    /// One write. It waits in the queue of `http.queue_max`.
+    Write,
+    /// A read that needs the leader. It waits in the same queue.
+    Read,
+    /// All operations of a batch.
+    Batch { operations: usize },
+    /// A count or a historical read. Admit it before taking its view.
+    Scan,
+    /// A backup download. It never waits.
+    Backup,
+}
+
 /// The store, wrapped with admission limits. All other store methods are reachable through `Deref`,
 /// without limits.
 pub(crate) struct AdmissionGate {
@@ -47,11 +61,10 @@ pub(crate) struct AdmissionGate {
     queue: Budget,
     batch_operations: Budget,
     scans: Budget,
+    backups: Budget,
     pacer: Pacer,
     /// The memory budget for request bodies and large responses.
     pub(crate) buffers: Buffers,
-    /// Permits for backup downloads.
-    backups: Arc<Semaphore>,
 }
 
 impl Deref for AdmissionGate {
@@ -78,7 +91,7 @@ impl AdmissionGate {
             batch_operations: Budget::new(BATCH_OPERATIONS_MAX),
             scans: Budget::new(SCANS_MAX),
             buffers: Buffers::new(limits.buffer_bytes_max, limits.queue_timeout),
-            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            backups: Budget::new(BACKUPS_MAX),
         }
     }
 
@@ -91,45 +104,70 @@ impl AdmissionGate {
         }
     }
 
-    /// Admits one write.
-    pub(crate) async fn admit_write(&self, principal: Option<&str>) -> Result<Permit, Problem> {
-        self.admit(principal, &self.writes, Limit::Writes).await
-    }
-
-    /// Admits all operations of a batch.
-    pub(crate) async fn admit_batch(
+    /// Admits `work`, which may run until the permit is dropped.
+    ///
+    /// # Errors
+    /// Returns 429 if the work cannot wait, or is not admitted within `http.queue_timeout`.
+    pub(crate) async fn admit(
         &self,
         principal: Option<&str>,
-        operations: usize,
+        work: Work,
     ) -> Result<Permit, Problem> {
+        let (budget, principal, units) = match work {
+            Work::Write => (&self.writes, principal, 1),
+            Work::Read => (&self.reads, principal, 1),
+            Work::Batch { operations } => (&self.batch_operations, principal, operations),
+            Work::Scan => (&self.scans, principal, 1),
+            // The budget is too small to divide into shares.
+            Work::Backup => (&self.backups, None, 1),
+        };
+        if let Some(permit) = budget.try_acquire(principal, units) {
+            return Ok(permit);
+        }
+        let limit = match work {
+            Work::Write | Work::Batch { .. } => Limit::Writes,
+            Work::Read | Work::Scan => Limit::Reads,
+            Work::Backup => {
+                let detail = format!(
+                    "this node is already serving the maximum of {BACKUPS_MAX} concurrent backups. \
+                     Retry later"
+                );
+                return Err(Problem::new(Code::Overloaded, detail));
+            }
+        };
+        let _queued = if matches!(work, Work::Write | Work::Read) {
+            let queued = self.queue.try_acquire(principal, 1);
+            Some(queued.ok_or_else(|| self.queue_full_error(principal, budget, limit))?)
+        } else {
+            None
+        };
         let timeout = self.limits.queue_timeout;
-        let acquire = self.batch_operations.acquire(principal, operations);
-        tokio::time::timeout(timeout, acquire).await.map_err(|_| {
-            let limit = self.batch_operations.limit(principal);
-            let detail = format!(
-                "no capacity for {operations} batch operations (limit {limit}) within {timeout:?} \
-                 (http.queue_timeout). Retry later"
-            );
-            Problem::new(Code::Overloaded, detail).with_limit(Limit::Writes)
-        })
-    }
-
-    /// Admits a count or a historical read. Call it before taking the view.
-    pub(crate) async fn admit_scan(&self, principal: Option<&str>) -> Result<Permit, Problem> {
-        let timeout = self.limits.queue_timeout;
-        let acquire = self.scans.acquire(principal, 1);
-        tokio::time::timeout(timeout, acquire).await.map_err(|_| {
-            let limit = self.scans.limit(principal);
-            let detail = format!(
-                "{limit} counts and historical reads are in flight and none finished within {timeout:?} \
-                 (http.queue_timeout). Retry later"
-            );
-            Problem::new(Code::Overloaded, detail).with_limit(Limit::Reads)
+        // Boxed, so that the rare wait does not enlarge the future of every request.
+        let wait = Box::pin(tokio::time::timeout(
+            timeout,
+            budget.acquire(principal, units),
+        ));
+        wait.await.map_err(|_| {
+            let max = budget.limit(principal);
+            let cause = match work {
+                Work::Batch { .. } => {
+                    format!("no capacity for {units} batch operations (limit {max})")
+                }
+                Work::Scan => {
+                    format!("{max} counts and historical reads are in flight and none finished")
+                }
+                _ => format!(
+                    "{max} requests are in flight ({}) and none finished",
+                    limit.key()
+                ),
+            };
+            let detail = format!("{cause} within {timeout:?} (http.queue_timeout). Retry later");
+            Problem::new(Code::Overloaded, detail).with_limit(limit)
         })
     }
 
     /// Waits until a bulk request may run.
-    pub(crate) async fn admit_bulk(
+    pub(super) async fn pace(
         &self,
         principal: Option<&str>,
         cost: Cost,
@@ -151,45 +189,8 @@ impl AdmissionGate {
 
     /// Calls [`Store::linearizable_view`] within the read limit. Does not authorize `principal`.
     pub(crate) async fn linearizable_view(&self, principal: Option<&str>) -> Result<View, Problem> {
-        let _permit = self.admit(principal, &self.reads, Limit::Reads).await?;
+        let _permit = self.admit(principal, Work::Read).await?;
         Ok(self.store.linearizable_view().await?)
-    }
-
-    /// Returns a permit for one backup download, to be held until it completes.
-    pub(crate) fn admit_backup(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
-            Problem::new(
-                Code::Overloaded,
-                format!(
-                    "this node is already serving the maximum of {BACKUPS_MAX} concurrent \
-                     backups. Retry later"
-                ),
-            )
-        })
-    }
-
-    async fn admit(
-        &self,
-        principal: Option<&str>,
-        budget: &Budget,
-        limit: Limit,
-    ) -> Result<Permit, Problem> {
-        if let Some(permit) = budget.try_acquire(principal, 1) {
-            return Ok(permit);
-        }
-        let _queued = self
-            .queue
-            .try_acquire(principal, 1)
-            .ok_or_else(|| self.queue_full_error(principal, budget, limit))?;
-        let timeout = self.limits.queue_timeout;
-        Box::pin(tokio::time::timeout(timeout, budget.acquire(principal, 1))).await.map_err(|_| {
-            let (in_flight, key) = (budget.limit(principal), limit.key());
-            let detail = format!(
-                "{in_flight} requests are in flight ({key}) and none finished within {timeout:?} \
-                 (http.queue_timeout). Retry later"
-            );
-            Problem::new(Code::Overloaded, detail).with_limit(limit)
-        })
     }
 
     fn queue_full_error(&self, principal: Option<&str>, budget: &Budget, limit: Limit) -> Problem {

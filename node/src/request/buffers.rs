@@ -70,7 +70,7 @@ impl Buffers {
     }
 
     /// Adds `bytes` to the reservation of a write by the same principal.
-    pub(crate) async fn grow(
+    pub(super) async fn grow(
         &self,
         principal: Option<&str>,
         reservation: &mut Reservation,
@@ -101,7 +101,7 @@ impl Buffers {
     }
 
     /// Reserves `bytes` for data that a client reads.
-    pub(crate) async fn reserve_read(
+    pub(super) async fn reserve_read(
         &self,
         principal: Option<&str>,
         bytes: usize,

@@ -5,17 +5,62 @@
 //! machine.
 
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hearth_raft::{KeyRange, PinnedRecord, Principal, State, View};
+use hearth_raft::{
+    CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, State, View,
+    WriteContext, WriteError,
+};
 
 use crate::request::access::ClientIdentity;
-use crate::request::admission::AdmissionGate;
+use crate::request::admission::{AdmissionGate, Work};
 use crate::request::app::App;
+use crate::request::budget::Permit;
 use crate::request::buffers::Reservation;
 use crate::request::pacer::{BulkPermit, Cost};
 use crate::request::problem::{Code, Problem};
 use crate::security::grant::Role;
+
+/// Consistency level of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    /// Reflects every write acknowledged before the read started.
+    Linearizable,
+    /// Reflects every write acknowledged at least this long before the read started.
+    BoundedStaleness(Duration),
+    /// Reflects the writes that this node has applied.
+    Local,
+}
+
+/// The idempotency key of a write, and its age.
+#[derive(Clone, Copy)]
+pub(crate) struct Idempotency<'a> {
+    pub(crate) key: &'a IdempotencyKey,
+    /// The time between the client's first attempt and `sent_at`.
+    pub(crate) age: Duration,
+    /// The earliest time at which the client may have sent this attempt.
+    pub(crate) sent_at: Instant,
+}
+
+/// The size of a result, for [`Caller::read_and_reserve`].
+pub(crate) struct ResultSize {
+    /// The memory that the response needs.
+    bytes: usize,
+    /// The cost for which to wait without holding the result.
+    cost: Cost,
+}
+
+impl ResultSize {
+    /// Returns the size of a result that is too expensive to read twice. Its request paces itself
+    /// afterwards.
+    pub(crate) fn unpaced(bytes: usize) -> Self {
+        Self {
+            bytes,
+            cost: Cost(0),
+        }
+    }
+}
 
 /// The client of one request. It has no principal if authentication is disabled.
 pub(crate) struct Caller {
@@ -118,6 +163,86 @@ impl Caller {
             .is_none_or(|principal| principal.may_use_session_of(owner))
     }
 
+    /// Admits `work` within the principal's share. See [`AdmissionGate::admit`].
+    pub(crate) async fn admit(&self, work: Work) -> Result<Permit, Problem> {
+        self.store().await?.admit(self.principal_name(), work).await
+    }
+
+    /// Returns the context of a write by this principal.
+    pub(crate) fn write_context(&self) -> WriteContext {
+        WriteContext {
+            principal: self.principal().cloned(),
+            ..WriteContext::default()
+        }
+    }
+
+    /// Admits and writes `op`. `context` comes from [`Caller::write_context`].
+    pub(crate) async fn write(
+        &self,
+        op: &Op,
+        context: &mut WriteContext,
+        idempotency: Option<Idempotency<'_>>,
+    ) -> Result<CommittedWrite, Problem> {
+        let _permit = self.admit(Work::Write).await?;
+        context.bulk = self.is_bulk();
+        self.write_admitted(op, context, idempotency).await
+    }
+
+    /// Writes `op`, for which the caller holds a permit.
+    pub(crate) async fn write_admitted(
+        &self,
+        op: &Op,
+        context: &WriteContext,
+        idempotency: Option<Idempotency<'_>>,
+    ) -> Result<CommittedWrite, Problem> {
+        let store = self.store().await?;
+        // The state machine cannot check credentials from this node's configuration.
+        if self
+            .principal()
+            .is_some_and(|principal| principal.token_id.is_none())
+        {
+            self.revalidate()?;
+        }
+        let age = |it: Idempotency<'_>| it.age + it.sent_at.elapsed();
+        let written = match idempotency {
+            Some(it) => store.write_idempotent(context, op, it.key, age(it)).await,
+            None => store.write_with_context(context, op).await,
+        };
+        written.map_err(|error| match error {
+            WriteError::OutcomeUnknown { .. } => {
+                Problem::from(error).with_retryable(match idempotency {
+                    Some(it) => store.accepts_retry(age(it)),
+                    // Repeating these operations has no further effect.
+                    None => matches!(op, Op::AcquireLock { .. } | Op::Compact { .. }),
+                })
+            }
+            _ => error.into(),
+        })
+    }
+
+    /// Returns a view with `consistency` in which the credentials are valid and, for a local read,
+    /// an upper bound of its age if one is known.
+    ///
+    /// The view lacks `revision` only if it does not exist yet. The client may have learned it from
+    /// another node, so a local view that lacks it is replaced by a linearizable one.
+    pub(crate) async fn read(
+        &self,
+        consistency: Consistency,
+        revision: Option<u64>,
+    ) -> Result<(View, Option<Duration>), Problem> {
+        if consistency != Consistency::Linearizable {
+            let (view, age) = self.store().await?.local_view()?;
+            let (is_fresh, age) = match consistency {
+                Consistency::BoundedStaleness(max) => (age.is_some_and(|age| age <= max), None),
+                _ => (true, age),
+            };
+            if is_fresh && revision <= Some(view.revision()) {
+                return self.revalidate().map(|()| (view, age));
+            }
+        }
+        Ok((self.linearizable_view().await?, None))
+    }
+
     /// Returns a linearizable view in which the credentials are valid.
     pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
         let view = self
@@ -137,10 +262,35 @@ impl Caller {
         self.revalidate().map(|()| view)
     }
 
-    /// Runs `read` on `view`, and reserves the number of bytes that it returns with its result.
+    /// Reserves `bytes` for data that the client will read.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, Problem> {
+        let buffers = &self.store().await?.buffers;
+        buffers.reserve_read(self.principal_name(), bytes).await
+    }
+
+    /// Starts the reservation for a request body and the work on it. See [`Caller::grow`].
+    pub(crate) async fn reserve_body(&self) -> Result<Reservation, Problem> {
+        let buffers = &self.store().await?.buffers;
+        buffers.reserve(self.principal_name(), 0).await
+    }
+
+    /// Adds `bytes` to a reservation from [`Caller::reserve_body`].
+    pub(crate) async fn grow(
+        &self,
+        reservation: &mut Reservation,
+        bytes: usize,
+    ) -> Result<(), Problem> {
+        let buffers = &self.store().await?.buffers;
+        buffers
+            .grow(self.principal_name(), reservation, bytes)
+            .await
+    }
+
+    /// Runs `read` on `view`, and reserves the memory for its result.
     ///
-    /// If no memory is available, the result is dropped and read again from a new view after the
-    /// wait, so that waiting requests hold neither results nor views.
+    /// If the request must wait for memory or its turn, the result is dropped and read again from a
+    /// new view after the wait. A view keeps overwritten values in memory, so waiting requests hold
+    /// neither results nor views.
     pub(crate) async fn read_and_reserve<T, E, F>(
         &self,
         mut view: View,
@@ -148,14 +298,21 @@ impl Caller {
     ) -> Result<(T, Reservation), E>
     where
         E: From<Problem>,
-        F: Future<Output = Result<(T, usize), E>>,
+        F: Future<Output = Result<(T, ResultSize), E>>,
     {
         let (store, principal) = (self.store().await?, self.principal_name());
         let mut reserved = None;
         loop {
             let revision = view.revision();
-            let (result, needed) = read(view).await?;
+            let (
+                result,
+                ResultSize {
+                    bytes: needed,
+                    cost,
+                },
+            ) = read(view).await?;
             let (reservation, next_bytes) = match reserved.take() {
+                None if cost > Cost::ORDINARY_MAX => (None, needed),
                 None => (store.buffers.try_reserve_read(principal, needed), needed),
                 // Doubling ends the loop even if the result keeps growing.
                 Some((reservation, bytes)) => {
@@ -166,8 +323,8 @@ impl Caller {
                 return Ok((result, reservation));
             }
             drop(result);
-            let reservation = store.buffers.reserve_read(principal, next_bytes).await?;
-            reserved = Some((reservation, next_bytes));
+            reserved = Some((self.reserve(next_bytes).await?, next_bytes));
+            self.pace(cost).await?;
             view = self.view_at_least(revision).await?;
         }
     }
@@ -179,7 +336,7 @@ impl Caller {
             let permit = self
                 .store()
                 .await?
-                .admit_bulk(self.principal_name(), cost)
+                .pace(self.principal_name(), cost)
                 .await?;
             self.bulk_permit.get_or_init(|| permit);
         }
@@ -192,40 +349,22 @@ impl Caller {
 
     /// Reads a value. Its memory is reserved from before the read until the result is dropped.
     pub(crate) async fn read_value(&self, record: &PinnedRecord) -> Result<Bytes, Problem> {
-        let store = self.store().await?;
-        let reservation = store
-            .buffers
-            .reserve_read(self.principal_name(), record.value_bytes())
-            .await?;
-        Ok(reservation.into_body(store.read_value(record).await?))
+        let reservation = self.reserve(record.value_bytes()).await?;
+        Ok(reservation.into_body(self.store().await?.read_value(record).await?))
     }
 
-    /// Reserves memory for a response of `size_bytes(view)`, and returns the view to build it from.
-    ///
-    /// A view keeps overwritten values in memory. If the request has to wait, it therefore drops
-    /// `view` and continues with a newer one.
+    /// Calls [`Caller::read_and_reserve`] for a response of `size_bytes(view)`, and returns the
+    /// view to build it from.
     pub(crate) async fn reserve_response(
         &self,
         view: View,
         size_bytes: impl Fn(&State) -> usize,
     ) -> Result<(View, Reservation), Problem> {
-        let buffers = &self.store().await?.buffers;
-        let (mut bytes, revision) = (size_bytes(&view), view.revision());
-        if Cost::of_bytes(bytes) <= Cost::ORDINARY_MAX
-            && let Some(reservation) = buffers.try_reserve_read(self.principal_name(), bytes)
-        {
-            return Ok((view, reservation));
-        }
-        drop(view);
-        loop {
-            let reservation = buffers.reserve_read(self.principal_name(), bytes).await?;
-            self.pace(Cost::of_bytes(bytes)).await?;
-            let view = self.view_at_least(revision).await?;
-            match size_bytes(&view) {
-                needed if needed <= bytes => return Ok((view, reservation)),
-                // Doubling ends the loop even if the response keeps growing.
-                needed => bytes = 2 * needed,
-            }
-        }
+        let measure = |view: View| {
+            let bytes = size_bytes(&view);
+            let cost = Cost::of_bytes(bytes);
+            std::future::ready(Ok((view, ResultSize { bytes, cost })))
+        };
+        self.read_and_reserve(view, measure).await
     }
 }

@@ -148,13 +148,10 @@ async fn execute(call: &Call, txn: Txn, summary: &TxnSummary) -> Result<(TxnRepl
     let (op, mut bytes_max) = (Op::Txn(txn), CACHED_READ_BYTES_MAX);
     loop {
         let memory_bytes = usize::try_from(bytes_max).unwrap_or_default() * RESPONSE_MEMORY_FACTOR;
-        let reservation = store
-            .buffers
-            .reserve_read(call.principal_name(), memory_bytes)
-            .await?;
+        let reservation = call.reserve(memory_bytes).await?;
         let (reply, revision) = match &op {
             Op::Txn(txn) if txn.is_read_only() => {
-                let view = call.read_view(summary.is_serializable()).await?;
+                let view = call.read_view(summary.is_serializable(), None).await?;
                 let revision = view.revision();
                 (
                     store.read_txn(view, txn.clone(), bytes_max).await?,
@@ -162,7 +159,9 @@ async fn execute(call: &Call, txn: Txn, summary: &TxnSummary) -> Result<(TxnRepl
                 )
             }
             _ => {
-                let written = call.write_reading(&op, bytes_max).await?;
+                let mut context = call.write_context();
+                context.read_bytes_max = bytes_max;
+                let written = call.caller.write(&op, &mut context, None).await?;
                 (written.reply, written.revision)
             }
         };
@@ -303,7 +302,7 @@ pub(super) async fn compact(
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Error> {
     call.record.audit(format!("revision {}", request.revision));
-    let view = call.read_view(false).await?;
+    let view = call.linearizable_view().await?;
     let (oldest, current) = (view.oldest_complete_revision(), view.revision());
     drop(view);
     let revision = match u64::try_from(request.revision) {

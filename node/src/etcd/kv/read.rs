@@ -8,6 +8,8 @@ use hearth_raft::{RangeQuery, View};
 use crate::etcd::call::Call;
 use crate::etcd::convert::key_value;
 use crate::etcd::error::Error;
+use crate::request::admission::Work;
+use crate::request::caller::ResultSize;
 use crate::request::pacer::Cost;
 
 /// Maximum size of the keys and values in one response. Kubernetes fills its cache with pages of
@@ -27,14 +29,9 @@ pub(super) async fn range(
     let store = call.store().await?;
     let scan_permit = match request.range_end.is_empty() && query.revision.is_none() {
         true => None,
-        false => Some(store.admit_scan(call.principal_name()).await?),
+        false => Some(call.admit(Work::Scan).await?),
     };
-    let mut view = call.read_view(request.serializable).await?;
-    if request.serializable && query.revision > Some(view.revision()) {
-        // The client may have learned the revision from another node.
-        drop(view);
-        view = call.read_view(false).await?;
-    }
+    let view = call.read_view(request.serializable, query.revision).await?;
     let query = &query;
     let read = |view: View| async move {
         let revision = view.revision();
@@ -43,7 +40,8 @@ pub(super) async fn range(
             size_of::<KeyValue>() + key.len() + usize::from(!query.keys_only) * record.value_bytes()
         });
         let bytes: usize = entry_bytes.sum();
-        Ok::<_, Error>(((page, revision, bytes), bytes * RESPONSE_MEMORY_FACTOR))
+        let size = ResultSize::unpaced(bytes * RESPONSE_MEMORY_FACTOR);
+        Ok::<_, Error>(((page, revision, bytes), size))
     };
     let ((page, revision, bytes), reservation) = call.read_and_reserve(view, read).await?;
     call.hold(reservation);

@@ -215,7 +215,7 @@ impl Message {
             let (buffers, principal) = (&call.store().await?.buffers, call.principal_name());
             call.hold(match buffers.try_reserve_read(principal, more) {
                 Some(reservation) => reservation,
-                None if is_first => buffers.reserve_read(principal, more).await?,
+                None if is_first => call.reserve(more).await?,
                 None => return Ok(false),
             });
             self.reserved_bytes += more;

@@ -192,7 +192,7 @@ impl WatchStream {
             }
         };
         let after = request.start_revision.cast_unsigned().checked_sub(1);
-        let view = call.read_view(after.is_some()).await?;
+        let view = call.read_view(after.is_some(), None).await?;
         let (revision, oldest_revision) = (view.revision(), view.oldest_complete_revision());
         drop(view);
         let watcher = store.watch_without_waiting(range, after.map(EventId::end_of));

@@ -21,14 +21,14 @@ use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Schema, Type};
 
 use crate::http::extract::body::{JSON_BYTES_MAX, JsonInteger, ReceivedBody, receive, strip_bom};
-use crate::http::extract::consistency::{Consistency, ReadQuery, read_view};
+use crate::http::extract::consistency::{ReadQuery, read_view};
 use crate::http::extract::preconditions::{
     PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
 };
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path, preconditions};
 use crate::http::openapi::errors;
-use crate::request::caller::Caller;
+use crate::request::caller::{Caller, Consistency};
 use crate::request::problem::{Code, Problem};
 use crate::server::parameters::reject_query;
 
@@ -191,8 +191,7 @@ pub(crate) async fn list(
     let name = path::name(&uri)?;
     let consistency = Consistency::from_query(&uri)?;
     let conditions = ReadPreconditions::new(&headers)?;
-    let store = caller.store().await?;
-    let (view, mut headers) = read_view(&caller, consistency).await?;
+    let (view, mut headers) = read_view(&caller, consistency, None).await?;
     let list = view.ages.get(name.as_str());
     if let Some(list) = list {
         headers.insert(ETAG, etag(list.revision()));
@@ -221,12 +220,8 @@ pub(crate) async fn list(
         position: 0,
     };
     let bytes = rows.list.len() * rows.row_bytes();
-    let reservation = store
-        .buffers
-        .reserve_read(
-            caller.principal_name(),
-            bytes.min(CHUNK_BYTES) + rows.list.len(),
-        )
+    let reservation = caller
+        .reserve(bytes.min(CHUNK_BYTES) + rows.list.len())
         .await?;
     if bytes <= CHUNK_BYTES {
         return Ok((

@@ -12,12 +12,14 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hearth_api::schema::Binary;
 use hyper::body::{Body as HttpBody, Frame};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 
 use crate::backups::s3::ChunkWriter;
-use crate::http::extract::consistency::{Consistency, ReadQuery, read_view};
+use crate::http::extract::consistency::{ReadQuery, read_view};
 use crate::http::openapi::errors;
-use crate::request::caller::Caller;
+use crate::request::admission::Work;
+use crate::request::budget::Permit;
+use crate::request::caller::{Caller, Consistency};
 use crate::request::problem::Problem;
 use crate::server::parameters::Parameters;
 
@@ -47,8 +49,8 @@ pub(crate) async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem
     let consistency = Consistency::from_parameters(&parameters)?;
     let omits_damaged = parameters.flag("omit_damaged")?;
     let store = caller.store().await?;
-    let permit = store.admit_backup()?;
-    let (view, mut headers) = read_view(&caller, consistency).await?;
+    let permit = caller.admit(Work::Backup).await?;
+    let (view, mut headers) = read_view(&caller, consistency, None).await?;
     let (writer, chunks) = ChunkWriter::new();
     let backup = store.backup(view).omitting_damaged(omits_damaged);
     let write_task = Some(Box::pin(backup.write(writer)) as BoxFuture<'static, _>);
@@ -73,7 +75,7 @@ struct BackupBody {
     chunks: mpsc::Receiver<Bytes>,
     /// Resolves after the last chunk. `None` once it has resolved.
     write_task: Option<BoxFuture<'static, io::Result<()>>>,
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
 }
 
 impl HttpBody for BackupBody {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::Response;
 use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION, HEARTH_VERSION};
 use hearth_api::kv::PutResponse;
@@ -18,16 +18,15 @@ use hearth_raft::{
 use utoipa::IntoParams;
 
 use crate::http::extract::body::{ReceivedBody, receive};
-use crate::http::extract::consistency::{
-    Consistency, ReadQuery, RevisionQuery, historical_read_view, read_view,
-};
+use crate::http::extract::consistency::{ReadQuery, RevisionQuery, read_view};
 use crate::http::extract::preconditions::{
     PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
 };
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path, preconditions, session};
 use crate::http::openapi::errors;
-use crate::request::caller::Caller;
+use crate::request::admission::Work;
+use crate::request::caller::{Caller, Consistency};
 use crate::request::problem::{Code, Problem};
 use crate::server::parameters::{Parameters, invalid_parameter, reject_query};
 
@@ -144,7 +143,7 @@ pub(crate) async fn get(
     // The slow paths are boxed, so that they do not enlarge the future of every read.
     let (record, mut headers) = match revision {
         None => {
-            let (view, headers) = read_view(&caller, consistency).await?;
+            let (view, headers) = read_view(&caller, consistency, None).await?;
             (view.pin(&*key), headers)
         }
         Some(revision) => Box::pin(past_record(&caller, consistency, &key, revision)).await?,
@@ -208,8 +207,8 @@ async fn past_record(
     revision: u64,
 ) -> Result<(Option<PinnedRecord>, HeaderMap), Problem> {
     let store = caller.store().await?;
-    let _permit = store.admit_scan(caller.principal_name()).await?;
-    let (view, headers) = historical_read_view(caller, consistency, revision).await?;
+    let _permit = caller.admit(Work::Scan).await?;
+    let (view, headers) = read_view(caller, consistency, Some(revision)).await?;
     let request = RangeRequest {
         revision: Some(revision),
         ..RangeRequest::new(KeyRange::single(key))
@@ -258,24 +257,7 @@ pub(crate) async fn put(
     body: Body,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
-    let params = Parameters::parse(&uri, &["ttl", "session", "keep_expiry"])?;
-    let ttl_ms = params.duration("ttl")?.map(validate_ttl).transpose()?;
-    let session_id = params
-        .get("session")
-        .map(|id| session::parse_id("session", id))
-        .transpose()?;
-    if session_id.is_some() && ttl_ms.is_some() {
-        return Err(invalid_parameter(
-            "session: cannot be combined with ttl, because the key expires with its session"
-                .to_owned(),
-        ));
-    }
-    let keeps_expiry = params.flag("keep_expiry")?;
-    if keeps_expiry && (session_id.is_some() || ttl_ms.is_some()) {
-        return Err(invalid_parameter(
-            "keep_expiry: cannot be combined with ttl or session. Remove one".to_owned(),
-        ));
-    }
+    let (session_id, ttl_ms, keeps_expiry) = parse_put_query(&uri)?;
     let only_if = preconditions::write_preconditions(&headers)?;
     let content_type = parse_content_type(&headers)?;
     let ReceivedBody {
@@ -294,28 +276,57 @@ pub(crate) async fn put(
         expiry,
         only_if,
     };
-    let (written, mut headers) = WriteOptions::new(&caller, &headers, sent)?
+    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
         .write(&caller, &op)
         .await?;
     drop(reservation);
-    let created = match written.reply {
-        Reply::Written { created } => created,
-        Reply::PreconditionFailed { current } => {
-            return Err(precondition_failed(&key, current, headers));
+    match written.reply {
+        Reply::Written { created } => {
+            put_response(key.into_owned(), written.revision, created, headers)
         }
+        Reply::PreconditionFailed { current } => Err(precondition_failed(&key, current, headers)),
         Reply::SessionFailed(rejection) => {
-            return Err(
-                session::rejection_problem(session_id.unwrap_or_default(), rejection)
-                    .with_headers(headers),
-            );
+            let problem = session::rejection_problem(session_id.unwrap_or_default(), rejection);
+            Err(problem.with_headers(headers))
         }
-        _ => return Err(Problem::unexpected_response()),
-    };
-    headers.insert(ETAG, etag(written.revision));
+        _ => Err(Problem::unexpected_response()),
+    }
+}
+
+/// Parses [`PutQuery`] into `session`, `ttl` in milliseconds and `keep_expiry`. At most one is set.
+fn parse_put_query(uri: &Uri) -> Result<(Option<u64>, Option<NonZeroU64>, bool), Problem> {
+    let params = Parameters::parse(uri, &["ttl", "session", "keep_expiry"])?;
+    let ttl_ms = params.duration("ttl")?.map(validate_ttl).transpose()?;
+    let session_id = params
+        .get("session")
+        .map(|id| session::parse_id("session", id))
+        .transpose()?;
+    if session_id.is_some() && ttl_ms.is_some() {
+        return Err(invalid_parameter(
+            "session: cannot be combined with ttl, because the key expires with its session"
+                .to_owned(),
+        ));
+    }
+    let keeps_expiry = params.flag("keep_expiry")?;
+    if keeps_expiry && (session_id.is_some() || ttl_ms.is_some()) {
+        return Err(invalid_parameter(
+            "keep_expiry: cannot be combined with ttl or session. Remove one".to_owned(),
+        ));
+    }
+    Ok((session_id, ttl_ms, keeps_expiry))
+}
+
+fn put_response(
+    key: String,
+    revision: u64,
+    created: bool,
+    mut headers: HeaderMap,
+) -> Result<Response, Problem> {
+    headers.insert(ETAG, etag(revision));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     let body = PutResponse {
-        key: key.into_owned(),
-        revision: written.revision,
+        key,
+        revision,
         created,
     };
     let body = serde_json::to_vec(&body).map_err(|error| Problem::serialization_failed(&error))?;

@@ -18,16 +18,15 @@ use hearth_raft::{
 use utoipa::IntoParams;
 
 use crate::http::api::txn::read_memory_bytes;
-use crate::http::extract::consistency::{
-    Consistency, ReadQuery, RevisionQuery, historical_read_view, read_view,
-};
+use crate::http::extract::consistency::{ReadQuery, RevisionQuery, read_view};
 use crate::http::extract::range::{RangeQuery, Selection};
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path};
 use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::response::{PAGE_BYTES_MAX, content_type, data_headers, json_string_bytes};
-use crate::request::caller::Caller;
+use crate::request::admission::Work;
+use crate::request::caller::{Caller, Consistency, ResultSize};
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Problem};
 use crate::server::parameters::{Parameters, invalid_parameter};
@@ -148,13 +147,10 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let store = caller.store().await?;
     caller.pace(scan_cost(store, request)).await?;
     let scan_permit = match request.count || request.revision.is_some() {
-        true => Some(store.admit_scan(caller.principal_name()).await?),
+        true => Some(caller.admit(Work::Scan).await?),
         false => None,
     };
-    let (mut view, mut headers) = match request.revision {
-        Some(revision) => historical_read_view(&caller, consistency, revision).await?,
-        None => read_view(&caller, consistency).await?,
-    };
+    let (mut view, mut headers) = read_view(&caller, consistency, request.revision).await?;
     if view.revision() < min_revision {
         drop(view);
         view = caller.view_at_least(min_revision).await?;
@@ -162,7 +158,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let read = |view: View| async move {
         let page = store.range(view, request.clone()).await?;
         let bytes = page_memory_bytes(request, &page);
-        Ok::<_, Problem>(((page, bytes), bytes))
+        Ok::<_, Problem>(((page, bytes), ResultSize::unpaced(bytes)))
     };
     let ((page, bytes), reservation) = caller.read_and_reserve(view, read).await?;
     let seeks = page.prefixes.len() / SKIPPED_PREFIXES_PER_COST;

@@ -235,21 +235,13 @@ pub(crate) async fn apply(
             (expected_bytes as u64).clamp(CACHED_READ_BYTES_MAX, read_bytes_max);
         response_bytes += read_memory_bytes(CACHED_READ_BYTES_MAX);
     }
-    store
-        .buffers
-        .grow(caller.principal_name(), &mut reservation, response_bytes)
-        .await?;
+    caller.grow(&mut reservation, response_bytes).await?;
     let (has_gets, op) = (!gets.is_empty(), Op::Txn(txn));
     let (written, headers) = loop {
         let read_bytes = options.context.read_bytes_max;
         let mut read_reservation = None;
         if has_gets && read_bytes > CACHED_READ_BYTES_MAX {
-            read_reservation = Some(
-                store
-                    .buffers
-                    .reserve_read(caller.principal_name(), read_memory_bytes(read_bytes))
-                    .await?,
-            );
+            read_reservation = Some(caller.reserve(read_memory_bytes(read_bytes)).await?);
         }
         caller.pace(cost).await?;
         let (written, headers) = options.write(&caller, &op).await?;

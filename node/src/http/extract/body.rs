@@ -50,9 +50,8 @@ pub(crate) async fn receive(
     {
         return Err(too_large(&content_length.to_string()));
     }
-    let store = caller.store().await?;
-    store.precheck_write()?;
-    let mut reservation = store.buffers.reserve(caller.principal_name(), 0).await?;
+    caller.store().await?.precheck_write()?;
+    let mut reservation = caller.reserve_body().await?;
     let mut body = Limited::new(body, bytes_max);
     let mut chunks = ChunkBuffer::default();
     while let Some(frame) = body.frame().await {
@@ -71,13 +70,8 @@ pub(crate) async fn receive(
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        store
-            .buffers
-            .grow(
-                caller.principal_name(),
-                &mut reservation,
-                data.len() * BODY_COPIES,
-            )
+        caller
+            .grow(&mut reservation, data.len() * BODY_COPIES)
             .await?;
         chunks.push(data);
     }

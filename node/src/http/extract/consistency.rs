@@ -1,14 +1,12 @@
-//! Consistency levels of reads, and the views that provide them.
-
-use std::time::Duration;
+//! The parameters and response headers for the consistency level of a read.
 
 use axum::http::{HeaderMap, HeaderValue, Uri};
-use hearth_api::headers::{HEARTH_REVISION, HEARTH_STALENESS_MS};
+use hearth_api::headers::HEARTH_STALENESS_MS;
 use hearth_raft::View;
 use utoipa::IntoParams;
 
 use crate::http::response::data_headers;
-use crate::request::caller::Caller;
+use crate::request::caller::{Caller, Consistency};
 use crate::request::problem::Problem;
 use crate::server::parameters::{Parameters, invalid_parameter};
 
@@ -45,17 +43,6 @@ pub(crate) struct RevisionQuery {
     revision: Option<u64>,
 }
 
-/// Consistency level of a read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Consistency {
-    /// Reflects every write acknowledged before the read started.
-    Linearizable,
-    /// Reflects every write acknowledged at least this long before the read started.
-    BoundedStaleness(Duration),
-    /// Reflects the writes that this node has applied.
-    Local,
-}
-
 impl Consistency {
     /// Query parameters that select the consistency level.
     pub(crate) const PARAMETERS: [&str; 2] = ["consistency", "max_staleness"];
@@ -85,26 +72,15 @@ impl Consistency {
     }
 }
 
-/// Returns a view with the requested consistency, and the response headers that describe it.
+/// Calls [`Caller::read`], and returns the view with the response headers of a read at `revision`,
+/// or at the view's own.
 pub(crate) async fn read_view(
     caller: &Caller,
     consistency: Consistency,
+    revision: Option<u64>,
 ) -> Result<(View, HeaderMap), Problem> {
-    let store = caller.store().await?;
-    let local = match consistency {
-        Consistency::Local => Some(store.local_view()?),
-        Consistency::BoundedStaleness(age_max) => {
-            let (view, age) = store.local_view()?;
-            age.is_some_and(|age| age <= age_max)
-                .then_some((view, None))
-        }
-        Consistency::Linearizable => None,
-    };
-    let (view, age_max) = match local {
-        Some(local) => caller.revalidate().map(|()| local)?,
-        None => (caller.linearizable_view().await?, None),
-    };
-    let mut headers = data_headers(store, view.revision());
+    let (view, age_max) = caller.read(consistency, revision).await?;
+    let mut headers = data_headers(caller.store().await?, revision.unwrap_or(view.revision()));
     if let Some(age_max) = age_max {
         let ms = u64::try_from(age_max.as_millis()).unwrap_or(u64::MAX);
         // Round up, because this is an upper bound.
@@ -113,25 +89,10 @@ pub(crate) async fn read_view(
     Ok((view, headers))
 }
 
-/// Returns a view from which to read at `revision`, and the headers of that read. The view lacks
-/// the revision only if it does not exist yet: a stale local view is replaced by a linearizable
-/// one.
-pub(crate) async fn historical_read_view(
-    caller: &Caller,
-    consistency: Consistency,
-    revision: u64,
-) -> Result<(View, HeaderMap), Problem> {
-    let (mut view, mut headers) = read_view(caller, consistency).await?;
-    if view.revision() < revision && consistency != Consistency::Linearizable {
-        drop(view);
-        (view, headers) = read_view(caller, Consistency::Linearizable).await?;
-    }
-    headers.insert(HEARTH_REVISION, revision.into());
-    Ok((view, headers))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use proptest::prelude::*;
 
     use super::*;

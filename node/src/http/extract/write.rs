@@ -1,18 +1,16 @@
-//! Headers that every write accepts, and submission of writes to the store.
+//! Headers that every write accepts and returns.
 
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, HeaderValue};
 use hearth_api::headers::{HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE};
-use hearth_raft::{
-    CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext, WriteError,
-};
+use hearth_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
 use utoipa::IntoParams;
 
 use crate::http::extract::preconditions::parse_fences;
 use crate::http::extract::session::lock_not_held;
 use crate::http::response::data_headers;
-use crate::request::caller::Caller;
+use crate::request::caller::{Caller, Idempotency};
 use crate::request::problem::{Code, Problem};
 
 /// OpenAPI description of the headers that [`WriteOptions`] parses.
@@ -69,9 +67,8 @@ impl WriteOptions {
         sent_at: Instant,
     ) -> Result<Self, Problem> {
         let context = WriteContext {
-            principal: caller.principal().cloned(),
             fences: parse_fences(headers)?,
-            ..WriteContext::default()
+            ..caller.write_context()
         };
         Ok(Self {
             context,
@@ -102,13 +99,13 @@ impl WriteOptions {
         if self.idempotency_key.is_none() {
             self.reject_key_age()?;
         }
-        let store = caller.store().await?;
-        let _permit = store.admit_write(caller.principal_name()).await?;
-        self.context.bulk = caller.is_bulk();
-        let written = self
-            .submit(caller, op, self.idempotency_key.as_ref())
-            .await?;
-        let mut headers = data_headers(store, written.revision);
+        let idempotency = self.idempotency_key.as_ref().map(|key| Idempotency {
+            key,
+            age: self.idempotency_key_age,
+            sent_at: self.sent_at,
+        });
+        let written = caller.write(op, &mut self.context, idempotency).await?;
+        let mut headers = data_headers(caller.store().await?, written.revision);
         if written.replayed {
             headers.insert(HEARTH_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
         }
@@ -132,27 +129,12 @@ impl WriteOptions {
         op: &Op,
         key: Option<&IdempotencyKey>,
     ) -> Result<CommittedWrite, Problem> {
-        let store = caller.store().await?;
-        // The state machine cannot check credentials from this node's configuration.
-        if caller
-            .principal()
-            .is_some_and(|principal| principal.token_id.is_none())
-        {
-            caller.revalidate()?;
-        }
-        let age = || self.idempotency_key_age + self.sent_at.elapsed();
-        let written = match key {
-            Some(key) => store.write_idempotent(&self.context, op, key, age()).await,
-            None => store.write_with_context(&self.context, op).await,
-        };
-        written.map_err(|error| match error {
-            WriteError::OutcomeUnknown { .. } => Problem::from(error).with_retryable(match key {
-                Some(_) => store.accepts_retry(age()),
-                // Repeating these operations has no further effect.
-                None => matches!(op, Op::AcquireLock { .. } | Op::Compact { .. }),
-            }),
-            _ => error.into(),
-        })
+        let idempotency = key.map(|key| Idempotency {
+            key,
+            age: self.idempotency_key_age,
+            sent_at: self.sent_at,
+        });
+        caller.write_admitted(op, &self.context, idempotency).await
     }
 }
 

@@ -316,12 +316,9 @@ impl<'a> BatchExecutor<'a> {
         }
         let store = self.caller.store().await?;
         if read_bytes > self.reserved_read_bytes {
-            let memory = store
-                .buffers
-                .reserve_read(
-                    self.caller.principal_name(),
-                    txn::read_memory_bytes(value_bytes as u64),
-                )
+            let memory = self
+                .caller
+                .reserve(txn::read_memory_bytes(value_bytes as u64))
                 .await?;
             self.reservation
                 .lock()

@@ -34,6 +34,7 @@ use crate::http::extract::{RequestHead, path};
 use crate::http::format::{Format, read_cbor, read_json};
 use crate::http::openapi::errors;
 use crate::http::response::data_headers;
+use crate::request::admission::Work;
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Problem};
@@ -225,13 +226,8 @@ pub(crate) async fn apply(
         options.reject_key_age()?;
     }
 
-    store
-        .buffers
-        .grow(
-            caller.principal_name(),
-            &mut reservation,
-            tasks.len() * txn::OPERATION_BYTES,
-        )
+    caller
+        .grow(&mut reservation, tasks.len() * txn::OPERATION_BYTES)
         .await?;
 
     let reads: Vec<&str> = tasks
@@ -242,20 +238,18 @@ pub(crate) async fn apply(
     let read_bytes = txn::expected_read_bytes(store, &reads);
     if read_bytes > 0 {
         reservation.merge(
-            store
-                .buffers
-                .reserve_read(
-                    caller.principal_name(),
-                    txn::read_memory_bytes(read_bytes as u64),
-                )
+            caller
+                .reserve(txn::read_memory_bytes(read_bytes as u64))
                 .await?,
         );
     }
     let cost = Cost::of_bytes(read_bytes).max(Cost(tasks.len()));
     caller.pace(cost).await?;
     options.context.bulk = caller.is_bulk();
-    let _permit = store
-        .admit_batch(caller.principal_name(), tasks.len())
+    let _permit = caller
+        .admit(Work::Batch {
+            operations: tasks.len(),
+        })
         .await?;
     let executor = BatchExecutor::new(&caller, options, reservation, read_bytes);
     let results = BatchResponse {

@@ -170,10 +170,7 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
             Some(leader) => {
                 let bytes =
                     128 + json_string_bytes(&leader.name) + json_string_bytes(&leader.value);
-                let reservation = store
-                    .buffers
-                    .reserve_read(caller.principal_name(), bytes)
-                    .await?;
+                let reservation = caller.reserve(bytes).await?;
                 Ok((headers, reservation.into_response(&leader, Format::Json)?).into_response())
             }
             None => {
