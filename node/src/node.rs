@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::Context;
 use axum::http::HeaderValue;
 use futures_util::future::join_all;
+use hearth_monitoring::logs::recent::RecentLogs;
 use hearth_monitoring::logs::{self, LogError};
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
@@ -31,7 +32,7 @@ use crate::etcd::call::ListenerState;
 use crate::etcd::metrics::EtcdMetrics;
 use crate::http::router::ApiSurface;
 use crate::http::{router, routes};
-use crate::limits::ADMIN_CONNECTIONS_MAX;
+use crate::limits::{ADMIN_CONNECTIONS_MAX, AdmissionLimits};
 use crate::request::access::AccessControl;
 use crate::request::admission::AdmissionGate;
 use crate::request::app::{App, Telemetry, Timeouts};
@@ -106,142 +107,25 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     descriptors::apply_budget(&mut options)?;
     let registry = registry::registry(env!("CARGO_PKG_VERSION"), &options.name)?;
     log_guard.register_metrics(&registry)?;
-    for warning in options.warnings() {
-        tracing::warn!("{warning}");
-    }
-    if let Some(missing) = options.lock_file.as_ref().filter(|file| !file.exists()) {
-        tracing::info!(
-            "lock file {} does not exist; each /local_program run waits three seconds for it",
-            missing.display()
-        );
-    }
+    log_warnings(&options);
     config::metrics::register_limit_metrics(&options, &registry)?;
     allocator::register_metrics(&registry)?;
     let backup_metrics = BackupMetrics::register(&registry)?;
-    let etcd_metrics = EtcdMetrics::register(&registry)?;
     let security = Arc::new(Security::load(&options.security)?);
     let security_metrics = SecurityMetrics::register(&registry)?;
-
     if let Some(dir) = &options.log.dir {
         restrict_log_dir(dir)?;
     }
     let backup_directory = backup_directory(&options)?;
-    let listeners = async {
-        hearth_raft::wait_for_data_dir(&options.store.data_dir, DATA_DIR_RELEASE_TIMEOUT).await;
-        let http = bind("http_listen", &options.http_listen).await?;
-        let peer = bind("peer_listen", &options.peer_listen).await?;
-        let admin = match &options.admin_listen {
-            Some(address) => Some(bind("http.admin_listen", address).await?),
-            None => None,
-        };
-        let etcd = match &options.etcd {
-            Some(etcd) => Some((bind("etcd.listen", &etcd.listen).await?, etcd)),
-            None => None,
-        };
-        anyhow::Ok((http, peer, admin, etcd))
-    };
-    let (http_listener, peer_listener, admin_listener, etcd_listener) = tokio::select! {
-        listeners = listeners => listeners?,
+
+    let (client_listeners, peer_listener) = tokio::select! {
+        listeners = bind_listeners(&options) => listeners?,
         () = shutdown_signal(&mut interrupt, &mut terminate) => return Ok(ExitCode::SUCCESS),
     };
-    let http_address = http_listener.local_addr()?;
-    let (stop_max, data_dir) = (
-        options.shutdown_duration_max(),
-        options.store.data_dir.clone(),
-    );
-    let compute = Compute::new(&options.cpu, options.local_program, &registry)?;
-    let streams = Streams::register(options.stream_limits, &registry)?;
-    let diagnostics = Diagnostics::new(
-        log_guard.recent_logs(),
-        options.redacted_toml,
-        data_dir,
-        options.log_readers_max,
-    );
-    let access = match security.requires_client_auth() {
-        true => Some(AccessControl::new(security.tokens.clone(), &registry)?),
-        false => None,
-    };
-    let timeouts = Timeouts {
-        request_timeout: options.store.request_timeout,
-        slow_request_threshold: options.slow_request_threshold,
-    };
-    let tracer = options
-        .traces
-        .map(|traces| Tracer::new(&traces, &registry))
-        .transpose()?;
-    let telemetry = Telemetry {
-        registry: registry.clone(),
-        tracer: tracer.clone(),
-    };
-    let app = App::new(
-        options.name,
-        access,
-        compute,
-        streams,
-        diagnostics,
-        telemetry,
-        timeouts,
-    )?;
-
+    let http_address = client_listeners.http.local_addr()?;
+    let app = new_app(&options, &security, log_guard.recent_logs(), registry)?;
     let (stop, stopped) = watch::channel(false);
-    let serve = |listener: TcpListener, service: Service, limit: ConnectionLimit| {
-        let (trust, https, ip) = (
-            options.trust.clone(),
-            security.https.clone(),
-            listener.local_addr()?.ip(),
-        );
-        let server = Server::new(
-            Arc::clone(&app),
-            options.request_limits,
-            trust,
-            https,
-            ip,
-            service,
-        )?;
-        anyhow::Ok(tokio::spawn(listener::serve(
-            listener,
-            server,
-            limit,
-            stopped.clone(),
-        )))
-    };
-    let surface = if admin_listener.is_some() {
-        ApiSurface::ClientOnly
-    } else {
-        ApiSurface::Full
-    };
-    // Both client APIs share one limit, and therefore one budget of file descriptors.
-    let client_limit = ConnectionLimit::new(options.connections_max);
-    let mut listener_tasks = Vec::new();
-    if let Some((listener, etcd)) = etcd_listener {
-        let address = listener.local_addr()?.to_string();
-        let scheme = security.https.as_ref().map_or("http", |_| "https");
-        let url = format!("{scheme}://{}", etcd.advertise.as_ref().unwrap_or(&address));
-        tracing::info!(address, url, "the etcd API is enabled");
-        app.etcd_url.get_or_init(|| url);
-        let state = ListenerState {
-            progress_notify_interval: etcd.progress_notify_interval,
-            body_timeout: options.request_limits.body_timeout,
-            has_admin_listener: admin_listener.is_some(),
-            stopped: stopped.clone(),
-            member_urls: Mutex::default(),
-        };
-        let service = etcd::server::service(state, etcd_metrics);
-        listener_tasks.push(serve(listener, service, client_limit.clone())?);
-    }
-    listener_tasks.push(serve(
-        http_listener,
-        router::service(&app, surface)?,
-        client_limit,
-    )?);
-    if let Some(listener) = admin_listener {
-        let limit = ConnectionLimit::new(ADMIN_CONNECTIONS_MAX);
-        listener_tasks.push(serve(
-            listener,
-            router::service(&app, ApiSurface::Full)?,
-            limit,
-        )?);
-    }
+    let listener_tasks = serve_clients(client_listeners, &app, &options, &security, &stopped)?;
     tokio::spawn(
         Arc::clone(&security).run_reloader(security_metrics, signal(SignalKind::hangup())?),
     );
@@ -251,15 +135,218 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         "hearthd is starting"
     );
 
-    let http_advertise = options
-        .http_advertise
-        .unwrap_or_else(|| http_address.to_string());
+    let http_advertise = options.http_advertise.clone();
     let store_options = StoreOptions {
-        http_advertise,
+        http_advertise: http_advertise.unwrap_or_else(|| http_address.to_string()),
         peer_security: security.peers.clone(),
-        tracer: tracer.clone(),
-        ..options.store
+        tracer: app.tracer.clone(),
+        ..options.store.clone()
     };
+    let store = tokio::select! {
+        opened = open_store(&options, store_options, peer_listener, &app.registry) => {
+            Arc::new(opened?)
+        }
+        () = shutdown_signal(&mut interrupt, &mut terminate) => {
+            exit_on_interrupt();
+            return Ok(ExitCode::SUCCESS);
+        }
+    };
+    publish_store(&app, &store, options.admission)?;
+    allocator::purge_after_startup();
+    let backups = options.backups.take().zip(backup_directory);
+    let backups = backups.map(|(schedule, directory)| {
+        let store = Arc::clone(&store);
+        tokio::spawn(backups::run_schedule(
+            schedule,
+            directory,
+            store,
+            backup_metrics,
+        ))
+    });
+
+    let (code, delay) = tokio::select! {
+        () = shutdown_signal(&mut interrupt, &mut terminate) => {
+            (ExitCode::SUCCESS, options.shutdown_delay)
+        }
+        reason = store.wait_for_failure() => {
+            tracing::error!(reason, "the store failed; shutting down");
+            (ExitCode::FAILURE, Duration::ZERO)
+        }
+    };
+    exit_on_interrupt();
+    notify_systemd(&[NotifyState::Stopping]);
+    app.stopping.store(true, Ordering::Relaxed);
+    tracing::info!(stop_max = ?options.shutdown_duration_max(), "stopping");
+    backups.inspect(JoinHandle::abort);
+    // `/readyz` already fails, and each connection closes after its next response.
+    tokio::time::sleep(delay).await;
+    stop.send_replace(true);
+    drain(&store, listener_tasks, options.shutdown_timeout).await;
+    if let Err(error) = store.close(options.shutdown_timeout).await {
+        tracing::error!(
+            %error,
+            "exiting without closing the store; the next start will recover from the log"
+        );
+        // Flush the logs and exit directly: dropping the store or the runtime would also block on
+        // the disk.
+        drop(log_guard);
+        std::process::exit(1);
+    }
+    if let Some(tracer) = app.tracer.clone() {
+        // Spans that cannot be sent in time are dropped: shutdown must not wait for a collector.
+        drop(tokio::task::spawn_blocking(move || tracer.close()).await);
+    }
+    tracing::info!("stopped");
+    Ok(code)
+}
+
+fn log_warnings(options: &NodeOptions) {
+    for warning in options.warnings() {
+        tracing::warn!("{warning}");
+    }
+    if let Some(missing) = options.lock_file.as_ref().filter(|file| !file.exists()) {
+        tracing::info!(
+            "lock file {} does not exist; each /local_program run waits three seconds for it",
+            missing.display()
+        );
+    }
+}
+
+/// The sockets on which a node serves clients.
+struct ClientListeners {
+    http: TcpListener,
+    admin: Option<TcpListener>,
+    etcd: Option<TcpListener>,
+}
+
+/// Waits for the data directory to be released, and binds the client sockets and the peer socket.
+async fn bind_listeners(options: &NodeOptions) -> anyhow::Result<(ClientListeners, TcpListener)> {
+    hearth_raft::wait_for_data_dir(&options.store.data_dir, DATA_DIR_RELEASE_TIMEOUT).await;
+    let http = bind("http_listen", &options.http_listen).await?;
+    let peer = bind("peer_listen", &options.peer_listen).await?;
+    let admin = match &options.admin_listen {
+        Some(address) => Some(bind("http.admin_listen", address).await?),
+        None => None,
+    };
+    let etcd = match &options.etcd {
+        Some(etcd) => Some(bind("etcd.listen", &etcd.listen).await?),
+        None => None,
+    };
+    Ok((ClientListeners { http, admin, etcd }, peer))
+}
+
+/// Creates the state that all requests share. It has no store yet.
+fn new_app(
+    options: &NodeOptions,
+    security: &Security,
+    recent_logs: Arc<RecentLogs>,
+    registry: Registry,
+) -> anyhow::Result<Arc<App>> {
+    let compute = Compute::new(&options.cpu, options.local_program.clone(), &registry)?;
+    let streams = Streams::register(options.stream_limits, &registry)?;
+    let diagnostics = Diagnostics::new(
+        recent_logs,
+        options.redacted_toml.clone(),
+        options.store.data_dir.clone(),
+        options.log_readers_max,
+    );
+    let access = security
+        .requires_client_auth()
+        .then(|| AccessControl::new(security.tokens.clone(), &registry))
+        .transpose()?;
+    let timeouts = Timeouts {
+        request_timeout: options.store.request_timeout,
+        slow_request_threshold: options.slow_request_threshold,
+    };
+    let traces = options.traces.as_ref();
+    let tracer = traces
+        .map(|traces| Tracer::new(traces, &registry))
+        .transpose()?;
+    let telemetry = Telemetry { registry, tracer };
+    let name = options.name.clone();
+    Ok(App::new(
+        name,
+        access,
+        compute,
+        streams,
+        diagnostics,
+        telemetry,
+        timeouts,
+    )?)
+}
+
+/// Serves each API on its listener until `stopped` becomes true, and returns the listeners' tasks.
+fn serve_clients(
+    listeners: ClientListeners,
+    app: &Arc<App>,
+    options: &NodeOptions,
+    security: &Security,
+    stopped: &watch::Receiver<bool>,
+) -> anyhow::Result<Vec<JoinHandle<()>>> {
+    let serve = |listener: TcpListener, service: Service, limit: ConnectionLimit| {
+        let server = Server::new(
+            Arc::clone(app),
+            options.request_limits,
+            options.trust.clone(),
+            security.https.clone(),
+            listener.local_addr()?.ip(),
+            service,
+        )?;
+        anyhow::Ok(tokio::spawn(listener::serve(
+            listener,
+            server,
+            limit,
+            stopped.clone(),
+        )))
+    };
+    // Registered even if the API is disabled, so that every node has the same metrics.
+    let etcd_metrics = EtcdMetrics::register(&app.registry)?;
+    // Both client APIs share one limit, and therefore one budget of file descriptors.
+    let client_limit = ConnectionLimit::new(options.connections_max);
+    let mut tasks = Vec::new();
+    if let Some((listener, etcd)) = listeners.etcd.zip(options.etcd.as_ref()) {
+        let address = listener.local_addr()?.to_string();
+        let scheme = security.https.as_ref().map_or("http", |_| "https");
+        let url = format!("{scheme}://{}", etcd.advertise.as_ref().unwrap_or(&address));
+        tracing::info!(address, url, "the etcd API is enabled");
+        app.etcd_url.get_or_init(|| url);
+        let state = ListenerState {
+            progress_notify_interval: etcd.progress_notify_interval,
+            body_timeout: options.request_limits.body_timeout,
+            has_admin_listener: listeners.admin.is_some(),
+            stopped: stopped.clone(),
+            member_urls: Mutex::default(),
+        };
+        let service = etcd::server::service(state, etcd_metrics);
+        tasks.push(serve(listener, service, client_limit.clone())?);
+    }
+    let surface = match listeners.admin {
+        Some(_) => ApiSurface::ClientOnly,
+        None => ApiSurface::Full,
+    };
+    tasks.push(serve(
+        listeners.http,
+        router::service(app, surface)?,
+        client_limit,
+    )?);
+    if let Some(listener) = listeners.admin {
+        let service = router::service(app, ApiSurface::Full)?;
+        tasks.push(serve(
+            listener,
+            service,
+            ConnectionLimit::new(ADMIN_CONNECTIONS_MAX),
+        )?);
+    }
+    Ok(tasks)
+}
+
+/// Restores a backup or rejoins the cluster if `options` say so, and opens the store.
+async fn open_store(
+    options: &NodeOptions,
+    store_options: StoreOptions,
+    peer_listener: TcpListener,
+    registry: &Registry,
+) -> anyhow::Result<Store> {
     // A node without a cluster may wait indefinitely for other nodes, or for the operator's next
     // command.
     if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
@@ -268,24 +355,23 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
             NotifyState::Status("waiting to bootstrap or join a cluster"),
         ]);
     }
-    let open_store = async {
-        if let Some(backup) = &options.bootstrap_backup
-            && Store::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
-        {
-            recovery::restore_at_startup(backup, &store_options).await?;
-        }
-        if options.rejoin {
-            hearth_raft::rejoin(&store_options).await?;
-        }
-        open_or_rejoin(store_options, peer_listener, &registry).await
-    };
-    let store = tokio::select! {
-        opened = open_store => Arc::new(opened?),
-        () = shutdown_signal(&mut interrupt, &mut terminate) => {
-            exit_on_interrupt();
-            return Ok(ExitCode::SUCCESS);
-        }
-    };
+    if let Some(backup) = &options.bootstrap_backup
+        && Store::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
+    {
+        recovery::restore_at_startup(backup, &store_options).await?;
+    }
+    if options.rejoin {
+        hearth_raft::rejoin(&store_options).await?;
+    }
+    open_or_rejoin(store_options, peer_listener, registry).await
+}
+
+/// Makes the open store available to requests and to the other members, and reports readiness.
+fn publish_store(
+    app: &Arc<App>,
+    store: &Arc<Store>,
+    admission: AdmissionLimits,
+) -> anyhow::Result<()> {
     let cluster_id = format!("{:032x}", store.identity().cluster_id);
     let info = Opts::new(
         "hearth_cluster_info",
@@ -293,14 +379,14 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     );
     let info = IntGauge::with_opts(info.const_label("cluster_id", &cluster_id))?;
     info.set(1);
-    registry.register(Box::new(info))?;
+    app.registry.register(Box::new(info))?;
     // Leak the ID: every response clones the header value, which is free only if it is static.
     app.cluster_id
         .get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
     app.store
-        .set(AdmissionGate::new(Arc::clone(&store), options.admission))?;
+        .set(AdmissionGate::new(Arc::clone(store), admission))?;
     // Use a weak reference, so that the store does not keep itself alive.
-    let weak_app = Arc::downgrade(&app);
+    let weak_app = Arc::downgrade(app);
     store.set_query_handler(move |topic, request| {
         let app = weak_app.upgrade();
         async move {
@@ -321,61 +407,20 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
         NotifyState::Ready,
         NotifyState::Status(&format!("member of cluster {cluster_id}")),
     ]);
-    allocator::purge_after_startup();
-    let backups = options
-        .backups
-        .zip(backup_directory)
-        .map(|(schedule, directory)| {
-            tokio::spawn(backups::run_schedule(
-                schedule,
-                directory,
-                Arc::clone(&store),
-                backup_metrics,
-            ))
-        });
+    Ok(())
+}
 
-    let (code, delay) = tokio::select! {
-        () = shutdown_signal(&mut interrupt, &mut terminate) => {
-            (ExitCode::SUCCESS, options.shutdown_delay)
-        }
-        reason = store.wait_for_failure() => {
-            tracing::error!(reason, "the store failed; shutting down");
-            (ExitCode::FAILURE, Duration::ZERO)
-        }
-    };
-    exit_on_interrupt();
-    notify_systemd(&[NotifyState::Stopping]);
-    app.stopping.store(true, Ordering::Relaxed);
-    tracing::info!(?stop_max, "stopping");
-    backups.inspect(JoinHandle::abort);
-    // `/readyz` already fails, and each connection closes after its next response.
-    tokio::time::sleep(delay).await;
-    stop.send_replace(true);
+/// Hands over leadership, and waits up to `timeout` for the requests in progress.
+async fn drain(store: &Store, listener_tasks: Vec<JoinHandle<()>>, timeout: Duration) {
     // Watches never finish on their own. Their clients resume on another node.
     store.stop_watchers();
     store.transfer_leadership().await;
-    if tokio::time::timeout(options.shutdown_timeout, join_all(listener_tasks))
+    if tokio::time::timeout(timeout, join_all(listener_tasks))
         .await
         .is_err()
     {
         tracing::warn!("requests are still in progress after shutdown_timeout; aborting them");
     }
-    if let Err(error) = store.close(options.shutdown_timeout).await {
-        tracing::error!(
-            %error,
-            "exiting without closing the store; the next start will recover from the log"
-        );
-        // Flush the logs and exit directly: dropping the store or the runtime would also block on
-        // the disk.
-        drop(log_guard);
-        std::process::exit(1);
-    }
-    if let Some(tracer) = tracer {
-        // Spans that cannot be sent in time are dropped: shutdown must not wait for a collector.
-        drop(tokio::task::spawn_blocking(move || tracer.close()).await);
-    }
-    tracing::info!("stopped");
-    Ok(code)
 }
 
 /// Opens the store. If its log is corrupt, the node rejoins its cluster as a new member.
