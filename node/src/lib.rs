@@ -21,7 +21,6 @@ mod audit;
 mod backups;
 pub mod compute;
 pub mod config;
-mod descriptors;
 pub mod dev;
 mod etcd;
 mod http;

@@ -27,6 +27,7 @@ use tokio::task::JoinHandle;
 use crate::backups::location::{BackupDirectory, BackupLocation};
 use crate::backups::{self, BackupMetrics, BackupSchedule};
 use crate::compute::endpoints::Compute;
+use crate::config::descriptors;
 use crate::config::options::NodeOptions;
 use crate::etcd::call::ListenerState;
 use crate::etcd::metrics::EtcdMetrics;
@@ -42,7 +43,7 @@ use crate::security::{Security, SecurityMetrics};
 use crate::server::bind::bind;
 use crate::server::listener::ConnectionLimit;
 use crate::server::{Server, Service, listener};
-use crate::{allocator, config, descriptors, etcd, recovery};
+use crate::{allocator, config, etcd, recovery};
 
 /// Maximum time to wait for another process to release the data directory. A killed process
 /// releases it only after freeing its memory, which may be many GiB.

@@ -11,6 +11,7 @@
 //! [`load`] builds the [`NodeOptions`] in the same way for startup and for `--check-config`.
 
 mod checks;
+pub(crate) mod descriptors;
 mod file;
 mod memory;
 pub(crate) mod metrics;
@@ -35,7 +36,6 @@ use crate::config::options::NodeOptions;
 use crate::config::print::Secrets;
 use crate::config::settings::Settings;
 use crate::config::sources::{Source, Sources, documented_name};
-use crate::descriptors;
 use crate::dev::options::DevOptions;
 use crate::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
 use crate::sys;

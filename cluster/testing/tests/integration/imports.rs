@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// Source text by module path, such as `crate::http::app`.
+/// Source text by module path, such as `crate::request::app`.
 type Sources = BTreeMap<String, String>;
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
@@ -44,16 +44,33 @@ fn modules_have_no_import_cycles() {
 const RAFT_LAYERS: &str = "sys threads telemetry codec command types value_log state mvcc watch \
     storage clock transport consensus membership store recovery";
 
+/// The top-level modules of `node/src`, lowest layer first. Modules that are joined by `|` may not
+/// import each other. See the table in `docs/internals/architecture.md`.
+const NODE_LAYERS: &str = "sys addresses allocator audit limits reaper runtime security compute \
+    backups request server http|etcd recovery dev config node";
+
 #[test]
 fn raft_modules_import_only_lower_layers() {
+    assert_layers("raft", RAFT_LAYERS);
+}
+
+#[test]
+fn node_modules_import_only_lower_layers() {
+    assert_layers("node", NODE_LAYERS);
+}
+
+fn assert_layers(crate_dir: &str, layers: &str) {
     let rank = |name: &str| {
-        RAFT_LAYERS
+        layers
             .split_whitespace()
-            .position(|layer| layer == name)
+            .position(|layer| layer.split('|').any(|module| module == name))
     };
-    for (module, code) in raft_production_code() {
+    for (module, code) in production_code(crate_dir) {
         let layer = module.split("::").nth(1).unwrap();
-        assert!(rank(layer).is_some(), "add {layer} to RAFT_LAYERS");
+        assert!(
+            rank(layer).is_some(),
+            "add {layer} to the layers of {crate_dir}"
+        );
         for path in code.split("crate::").skip(1) {
             // `crate::{a, b::c}` names several modules.
             let paths = match path.strip_prefix('{') {
@@ -67,8 +84,8 @@ fn raft_modules_import_only_lower_layers() {
                     .next()
                     .unwrap();
                 assert!(
-                    rank(target) <= rank(layer),
-                    "{module} imports {target}, a higher layer"
+                    target == layer || rank(target) < rank(layer),
+                    "{crate_dir}: {module} imports {target}, which is not a lower layer"
                 );
             }
         }
@@ -77,7 +94,7 @@ fn raft_modules_import_only_lower_layers() {
 
 #[test]
 fn raft_state_uses_neither_openraft_nor_io() {
-    for (module, code) in raft_production_code() {
+    for (module, code) in production_code("raft") {
         if module.split("::").nth(1) == Some("state") {
             // `std::io` is allowed for the errors of the value log.
             for name in ["openraft", "tokio", "sled", "std::fs", "std::net"] {
@@ -87,10 +104,10 @@ fn raft_state_uses_neither_openraft_nor_io() {
     }
 }
 
-/// Returns the modules of the raft crate, without their comments and tests.
-fn raft_production_code() -> Sources {
+/// Returns the modules of a crate, without their comments and tests.
+fn production_code(crate_dir: &str) -> Sources {
     let mut sources = Sources::new();
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft/src");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../{crate_dir}/src"));
     read_sources(&directory, "crate", &mut sources);
     sources.retain(|module, _| module != "crate" && !module.starts_with("crate::testing"));
     for text in sources.values_mut() {
