@@ -99,6 +99,19 @@ pub(crate) fn is_disk_full_error(error: &io::Error) -> bool {
     )
 }
 
+/// Removes a file, or a directory with its contents, unless it does not exist.
+pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
+    let removed = if path.is_dir() {
+        std::fs::remove_dir_all(path)
+    } else {
+        std::fs::remove_file(path)
+    };
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 /// Returns whether an error indicates that the device failed to return the data.
 pub(crate) fn is_media_error(error: &io::Error) -> bool {
     error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())

@@ -3,18 +3,18 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use tokio::sync::Notify;
 
+use crate::sys::{free_disk_bytes, remove_if_exists};
 use crate::threads::blocking::BlockingPool;
 use crate::value_log::replicas::Replicas;
-
-use crate::sys::free_disk_bytes;
 
 const FILE_PREFIX: &str = "values-";
 /// Maximum number of concurrent reads of values.
@@ -41,8 +41,8 @@ pub(crate) struct ValueDirectory {
     pub(crate) replicas: Replicas,
     /// Notified when a file becomes suspect.
     pub(crate) suspicion: Notify,
-    /// The numbers of the obsolete files that could not be removed.
-    pending_removals: Mutex<Vec<u64>>,
+    /// The obsolete files that could not be removed.
+    pending_removals: Mutex<Vec<PathBuf>>,
     /// Read-locked during every change to the directory.
     is_closed: RwLock<bool>,
 }
@@ -112,6 +112,11 @@ impl ValueDirectory {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Returns the path of the directory, which also holds the rest of the checkpoint.
+    pub(crate) fn root(&self) -> &Path {
+        &self.path
+    }
+
     /// Returns the path of the file with this number.
     pub(crate) fn path(&self, number: u64) -> PathBuf {
         self.path.join(file_name(number))
@@ -134,39 +139,34 @@ impl ValueDirectory {
         self.cache.weight()
     }
 
-    /// Removes an obsolete file. If that fails, [`ValueDirectory::retry_removals`] tries again.
-    pub(super) fn remove(&self, number: u64) -> io::Result<()> {
+    /// Removes an obsolete file or directory, whose name must never be used again. If that fails,
+    /// [`ValueDirectory::retry_removals`] tries again. Blocks on disk I/O.
+    pub(crate) fn remove(&self, path: PathBuf) {
+        if let Err(error) = self.try_remove(&path) {
+            let name = path.display();
+            tracing::warn!(%error, path = %name, "failed to remove an obsolete file; will retry");
+            self.pending_removals.lock().push(path);
+        }
+    }
+
+    fn try_remove(&self, path: &Path) -> io::Result<()> {
         // The next startup removes whatever is left behind.
         let Ok(_guard) = self.begin_change() else {
             return Ok(());
         };
-        match fs::remove_file(self.path(number)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                self.pending_removals().push(number);
-                Err(error)
-            }
-            _ => Ok(()),
-        }
+        remove_if_exists(path)
     }
 
     /// Returns whether [`ValueDirectory::retry_removals`] has anything to do.
     pub(crate) fn has_pending_removals(&self) -> bool {
-        !self.pending_removals().is_empty()
+        !self.pending_removals.lock().is_empty()
     }
 
     /// Repeats the removals that have failed. Blocks on disk I/O.
     pub(crate) fn retry_removals(&self) {
-        let numbers = std::mem::take(&mut *self.pending_removals());
-        for number in numbers {
-            if let Err(error) = self.remove(number) {
-                tracing::debug!(number, %error, "failed to remove an obsolete value file again");
-            }
-        }
-    }
-
-    fn pending_removals(&self) -> MutexGuard<'_, Vec<u64>> {
-        let numbers = self.pending_removals.lock();
-        numbers.unwrap_or_else(PoisonError::into_inner)
+        let mut paths = std::mem::take(&mut *self.pending_removals.lock());
+        paths.retain(|path| self.try_remove(path).is_err());
+        self.pending_removals.lock().append(&mut paths);
     }
 
     /// Makes the names of new files durable.

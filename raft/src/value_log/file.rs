@@ -247,11 +247,8 @@ impl ValueFile {
 
 impl Drop for ValueFile {
     fn drop(&mut self) {
-        if *self.is_obsolete.get_mut()
-            && let Err(error) = self.directory.remove(self.number)
-        {
-            let error = self.with_path(&error);
-            tracing::warn!(%error, "failed to remove an obsolete value file; will retry");
+        if *self.is_obsolete.get_mut() {
+            self.directory.remove(std::mem::take(&mut self.path));
         }
     }
 }

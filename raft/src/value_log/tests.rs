@@ -195,15 +195,13 @@ fn copy_restores_patched_values_and_the_index() {
 #[test]
 fn failed_removal_is_repeated() {
     let disk = Disk::new();
-    let (log, path) = (small_file(&disk), disk.directory.path(1));
-    // A directory cannot be removed as a file.
-    fs::remove_file(&path).unwrap();
-    fs::create_dir(&path).unwrap();
-    log.mark_obsolete();
-    drop(log);
+    let (parent, path) = (disk.directory.path(1), disk.directory.path(1).join("file"));
+    // The removal fails while the parent is not a directory.
+    fs::write(&parent, "").unwrap();
+    disk.directory.remove(path.clone());
     disk.directory.retry_removals();
-    fs::remove_dir(&path).unwrap();
-    fs::write(&path, "").unwrap();
+    fs::remove_file(&parent).unwrap();
+    fs::create_dir_all(&path).unwrap();
     disk.directory.retry_removals();
     assert!(!path.exists() && !disk.directory.has_pending_removals());
 }

@@ -63,7 +63,7 @@ impl Commit<'_> {
             "a placeholder must not become a checkpoint"
         );
         let new = LiveFiles::new(
-            dir,
+            &checkpoints.value_directory,
             manifest,
             Arc::clone(&position),
             value_files,

@@ -77,7 +77,13 @@ impl Checkpoints {
             return Err(error);
         }
         let position = Arc::new(CheckpointPosition::from(&state));
-        let new = LiveFiles::new(&self.dir, manifest, Arc::clone(&position), Vec::new(), None);
+        let new = LiveFiles::new(
+            &self.value_directory,
+            manifest,
+            Arc::clone(&position),
+            Vec::new(),
+            None,
+        );
         old.mark_index_files_replaced_by(&new);
         old.value_files.iter().for_each(|file| file.mark_obsolete());
         self.live_files.store(Arc::new(new));

@@ -6,6 +6,8 @@ use std::{fs, io};
 
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::sys::remove_if_exists;
+
 /// Makes the entries of `dir` durable.
 pub(crate) fn sync_directory(dir: &Path) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
@@ -80,14 +82,7 @@ impl RemoveOnDrop {
 impl Drop for RemoveOnDrop {
     fn drop(&mut self) {
         let Some(path) = &self.0 else { return };
-        let removed = if path.is_dir() {
-            fs::remove_dir_all(path)
-        } else {
-            fs::remove_file(path)
-        };
-        if let Err(error) = removed
-            && error.kind() != io::ErrorKind::NotFound
-        {
+        if let Err(error) = remove_if_exists(path) {
             // The next startup removes it.
             tracing::warn!(
                 %error,

@@ -1,15 +1,14 @@
 //! The files of a durable checkpoint, which stay on disk for as long as it is referenced.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::storage::checkpoint::files::RemoveOnDrop;
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::position::CheckpointPosition;
 use crate::storage::checkpoint::{base, journal};
-use crate::value_log::ValueFile;
+use crate::value_log::{ValueDirectory, ValueFile};
 
 /// One version of the manifest, with a reference to each file that it lists.
 ///
@@ -25,6 +24,7 @@ pub(super) struct LiveFiles {
 
 /// A base directory or a journal. If it is obsolete, it is removed on drop.
 struct IndexFile {
+    directory: Arc<ValueDirectory>,
     path: PathBuf,
     is_obsolete: AtomicBool,
 }
@@ -32,7 +32,7 @@ struct IndexFile {
 impl Drop for IndexFile {
     fn drop(&mut self) {
         if *self.is_obsolete.get_mut() {
-            drop(RemoveOnDrop::new(std::mem::take(&mut self.path)));
+            self.directory.remove(std::mem::take(&mut self.path));
         }
     }
 }
@@ -41,12 +41,13 @@ impl LiveFiles {
     /// Lists `value_files` in `manifest` and references its files, sharing those that `previous`
     /// references too.
     pub(super) fn new(
-        dir: &Path,
+        directory: &Arc<ValueDirectory>,
         mut manifest: ManifestV3,
         position: Arc<CheckpointPosition>,
         value_files: Vec<Arc<ValueFile>>,
         previous: Option<&Self>,
     ) -> Self {
+        let dir = directory.root();
         manifest.value_files = value_files.iter().map(|file| file.descriptor()).collect();
         let bases = manifest.bases.iter().filter(|base| !base.files.is_empty());
         let journals = manifest.journals.iter();
@@ -57,6 +58,7 @@ impl LiveFiles {
                 let shared = previous.and_then(|previous| previous.index_files.get(&path));
                 let file = shared.cloned().unwrap_or_else(|| {
                     Arc::new(IndexFile {
+                        directory: Arc::clone(directory),
                         path: path.clone(),
                         is_obsolete: AtomicBool::new(false),
                     })

@@ -186,7 +186,13 @@ impl Checkpoints {
         let next_base = remove_leftovers(dir, &manifest)?;
         let position = Arc::new(CheckpointPosition::from(&state));
         let value_files = state.history.log.files();
-        let live = LiveFiles::new(dir, manifest, Arc::clone(&position), value_files, None);
+        let live = LiveFiles::new(
+            &value_directory,
+            manifest,
+            Arc::clone(&position),
+            value_files,
+            None,
+        );
         let checkpoints = Self {
             dir: dir.to_owned(),
             value_directory,

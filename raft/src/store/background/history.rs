@@ -196,7 +196,7 @@ impl GarbageCollector {
             if directory.has_pending_removals()
                 && let Err(error) = blocking(move || directory.retry_removals()).await
             {
-                failure.send_replace(Some(format!("failed to remove value files: {error}")));
+                failure.send_replace(Some(format!("failed to remove obsolete files: {error}")));
                 return;
             }
             // After a crash, the node returns to the last checkpoint and needs all of its history.
