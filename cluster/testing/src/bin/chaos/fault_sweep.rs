@@ -35,7 +35,7 @@ pub struct Arguments {
     #[arg(long, value_name = "N")]
     cases_max: Option<usize>,
     /// Number of concurrent cases. A case mostly waits for the node's timers.
-    #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
     /// Print each case with its outcome.
     #[arg(long)]
