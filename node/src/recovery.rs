@@ -207,10 +207,16 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         let key = key.to_string_lossy();
         writeln!(io::stderr(), "The value of {key:?} is unreadable.").context("standard error")?;
     }
+    for key in &survivor.uncertain_keys {
+        let key = key.to_string_lossy();
+        let reason = "a transaction that can change it depends on an unreadable value";
+        writeln!(io::stderr(), "Check {key:?} afterwards: {reason}.").context("standard error")?;
+    }
+    let is_complete = survivor.damaged_keys.is_empty() && survivor.uncertain_keys.is_empty();
     anyhow::ensure!(
-        omit_damaged || survivor.damaged_keys.is_empty(),
-        "cannot recover {}, because the values above are unreadable. Recover another node, or pass \
-         --omit-damaged to leave those keys out",
+        omit_damaged || is_complete,
+        "cannot recover {}, because values are unreadable. Recover another node, or pass \
+         --omit-damaged to leave out the unreadable keys",
         data_dir.display()
     );
     if let SurvivingState {
@@ -219,7 +225,7 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         is_sole_voter: true,
         ..
     } = &survivor.summary
-        && survivor.damaged_keys.is_empty()
+        && is_complete
         && !survivor.has_damaged_files
     {
         // This also happens if a script runs the command twice. Creating another cluster would lock

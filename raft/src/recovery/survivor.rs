@@ -12,7 +12,9 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
+use crate::command::Command;
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
+use crate::command::op::{Op, Txn, TxnOp};
 use crate::consensus::state_machine::apply_entry;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
@@ -62,9 +64,11 @@ pub struct SurvivingState {
 pub struct SurvivingNode {
     /// A summary of the node's data.
     pub summary: SurvivingState,
-    /// The keys whose values are unreadable, and which [`SurvivingNode::recover`] leaves out. Also
-    /// those that were unreadable when a transaction in the log needed them.
+    /// The keys whose values are unreadable, and which [`SurvivingNode::recover`] leaves out.
     pub damaged_keys: BTreeSet<Key>,
+    /// The other keys that a transaction in the log may have written or deleted, depending on an
+    /// unreadable value. They may differ from what was acknowledged.
+    pub uncertain_keys: BTreeSet<Key>,
     /// Whether a value file is missing or has a corrupt index, so that the node cannot start alone.
     pub has_damaged_files: bool,
     dir: Arc<DataDir>,
@@ -102,15 +106,18 @@ impl SurvivingNode {
         let committed = log.read_committed().await.map_err(OpenError::Storage)?;
         let mut state = State::from_checkpointed(&view);
         let end = log_state.last_log_id.map_or(0, |id| id.index + 1);
-        let mut substitutes = BTreeSet::new();
+        let mut replay = Replay::default();
         while state.applied_index() + 1 < end {
             let start = state.applied_index() + 1;
             let entries = log.limited_get_log_entries(start, end).await;
             for entry in entries.map_err(OpenError::Storage)? {
-                replay(&mut state, entry, &mut substitutes).map_err(OpenError::Corrupt)?;
+                replay
+                    .apply(&mut state, entry)
+                    .map_err(OpenError::Corrupt)?;
             }
         }
-        let damaged_keys = omit_damaged_keys(&mut state, substitutes);
+        let damaged_keys = replay.omit_damaged_keys(&mut state);
+        let uncertain_keys = &replay.uncertain_keys - &damaged_keys;
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let membership = state.membership.membership();
         let names = membership
@@ -131,6 +138,7 @@ impl SurvivingNode {
         Ok(Self {
             summary,
             damaged_keys,
+            uncertain_keys,
             has_damaged_files,
             dir,
             identity,
@@ -165,48 +173,87 @@ impl SurvivingNode {
     }
 }
 
-/// Applies `entry`. Zeros stand in for a deciding value that is unreadable, because skipping the
-/// command would change all later revisions. Adds the key and the digest of each to `substitutes`.
-fn replay(
-    state: &mut State,
-    entry: Entry,
-    substitutes: &mut BTreeSet<(Key, u64)>,
-) -> io::Result<()> {
-    // There are no watchers and no clients, so the events and the returned values are not needed.
-    let mut changes = Changes::default();
-    changes.reads.mode = ReadMode::Deferred;
-    if let EntryPayload::Normal(batch) = &entry.payload {
-        let ranges = batch.commands().map(|command| command.deciding_ranges());
-        for record in ranges.flat_map(|ranges| state.deciding_values(&ranges)) {
-            if let (Some(key), Some(value)) = (record.stored_key(), record.stored_value())
-                && record.read_blocking().is_err()
-            {
+/// Applies log entries whose deciding values may be unreadable. Zeros stand in for such a value,
+/// because skipping the command would change all later revisions.
+#[derive(Default)]
+struct Replay {
+    /// The key and the digest of each run of zeros.
+    substitutes: BTreeSet<(Key, u64)>,
+    /// The keys that any branch of a transaction with a substitute can write.
+    uncertain_keys: BTreeSet<Key>,
+}
+
+impl Replay {
+    fn apply(&mut self, state: &mut State, entry: Entry) -> io::Result<()> {
+        // There are no watchers and no clients, so events and returned values are not needed.
+        let mut changes = Changes::default();
+        changes.reads.mode = ReadMode::Deferred;
+        if let EntryPayload::Normal(batch) = &entry.payload {
+            for command in batch.commands() {
+                if self.substitute(state, &command, &mut changes)
+                    && let Op::Txn(txn) = command.decode()?.op
+                {
+                    self.add_written_keys(state, &txn);
+                }
+            }
+        }
+        apply_entry(state, entry, &mut changes).map(drop)
+    }
+
+    /// Provides zeros for the unreadable values that decide `command`. Returns whether it depends on
+    /// any, including those that an earlier command has stored.
+    fn substitute(&mut self, state: &State, command: &Command, changes: &mut Changes) -> bool {
+        let mut has_substitute = false;
+        for record in state.deciding_values(&command.deciding_ranges()) {
+            let (Some(key), Some(value)) = (record.stored_key(), record.stored_value()) else {
+                continue;
+            };
+            has_substitute |= self.substitutes.contains(&(key.clone(), value.digest));
+            if record.read_blocking().is_err() {
                 let zeros = vec![0; record.value_bytes()];
-                substitutes.insert((key.clone(), ValueRef::new(0, &zeros).digest));
+                let digest = ValueRef::new(0, &zeros).digest;
+                self.substitutes.insert((key.clone(), digest));
                 changes.reads.prefetched.insert(value.address, zeros.into());
                 changes.reads.trusts_digests = true;
+                has_substitute = true;
+            }
+        }
+        has_substitute
+    }
+
+    fn add_written_keys(&mut self, state: &State, txn: &Txn) {
+        for op in txn.then.iter().chain(&txn.or_else) {
+            match op {
+                TxnOp::Put { key, .. }
+                | TxnOp::Set { key, .. }
+                | TxnOp::Add { key, .. }
+                | TxnOp::Delete { key } => drop(self.uncertain_keys.insert(key.clone())),
+                TxnOp::DeleteRange { range, .. } => {
+                    let keys = state.client_keys(range).map(|(key, _)| key.clone());
+                    self.uncertain_keys.extend(keys);
+                }
+                TxnOp::Txn(txn) => self.add_written_keys(state, txn),
+                TxnOp::Get { .. } | TxnOp::Range(_) => {}
             }
         }
     }
-    apply_entry(state, entry, &mut changes).map(drop)
-}
 
-/// Removes every trace of unreadable values and of their `substitutes`, and returns their keys.
-fn omit_damaged_keys(state: &mut State, substitutes: BTreeSet<(Key, u64)>) -> BTreeSet<Key> {
-    let is_damaged = |(key, record): &(&Key, &Record)| {
-        record.stored_value().is_some_and(|value| {
-            substitutes.contains(&((*key).clone(), value.digest))
-                || state.pin_record(key, record).read_uncached().is_err()
-        })
-    };
-    let damaged = state.keys.iter().filter(is_damaged);
-    let damaged: Vec<Key> = damaged.map(|(key, _)| key.clone()).collect();
-    state.omit(&damaged);
-    if !substitutes.is_empty() {
-        state.remove_cached_responses();
+    /// Removes every trace of unreadable values and of their substitutes, and returns their keys.
+    fn omit_damaged_keys(&self, state: &mut State) -> BTreeSet<Key> {
+        let is_damaged = |(key, record): &(&Key, &Record)| {
+            record.stored_value().is_some_and(|value| {
+                self.substitutes.contains(&((*key).clone(), value.digest))
+                    || state.pin_record(key, record).read_uncached().is_err()
+            })
+        };
+        let damaged = state.keys.iter().filter(is_damaged);
+        let damaged: Vec<Key> = damaged.map(|(key, _)| key.clone()).collect();
+        state.omit(&damaged);
+        if !self.substitutes.is_empty() {
+            state.remove_cached_responses();
+        }
+        damaged.into_iter().collect()
     }
-    let substituted = substitutes.into_iter().map(|(key, _)| key);
-    substituted.chain(damaged).collect()
 }
 
 /// Copies the live values of `state` to `importer`, and points its records at the copies. The

@@ -54,6 +54,12 @@ pub(crate) use crate::value_log::segment::Segment;
 /// Size at which a segment is sealed. It is the unit of garbage collection.
 const SEGMENT_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 64 << 20 };
 
+/// Returns whether an error from [`ValueLog::open`] may be due to a damaged file or disk.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    use io::ErrorKind::{OutOfMemory, PermissionDenied, Unsupported};
+    !matches!(error.kind(), OutOfMemory | PermissionDenied | Unsupported)
+}
+
 /// The value log as of one revision. Cheap to clone. A clone keeps the files that it needs.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ValueLog {
@@ -113,22 +119,22 @@ impl ValueLog {
     /// The history is then incomplete, so the log is fit only for copying current values.
     ///
     /// # Errors
-    /// Fails if a newer release wrote a file, or if access to it is denied.
+    /// Returns the errors that [`is_damage`] rejects.
     pub(crate) fn salvage(
         directory: &Arc<ValueDirectory>,
         files: &[ValueFileV1],
         end: u64,
         compacted_revision: u64,
     ) -> io::Result<(Self, Vec<Deletion>)> {
-        use io::ErrorKind::{PermissionDenied, Unsupported};
         let (mut intact, mut salvaged) = (Vec::new(), Vec::new());
         for descriptor in files {
-            match ValueFile::open(directory, descriptor) {
-                Ok(_) => intact.push(*descriptor),
-                Err(error) if matches!(error.kind(), Unsupported | PermissionDenied) => {
-                    return Err(error);
+            // Only the hash reveals a file that has the contents of another.
+            match ValueFile::open(directory, descriptor).and_then(|(file, _)| file.verify(|| ())) {
+                Ok(()) => intact.push(*descriptor),
+                Err(error) if is_damage(&error) => {
+                    salvaged.extend(ValueFile::salvage(directory, descriptor));
                 }
-                Err(_) => salvaged.extend(ValueFile::salvage(directory, descriptor)),
+                Err(error) => return Err(error),
             }
         }
         let (mut log, deletions) = Self::open(directory, &intact, end, compacted_revision)?;

@@ -193,6 +193,28 @@ fn copy_restores_patched_values_and_the_index() {
 }
 
 #[test]
+fn salvage_finds_the_values_of_swapped_files() {
+    let (disk, mut state) = (Disk::new(), State::default());
+    // The addresses in both indexes have the same length, so the files have the same size.
+    for key in ["a", "b", "c"] {
+        apply_next(&mut state, put(key, &STORED_VALUE));
+        disk.persist(&mut state);
+    }
+    let [b, c, spare] = [2, 3, 4].map(|number| disk.directory.path(number));
+    for (from, to) in [(&b, &spare), (&c, &b), (&spare, &c)] {
+        fs::rename(from, to).unwrap();
+    }
+    let (files, end) = (descriptors(&state.history.log), state.history.log.end());
+    assert_eq!(files[1].bytes, files[2].bytes);
+    ValueLog::open(&disk.directory, &files, end, 0).unwrap_err();
+    let (log, _) = ValueLog::salvage(&disk.directory, &files, end, 0).unwrap();
+    for value in state.stored_values() {
+        let segment = log.segment_at(value.address).unwrap();
+        assert_eq!(segment.read_value(value).unwrap(), STORED_VALUE[..]);
+    }
+}
+
+#[test]
 fn failed_removal_is_repeated() {
     let disk = Disk::new();
     let (parent, path) = (disk.directory.path(1), disk.directory.path(1).join("file"));

@@ -308,6 +308,7 @@ async fn recovery_omits_lost_values_only_on_request() {
             has_succeeded == succeeds && text.contains("\"lost\" is unreadable"),
             "{text}"
         );
+        assert!(text.contains("Check \"equal\" afterwards"), "{text}");
     }
     cluster.restart(0).await.unwrap();
     let admin = ApiClient::admin(cluster.node(0));

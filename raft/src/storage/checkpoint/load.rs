@@ -17,7 +17,7 @@ use crate::storage::checkpoint::files::with_path;
 use crate::storage::checkpoint::manifest::{self, BaseV1, ManifestV3};
 use crate::storage::checkpoint::{base, discard, journal};
 use crate::storage::snapshot::restore::{RestoredRange, StateBuilder};
-use crate::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
+use crate::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog, is_damage};
 
 /// [`ValueLog::open`] or [`ValueLog::salvage`].
 type OpenValueLog =
@@ -35,10 +35,12 @@ pub(crate) fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)>
     }
     let manifest = ManifestV3::read(dir)?;
     let values = ValueDirectory::new(dir, cache_bytes)?;
-    let state = load(dir, dir, &values, &manifest, ValueLog::salvage)?;
-    let (end, compacted_revision) = (manifest.meta.value_log_end, state.compacted_revision());
-    let opened = ValueLog::open(&values, &manifest.value_files, end, compacted_revision);
-    Ok((state, opened.is_err()))
+    let load = |open_value_log: OpenValueLog| load(dir, dir, &values, &manifest, open_value_log);
+    // One failed read is not damage.
+    match load(ValueLog::open).or_else(|_| load(ValueLog::open)) {
+        Err(error) if is_damage(&error) => Ok((load(ValueLog::salvage)?, true)),
+        loaded => Ok((loaded?, false)),
+    }
 }
 
 /// Loads the state that `manifest` describes. Its bases are in `dir`, its journals in

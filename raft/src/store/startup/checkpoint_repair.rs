@@ -174,7 +174,8 @@ impl CheckpointLoader<'_> {
                     blocked_by = reasons.join("; "),
                     "waiting for a member that can replace the corrupt checkpoint. Start the other \
                      nodes. If this node was removed, start it once with --rejoin. If no node has \
-                     intact data, restore a backup"
+                     intact data, restore a backup or, if the file is a value file, run `hearth \
+                     cluster recover`"
                 );
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
