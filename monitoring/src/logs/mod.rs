@@ -110,9 +110,6 @@ pub enum LogError {
     /// `log.files_max` is less than 2.
     #[error("log.files_max: {0} is too low. Set it to at least 2")]
     FilesMaxTooLow(usize),
-    /// `log.lines_max` is zero.
-    #[error("log.lines_max: 0 is too low. Set it to at least 1")]
-    LinesMaxTooLow,
     /// `log.dir` cannot be created or written to.
     #[error("log.dir: {path}: {source}", path = path.display())]
     Dir {
@@ -172,9 +169,6 @@ fn build_subscriber(
         level: level.clone(),
         reason,
     })?;
-    if config.lines_max == 0 {
-        return Err(LogError::LinesMaxTooLow);
-    }
     let recent = Arc::new(RecentLogs::new(config.recent_limits));
     let mut guard = LogGuard {
         workers: Vec::new(),

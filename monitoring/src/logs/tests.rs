@@ -220,13 +220,6 @@ fn errors_name_invalid_setting() {
         ),
         (
             LogConfig {
-                lines_max: 0,
-                ..good.clone()
-            },
-            "log.lines_max: ",
-        ),
-        (
-            LogConfig {
                 dir: Some(file.clone()),
                 ..good.clone()
             },

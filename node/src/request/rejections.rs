@@ -49,7 +49,8 @@ impl RejectionCounters {
             Opts::new(
                 "hearth_http_rejected_total",
                 "Number of requests rejected because of a limit, by configuration key. If the \
-                 leader rejected the request, the key refers to the leader's configuration.",
+                 leader rejected the request, the key refers to the leader's configuration. \
+                 The limits of headers, URIs and the `/cpu` queue are fixed.",
             ),
             &["key"],
         )?;
