@@ -83,13 +83,14 @@ pub fn set_idle_priority() -> Result<()> {
     Ok(())
 }
 
-/// Returns whether every thread of the process is stopped.
+/// Returns whether every thread of the process is stopped. A `SCHED_IDLE` thread is exempt: on a busy
+/// machine it can wait many seconds for the CPU, and it then stops before it runs any more code.
 pub(crate) fn is_stopped(pid: Pid) -> Result<bool> {
     // A thread can exit during the scan.
     let threads = Process::new(pid.as_raw_pid())?.tasks()?;
     Ok(threads
         .filter_map(|thread| thread.ok()?.stat().ok())
-        .all(|stat| stat.state == 'T'))
+        .all(|stat| stat.state == 'T' || stat.policy == Some(libc::SCHED_IDLE.cast_unsigned())))
 }
 
 pub(crate) fn resident_bytes(pid: Pid) -> Result<u64> {
