@@ -22,7 +22,7 @@ use crate::http::exchange::handle_request;
 use crate::http::route::{Requirements, Route};
 use crate::http::routes::WILDCARD_PATHS;
 use crate::http::{openapi, routes};
-use crate::request::app::App;
+use crate::request::app::{App, LazyDocument};
 use crate::request::metrics::UNKNOWN_ROUTE;
 use crate::server;
 use crate::server::parameters::first_value;
@@ -48,7 +48,11 @@ pub(crate) enum ApiSurface {
 /// Panics if two endpoints have the same method and path.
 pub(crate) fn service(app: &App, surface: ApiSurface) -> anyhow::Result<server::Service> {
     let mut endpoints = routes::all()?;
-    app.set_openapi_document(openapi::render_json(&endpoints, app.access.is_some())?);
+    // Rendering would slow down every start, and most nodes are never asked for the document.
+    let requires_auth = app.access.is_some();
+    let render = move || Ok(openapi::render_json(&routes::all()?, requires_auth)?.into());
+    app.openapi_document
+        .get_or_init(|| LazyDocument::new(Box::new(render)));
     let node_name = HeaderValue::from_str(&app.name)?;
     let new_route = |metrics, allow, requirements| {
         route_service(Route {

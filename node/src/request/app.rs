@@ -2,7 +2,7 @@
 //! metrics.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use axum::http::HeaderValue;
@@ -76,8 +76,12 @@ pub(crate) struct App {
     pub(crate) http_metrics: HttpMetrics,
     pub(crate) timeouts: Timeouts,
     /// The body of `/openapi.json`.
-    pub(crate) openapi_document: OnceLock<Bytes>,
+    pub(crate) openapi_document: OnceLock<LazyDocument>,
 }
+
+/// A document that is rendered when it is first read.
+pub(crate) type LazyDocument = LazyLock<Rendered, Box<dyn FnOnce() -> Rendered + Send>>;
+type Rendered = anyhow::Result<Bytes>;
 
 impl App {
     pub(crate) fn new(
@@ -128,12 +132,6 @@ impl App {
             }
             _ => CpuPriority::Immediate,
         }
-    }
-
-    /// Sets the body of `/openapi.json`. Only the first call has an effect.
-    pub(crate) fn set_openapi_document(&self, json: Vec<u8>) {
-        // A second document would be identical.
-        let _ = self.openapi_document.set(json.into());
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::http::openapi::errors;
 use crate::request::app::App;
-use crate::request::problem::Problem;
+use crate::request::problem::{Code, Problem};
 use crate::server::parameters::reject_query;
 
 const PAGE: &str = include_str!("docs.html");
@@ -29,7 +29,13 @@ errors!(DocsErrors: InvalidParameter);
 )]
 pub(crate) async fn document(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
-    let json = app.openapi_document.get().cloned().unwrap_or_default();
+    let json = match app.openapi_document.get().map(|document| &**document) {
+        Some(Ok(json)) => json.clone(),
+        failed => {
+            let detail = format!("cannot render the OpenAPI document: {failed:?}");
+            return Err(Problem::new(Code::Internal, detail));
+        }
+    };
     Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
 }
 
