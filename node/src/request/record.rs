@@ -18,7 +18,7 @@ use crate::request::throttle::Throttle;
 /// module's path.
 pub(crate) const ACCESS_LOG_TARGET: &str = "hearth_node::http";
 
-/// What the logs say about one request.
+/// The fields of a request for the audit log and the access log.
 pub(crate) struct RequestRecord<'a> {
     request_id: &'a str,
     pub(crate) address: IpAddr,
