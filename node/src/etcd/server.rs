@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
@@ -77,14 +76,19 @@ impl Server {
         };
         let (parts, body) = request.into_parts();
         let index = methods::find(transport, parts.uri.path());
+        let address = connection.client_address(&parts.headers);
         if validated.is_ok() && index.is_some() && parts.method != HttpMethod::POST {
-            self.other_metrics
-                .record(Code::Unimplemented, Duration::ZERO);
+            let record = RequestRecord::new("-", address, "etcd", self.other_metrics.name);
+            let completion = Completion {
+                status: StatusCode::METHOD_NOT_ALLOWED,
+                ..Completion::default()
+            };
+            let elapsed = record.finish(app, &connection.throttle, completion).await;
+            self.other_metrics.record(Code::Unimplemented, elapsed);
             return method_not_allowed(transport);
         }
         let method = index.map(|index| &METHODS[index]);
         let metrics = index.map_or(&self.other_metrics, |index| &self.metrics[index]);
-        let address = connection.client_address(&parts.headers);
         let mut call = Call::new(
             Caller::new(Arc::clone(app), None),
             &self.state,
