@@ -2,9 +2,9 @@
 
 use axum::body::Body;
 use axum::http::HeaderValue;
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse, Response};
-use hearth_api::headers::PROBLEM_JSON;
+use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK, PROBLEM_JSON};
 
 use crate::compute::cpu::CpuError;
 use crate::compute::local_program::error::LocalProgramError;
@@ -32,6 +32,17 @@ pub(super) fn render_body(response: &mut Response, request_id: &HeaderValue) {
     let headers = response.headers_mut();
     if let Some(extra) = problem.headers.take() {
         headers.extend(*extra);
+    }
+    if problem.code() == Code::Unauthenticated {
+        // RFC 9110, section 15.5.2, requires a challenge.
+        let challenge = HeaderValue::from_static("Bearer realm=\"hearth\"");
+        headers.insert(WWW_AUTHENTICATE, challenge);
+    }
+    if let (Code::Compacted, Some((oldest, _))) = (problem.code(), problem.revisions) {
+        headers.insert(HEARTH_OLDEST_REVISION, oldest.into());
+    }
+    if let Some(risk) = problem.risk {
+        headers.insert(HEARTH_RISK, HeaderValue::from_static(risk.name()));
     }
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
     if let Some(after) = problem.retry_after {

@@ -428,7 +428,7 @@ impl AccessControl {
         detail: impl Into<std::borrow::Cow<'static, str>>,
     ) -> Problem {
         self.denials[failure as usize].inc();
-        Problem::unauthenticated(detail)
+        Problem::new(Code::Unauthenticated, detail)
     }
 }
 

@@ -105,7 +105,7 @@ impl Caller {
         };
         access
             .revalidate(credentials, self.app.store.get())
-            .map_err(|error| Problem::unauthenticated(error.to_string()))
+            .map_err(|error| Problem::new(Code::Unauthenticated, error.to_string()))
     }
 
     /// Fails with 401 if the credentials were revoked before this call, on any node. It guards the

@@ -1,14 +1,12 @@
-//! Client-facing errors: RFC 9457 problem details with a stable code, whether the request is
-//! retryable, and whether it was applied.
+//! The error of a request in either API, with a stable code, whether the request is retryable, and
+//! whether it was applied.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
-use axum::http::header::WWW_AUTHENTICATE;
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::HeaderMap;
 pub(crate) use hearth_api::error::{Code, Outcome, ProblemDetails};
-use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK};
-use hearth_raft::{ChangeError, ReadError, Rejection, WatchError, WriteError};
+use hearth_raft::{ChangeError, ReadError, Rejection, Risk, WatchError, WriteError};
 
 use crate::request::rejections::Limit;
 
@@ -35,7 +33,9 @@ pub(crate) struct Problem {
     /// Time spent waiting at the client's request, such as for a lock.
     pub(crate) requested_wait: RequestedWait,
     /// The oldest and newest readable revisions, if the request named one outside them.
-    revisions: Option<(u64, u64)>,
+    pub(crate) revisions: Option<(u64, u64)>,
+    /// The risk that made a membership change unsafe.
+    pub(crate) risk: Option<Risk>,
 }
 
 impl Problem {
@@ -58,14 +58,8 @@ impl Problem {
             limit: None,
             requested_wait: RequestedWait::default(),
             revisions: None,
+            risk: None,
         }
-    }
-
-    /// Returns a 401 with its challenge (RFC 9110, section 15.5.2).
-    pub(crate) fn unauthenticated(detail: impl Into<Cow<'static, str>>) -> Self {
-        let bearer = HeaderValue::from_static("Bearer realm=\"hearth\"");
-        Self::new(Code::Unauthenticated, detail)
-            .with_headers(HeaderMap::from_iter([(WWW_AUTHENTICATE, bearer)]))
     }
 
     /// Returns the error for a store response that does not match the write, which indicates a bug.
@@ -116,13 +110,7 @@ impl Problem {
     /// Reports the range of readable revisions.
     fn with_revisions(mut self, oldest: u64, newest: u64) -> Self {
         self.revisions = Some((oldest, newest));
-        match self.code {
-            Code::Compacted => self.with_headers(HeaderMap::from_iter([(
-                HEARTH_OLDEST_REVISION,
-                oldest.into(),
-            )])),
-            _ => self,
-        }
+        self
     }
 
     /// Converts the failure to start a watch on a node that is at revision `newest`.
@@ -207,7 +195,9 @@ impl From<Rejection> for Problem {
     fn from(rejection: Rejection) -> Self {
         let detail = rejection.to_string();
         match rejection {
-            Rejection::TokenRevoked | Rejection::TokenExpired => Self::unauthenticated(detail),
+            Rejection::TokenRevoked | Rejection::TokenExpired => {
+                Self::new(Code::Unauthenticated, detail)
+            }
             Rejection::ForeignSession(_) => Self::new(Code::Forbidden, detail),
             Rejection::QuotaExceeded(_) => {
                 Self::new(Code::StorageFull, detail).with_limit(Limit::DataBytes)
@@ -261,14 +251,11 @@ impl From<ChangeError> for Problem {
             ChangeError::LevelTooLow(_) => Code::LevelTooLow,
             ChangeError::OutcomeUnknown(_) => Code::OutcomeUnknown,
         };
-        let problem = Self::new(code, error.to_string());
-        match error {
-            ChangeError::Risky { risk, .. } => {
-                let name = HeaderValue::from_static(risk.name());
-                problem.with_headers(HeaderMap::from_iter([(HEARTH_RISK, name)]))
-            }
-            _ => problem,
+        let mut problem = Self::new(code, error.to_string());
+        if let ChangeError::Risky { risk, .. } = error {
+            problem.risk = Some(risk);
         }
+        problem
     }
 }
 

@@ -62,7 +62,7 @@ pub(crate) async fn receive(
                 format!("{field}: {error} (http.body_timeout)"),
             ),
             error if is_caused_by::<CredentialError>(&*error) => {
-                Problem::unauthenticated(error.to_string())
+                Problem::new(Code::Unauthenticated, error.to_string())
             }
             error => Problem::new(Code::InvalidBody, format!("{field}: {error}")),
         })?;
