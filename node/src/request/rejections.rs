@@ -25,7 +25,6 @@ limits! {
     ProgramsWaiting  "compute.local_program.queue_max"
     BufferBytes      "http.buffer_bytes_max"
     BulkShare        "http.bulk_share_percent"
-    HeaderBytes      "http.header_bytes_max"
     Headers          "http.headers_max"
     Reads            "http.reads_max"
     UriBytes         "http.uri_bytes_max"
@@ -84,12 +83,7 @@ mod tests {
             panic!("--print-config did not print the configuration");
         };
         // These are constants, whose labels are the keys that once set them.
-        let fixed = [
-            Limit::CpuWaiting,
-            Limit::HeaderBytes,
-            Limit::Headers,
-            Limit::UriBytes,
-        ];
+        let fixed = [Limit::CpuWaiting, Limit::Headers, Limit::UriBytes];
         for (times, limit) in (1..).zip(Limit::ALL) {
             let (section, name) = limit.key().split_once('.').unwrap();
             let (_, keys) = configuration.split_once(&format!("[{section}]\n")).unwrap();

@@ -167,7 +167,7 @@ async fn handshake_and_serve(
             return https.accept(stream).await.map(Some);
         }
         stream
-            .write_all(&connection.server.tls_required_response())
+            .write_all(connection.server.tls_required_response().as_bytes())
             .await?;
         stream.shutdown().await?;
         // Closing with unread input would reset the connection and discard the response.

@@ -31,8 +31,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{StatusCode, Uri};
-use bytes::Bytes;
+use axum::http::Uri;
 use hearth_api::headers::PROBLEM_JSON;
 
 use crate::addresses::TrustConfig;
@@ -53,7 +52,7 @@ pub(crate) struct Server {
     pub(crate) app: Arc<App>,
     limits: RequestLimits,
     service: Service,
-    /// Metrics for requests that are not valid HTTP.
+    /// Metrics for requests that are rejected before hyper has parsed them.
     unknown_route_metrics: RouteMetrics,
     pub(crate) cors: Cors,
     hosts: AllowedHosts,
@@ -161,68 +160,34 @@ impl Server {
         Ok(())
     }
 
-    /// Returns the serialized response to a request that hyper could not parse, of which only the
-    /// status is known. The response closes the connection.
-    fn parse_error_response(&self, status: StatusCode) -> Bytes {
-        let RequestLimits {
-            header_bytes_max,
-            headers_max,
-            header_timeout,
-            ..
-        } = self.limits;
-        let problem = match status {
-            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => Problem::new(
-                Code::HeadersTooLarge,
-                format!(
-                    "request line and headers exceed the limit of {header_bytes_max} bytes or \
-                     {headers_max} headers"
-                ),
-            )
-            .with_limit(Limit::HeaderBytes),
-            StatusCode::URI_TOO_LONG => Problem::new(
-                Code::UriTooLong,
-                format!(
-                    "path and query exceed the limit of {} bytes",
-                    self.limits.uri_bytes_max
-                ),
-            )
-            .with_limit(Limit::UriBytes),
-            StatusCode::REQUEST_TIMEOUT => Problem::new(
-                Code::ClientTimeout,
-                format!("request line and headers were not received within {header_timeout:?}"),
-            ),
-            _ => Problem::new(
-                Code::InvalidRequest,
-                "request line or headers are not valid HTTP/1.1, or contain a character that must \
-                 be encoded",
-            ),
-        };
-        self.serialize_problem(&problem, status)
+    /// Returns the serialized response to a request whose headers did not arrive in time.
+    fn header_timeout_response(&self) -> String {
+        let timeout = self.limits.header_timeout;
+        let detail = format!("request line and headers were not received within {timeout:?}");
+        self.serialize_problem(&Problem::new(Code::ClientTimeout, detail))
     }
 
     /// Returns the serialized response to a plaintext request on a TLS port.
-    fn tls_required_response(&self) -> Bytes {
+    fn tls_required_response(&self) -> String {
         let detail = "this port requires TLS. Use https://";
-        self.serialize_problem(
-            &Problem::new(Code::InvalidRequest, detail),
-            StatusCode::BAD_REQUEST,
-        )
+        self.serialize_problem(&Problem::new(Code::InvalidRequest, detail))
     }
 
-    fn serialize_problem(&self, problem: &Problem, status: StatusCode) -> Bytes {
+    /// Serializes a response that hyper cannot send, because it has no request to respond to.
+    fn serialize_problem(&self, problem: &Problem) -> String {
+        let status = problem.code().status();
         let request_id = new_request_id();
         let id = request_id.to_str().unwrap_or_default();
         let body = problem.to_json(id);
         self.unknown_route_metrics
             .record(None, status, Duration::ZERO);
-        self.app.http_metrics.rejections.record(problem.limit());
         tracing::debug!(
             target: ACCESS_LOG_TARGET,
             request_id = id,
             status = status.as_u16(),
             "rejected a malformed request"
         );
-        let text = format!(
+        format!(
             "HTTP/1.1 {status}\r\n\
              content-type: {PROBLEM_JSON}\r\n\
              content-length: {}\r\n\
@@ -236,7 +201,6 @@ impl Server {
             body.len(),
             httpdate::fmt_http_date(SystemTime::now()),
             self.app.name,
-        );
-        Bytes::from(text)
+        )
     }
 }

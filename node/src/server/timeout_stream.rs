@@ -1,19 +1,10 @@
-//! Client stream wrapper that enforces timeouts and replaces hyper's own error responses with
-//! problem details.
+//! Client stream wrapper that enforces the header timeout (from the first byte), the idle timeout
+//! and the write timeout. It reads the first bytes of a connection, under the same timeouts, to
+//! detect HTTP/2; [`http2`](crate::server::http2) then enforces its own timeouts.
 //!
-//! hyper rejects a request that it cannot parse with a bare status code and has no hook to change
-//! that. However, it writes to a [`TimeoutStream`], which knows when no write is expected: the
-//! connection is in [`Phase::Idle`] from when the last response is encoded *and* written to the
-//! kernel until the next request reaches the service. Anything hyper writes in that phase is its
-//! own rejection, and is replaced by a problem response with the same status. If the rejection
-//! shares a write with the tail of an earlier response that the client was slow to read, it is sent
-//! unchanged.
-//!
-//! The stream also enforces the header timeout (from the first byte), the idle timeout and the
-//! write timeout. It reads the first bytes of a connection, under the same timeouts, to detect
-//! HTTP/2; [`http2`](crate::server::http2) then enforces its own timeouts. hyper's timer
-//! would be registered and removed for every request, whereas this one is armed once per wait and
-//! checks the clock when it fires.
+//! hyper's header timeout is not used, because it also runs while a connection is idle, and would
+//! cap the idle timeout. Its timer would also be registered and removed for every request, whereas
+//! this one is armed once per wait and checks the clock when it fires.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -24,8 +15,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::http::StatusCode;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -90,8 +80,6 @@ pub(super) struct TimeoutStream<S> {
     timer: Option<Pin<Box<Sleep>>>,
     /// Time at which the kernel stopped accepting response data.
     stalled_since: Option<Instant>,
-    /// Problem response that replaces hyper's own. Nothing is written after it.
-    rejection: Option<Bytes>,
     lingered_bytes: usize,
     linger_deadline: Option<Instant>,
 }
@@ -107,7 +95,6 @@ impl<S> TimeoutStream<S> {
             is_reading_headers: false,
             timer: None,
             stalled_since: None,
-            rejection: None,
             lingered_bytes: 0,
             linger_deadline: None,
         }
@@ -131,9 +118,8 @@ impl<S> TimeoutStream<S> {
         }
     }
 
-    /// Polls the read timeout while the client is silent. Resolves to 408 for the header timeout
-    /// and 200 for the idle timeout.
-    fn poll_read_timeout(&mut self, cx: &mut Context<'_>) -> Poll<StatusCode> {
+    /// Polls the header timeout or the idle timeout while the client is silent.
+    fn poll_read_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.connection.in_phase(Phase::Idle) {
             self.waiting_since = None;
             return Poll::Pending;
@@ -143,12 +129,7 @@ impl<S> TimeoutStream<S> {
             true => self.connection.server.limits.header_timeout,
             false => self.connection.idle_timeout(),
         };
-        ready!(self.poll_deadline(cx, since + timeout));
-        Poll::Ready(if self.is_reading_headers {
-            StatusCode::REQUEST_TIMEOUT
-        } else {
-            StatusCode::OK
-        })
+        self.poll_deadline(cx, since + timeout)
     }
 }
 
@@ -207,15 +188,12 @@ impl<S: ClientStream> TimeoutStream<S> {
         self.connection
             .read_delay
             .on_read_pending(|| !is_readable(self.stream.socket()));
-        if ready!(self.poll_read_timeout(cx)) == StatusCode::REQUEST_TIMEOUT {
+        ready!(self.poll_read_timeout(cx));
+        if self.is_reading_headers {
             // hyper sends no response if the stream ends within the headers. A single write attempt
             // is enough, because no other output is pending.
-            self.rejection = Some(
-                self.connection
-                    .server
-                    .parse_error_response(StatusCode::REQUEST_TIMEOUT),
-            );
-            let _ = self.poll_write_rejection(cx)?;
+            let response = self.connection.server.header_timeout_response();
+            let _ = Pin::new(&mut self.stream).poll_write(cx, response.as_bytes())?;
         }
         // Report EOF, as if the client had closed the connection.
         Poll::Ready(Ok(()))
@@ -252,42 +230,6 @@ impl<S: AsyncRead + Unpin> TimeoutStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> TimeoutStream<S> {
-    /// Writes the rest of the rejection.
-    fn poll_write_rejection(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(rejection) = self
-            .rejection
-            .as_mut()
-            .filter(|rejection| !rejection.is_empty())
-        {
-            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, rejection))?;
-            if written == 0 {
-                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-            }
-            rejection.advance(written);
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    /// Returns whether `first_slice`, which hyper is about to write, is hyper's own rejection. If
-    /// so, queues the replacement.
-    fn intercept_rejection(&mut self, first_slice: &[u8]) -> bool {
-        if self.rejection.is_some() {
-            return true;
-        }
-        if !self.connection.in_phase(Phase::Idle) {
-            return false;
-        }
-        let status = first_slice
-            .strip_prefix(b"HTTP/1.1 ")
-            .and_then(|rest| rest.get(..3));
-        let Some(status) = status.and_then(|digits| StatusCode::from_bytes(digits).ok()) else {
-            return false;
-        };
-        self.rejection = Some(self.connection.server.parse_error_response(status));
-        self.connection.enable_linger();
-        true
-    }
-
     /// Handles the result of writing `length` bytes. `is_last` means that hyper has no further data
     /// buffered.
     fn handle_write_result(
@@ -300,6 +242,10 @@ impl<S: AsyncWrite + Unpin> TimeoutStream<S> {
         match result {
             Poll::Ready(Ok(written)) => {
                 self.stalled_since = None;
+                if self.connection.in_phase(Phase::Idle) {
+                    // hyper is rejecting a request that it cannot parse, which may still be arriving.
+                    self.connection.enable_linger();
+                }
                 if is_last && written == length && self.connection.in_phase(Phase::Encoded) {
                     self.connection.set_phase(Phase::Idle);
                     self.waiting_since = None;
@@ -353,9 +299,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if this.intercept_rejection(bytes) {
-            return Poll::Ready(Ok(bytes.len()));
-        }
         let result = Pin::new(&mut this.stream).poll_write(cx, bytes);
         this.handle_write_result(cx, result, bytes.len(), true)
     }
@@ -367,9 +310,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let length = slices.iter().map(|slice| slice.len()).sum();
-        if this.intercept_rejection(slices.first().map_or(&[], |slice| slice)) {
-            return Poll::Ready(Ok(length));
-        }
         let result = Pin::new(&mut this.stream).poll_write_vectored(cx, slices);
         this.handle_write_result(cx, result, length, slices.len() < SLICES_MAX)
     }
@@ -380,7 +320,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        ready!(this.poll_write_rejection(cx))?;
         this.check_connected(cx)?;
         Pin::new(&mut this.stream).poll_flush(cx)
     }
@@ -388,7 +327,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.linger_deadline.is_none() {
-            ready!(this.poll_write_rejection(cx))?;
             ready!(Pin::new(&mut this.stream).poll_shutdown(cx))?;
             if !this.connection.linger.load(Ordering::Relaxed) {
                 return Poll::Ready(Ok(()));

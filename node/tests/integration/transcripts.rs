@@ -119,8 +119,9 @@ fn replay_and_diff(file: &Path) -> String {
 /// Error codes that a transcript cannot trigger. The cluster tests cover `wait_interrupted`. The
 /// next six need an internal error, a cluster bootstrapped by the previous release, a member that
 /// is still catching up, concurrent membership changes, corrupted state or a failing disk read, so
-/// `src/request/problem.rs` tests their bodies. The last three need too many requests.
-const WITHOUT_TRANSCRIPT: [&str; 10] = [
+/// `src/request/problem.rs` tests their bodies. The next three need too many requests, and the last
+/// two need TLS and HTTP/2.
+const WITHOUT_TRANSCRIPT: [&str; 12] = [
     "wait_interrupted",
     "internal",
     "level_too_low",
@@ -131,6 +132,8 @@ const WITHOUT_TRANSCRIPT: [&str; 10] = [
     "too_many_attempts",
     "tokens_full",
     "session_full",
+    "invalid_request",
+    "headers_too_large",
 ];
 
 #[test]
