@@ -31,7 +31,7 @@ use hearth_api::headers::PROBLEM_JSON;
 use utoipa::OpenApi;
 use utoipa::openapi::header::Header;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn};
-use utoipa::openapi::response::{Response, ResponseBuilder};
+use utoipa::openapi::response::ResponseBuilder;
 use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, Schema, Type};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponsesBuilder};
@@ -52,6 +52,20 @@ const COMMON_ERRORS: [Code; 6] = [
     Code::HeadersTooLarge,
     Code::UnknownTransferCoding,
     Code::UnknownHost,
+];
+
+/// Names and descriptions of the headers in every response.
+const COMMON_HEADERS: [(&str, &str); 4] = [
+    (
+        "cache-control",
+        "`no-cache` if the response can be revalidated with its ETag, otherwise `no-store`",
+    ),
+    (
+        "hearth-cluster-id",
+        "The ID of the cluster; absent while the node is starting",
+    ),
+    ("hearth-node", "The node that served the request"),
+    ("hearth-request-id", "Identifies this request in the logs"),
 ];
 
 #[derive(OpenApi)]
@@ -257,53 +271,35 @@ fn add_common_parts(operation: &mut Operation) {
         let RefOr::T(response) = response else {
             continue;
         };
-        add_header(
-            response,
-            "cache-control",
-            header(
-                string_schema(),
-                "`no-cache` if the response can be revalidated with its ETag, otherwise `no-store`",
-            ),
-        );
-        add_header(
-            response,
-            "hearth-cluster-id",
-            header(
-                string_schema(),
-                "The ID of the cluster; absent while the node is starting",
-            ),
-        );
-        add_header(
-            response,
-            "hearth-node",
-            header(string_schema(), "The node that served the request"),
-        );
-        add_header(
-            response,
-            "hearth-request-id",
-            header(string_schema(), "Identifies this request in the logs"),
-        );
+        let mut add = |name: &str, schema: ObjectBuilder, description: &str| {
+            response
+                .headers
+                .insert(name.to_owned(), header(schema, description).into());
+        };
+        for (name, description) in COMMON_HEADERS {
+            add(name, string_schema(), description);
+        }
         if has_idempotency_key && status != "400" {
-            let replayed = header(
+            add(
+                "hearth-idempotent-replay",
                 string_schema().enum_values(Some(["true"])),
                 "Present if this is the cached response to an earlier request with the same \
                  Idempotency-Key",
             );
-            add_header(response, "hearth-idempotent-replay", replayed);
         }
         if is_data && (status.starts_with('2') || status == "304") {
             let revision = ObjectBuilder::new()
                 .schema_type(Type::Integer)
                 .minimum(Some(0));
-            add_header(
-                response,
+            add(
                 "hearth-revision",
-                header(revision, "The store revision that this response reflects"),
+                revision,
+                "The store revision that this response reflects",
             );
-            add_header(
-                response,
+            add(
                 "hearth-leader",
-                header(string_schema(), "The current leader, if known"),
+                string_schema(),
+                "The current leader, if known",
             );
         }
     }
@@ -379,10 +375,6 @@ fn header(schema: impl Into<RefOr<Schema>>, description: &str) -> Header {
     let mut header = Header::new(schema);
     header.description = Some(description.to_owned());
     header
-}
-
-fn add_header(response: &mut Response, name: &str, header: Header) {
-    response.headers.insert(name.to_owned(), header.into());
 }
 
 #[cfg(test)]
