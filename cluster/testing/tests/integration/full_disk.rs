@@ -1,10 +1,11 @@
 //! Behaviour on nearly full and completely full disks.
 
+use std::fs::File;
+use std::io::{self, Read};
 use std::time::Duration;
 
 use anyhow::Result;
 use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
-use hearth_testing::data_files::{FileType, files_of_type};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
@@ -238,14 +239,8 @@ async fn deleting_large_values_frees_full_disk() {
     assert!(cluster.terminate(0).await.unwrap().success());
     cluster.restart(0).await.unwrap();
     let node = cluster.node(0);
-    // A log segment that is purged later would end the shortage, and the history would be kept.
-    wait_until("the old log segment is purged", async || {
-        files_of_type(&node.data_dir, FileType::Log).unwrap().len() == 1
-    })
-    .await;
-    let bytes_before = value_file_bytes(node);
-    node.volume.as_ref().unwrap().fill_leaving(0).unwrap();
-    wait_status(&client, "readyz", 503).await.unwrap();
+    let (volume, bytes_before) = (node.volume.as_ref().unwrap(), value_file_bytes(node));
+    volume.fill_leaving(0).unwrap();
 
     for number in 0..KEYS {
         let key = format!("k{number}");
@@ -257,9 +252,20 @@ async fn deleting_large_values_frees_full_disk() {
             assert_eq!(client.delete_key_status(&key).await.unwrap(), 204);
         }
     }
-    // The history is compacted early only while the disk is low, so later deletes may stay in it.
+    // The history is compacted early only while the disk is low. The node also purges its log, which
+    // may end the shortage at any time, so take away whatever did not come from the value files.
     wait_until("space is freed", async || {
-        value_file_bytes(node) < bytes_before - 4 * MIB
+        let excess_bytes = volume.free_bytes().unwrap().saturating_sub(16 * MIB);
+        let is_freed = value_file_bytes(node) < bytes_before - 4 * MIB;
+        if !is_freed {
+            let mut options = File::options();
+            let filler = options
+                .create(true)
+                .append(true)
+                .open(volume.path().join("excess"));
+            io::copy(&mut io::repeat(0).take(excess_bytes), &mut filler.unwrap()).unwrap();
+        }
+        is_freed
     })
     .await;
     put_until_acknowledged(&client, "new", &value(1), WAIT_TIMEOUT)
