@@ -1,4 +1,4 @@
-//! Writes segments that hold only values, for garbage collection and for restoring a backup.
+//! Writes segments that hold only values, for garbage collection, a rebuild or a restore.
 
 use std::io;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use crate::codec;
 use crate::value_log::file::{DATA_OFFSET, FileWriter};
-use crate::value_log::index::{Extent, SegmentIndex};
+use crate::value_log::index::{Extent, Mark, SegmentIndex};
 use crate::value_log::segment::BLOCK_BYTES;
 use crate::value_log::{SEGMENT_BYTES, Segment, ValueDirectory, ValueLog, ValueRef};
 
@@ -33,6 +33,21 @@ impl SegmentBuilder {
             block: Vec::with_capacity(BLOCK_BYTES),
             offset: DATA_OFFSET,
         }
+    }
+
+    /// Records that the segment stands in for lost changes up to `revision`.
+    pub(super) fn with_lost(mut self, revision: Option<u64>) -> Self {
+        self.index.last_change = revision.map(|revision| Mark {
+            revision,
+            position: u32::MAX,
+            address: self.index.start,
+            clock_ms: 0,
+        });
+        self
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.offset >= SEGMENT_BYTES
     }
 
     pub(super) fn add(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
@@ -92,10 +107,7 @@ impl ValueImporter {
         let builder = self.builder.get_or_insert_with(new_builder);
         builder.add(address, value)?;
         self.end += value.len() as u64;
-        if let Some(full) = self
-            .builder
-            .take_if(|builder| builder.offset >= SEGMENT_BYTES)
-        {
+        if let Some(full) = self.builder.take_if(|builder| builder.is_full()) {
             self.segments.push(full.finish()?);
         }
         Ok(ValueRef::new(address, value))

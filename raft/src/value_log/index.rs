@@ -53,7 +53,7 @@ pub(super) struct SegmentIndex {
     pub(super) extents: Vec<Extent>,
     /// A sample of the changes, including the first. Empty if the segment holds only values.
     pub(super) marks: Vec<Mark>,
-    /// The last change.
+    /// The last change. Without `marks`, the changes up to this one are [lost](super::rebuild).
     pub(super) last_change: Option<Mark>,
     /// The stored values that the changes replaced, each with the revision of its replacement. Such
     /// a value is garbage once that revision is compacted.

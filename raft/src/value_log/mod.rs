@@ -16,7 +16,7 @@
 //!
 //! **Damage.** A read that fails twice marks its file as *suspect*, and the caller turns to the
 //! other members ([`replicas`]). A background task verifies suspect files and replaces the damaged
-//! ones ([`repair`]).
+//! ones ([`repair`]). Files that cannot even be opened at startup are [`rebuild`]'s concern.
 //!
 //! **Invariants.**
 //! - Segments are ordered by address and disjoint.
@@ -33,6 +33,7 @@ pub(crate) mod directory;
 pub(crate) mod file;
 pub(crate) mod index;
 pub(crate) mod reader;
+mod rebuild;
 mod repair;
 pub(crate) mod replicas;
 pub(crate) mod segment;
@@ -53,12 +54,6 @@ pub(crate) use crate::value_log::segment::Segment;
 
 /// Size at which a segment is sealed. It is the unit of garbage collection.
 const SEGMENT_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 64 << 20 };
-
-/// Returns whether an error from [`ValueLog::open`] may be due to a damaged file or disk.
-pub(crate) fn is_damage(error: &io::Error) -> bool {
-    use io::ErrorKind::{OutOfMemory, PermissionDenied, Unsupported};
-    !matches!(error.kind(), OutOfMemory | PermissionDenied | Unsupported)
-}
 
 /// The value log as of one revision. Cheap to clone. A clone keeps the files that it needs.
 #[derive(Debug, Clone, Default)]
@@ -115,16 +110,18 @@ impl ValueLog {
         Ok((log, deletions))
     }
 
-    /// Like [`ValueLog::open`], but of a damaged file it keeps the values that can still be located.
-    /// The history is then incomplete, so the log is fit only for copying current values.
+    /// Like [`ValueLog::open`], but of a damaged file it keeps the values that can still be located,
+    /// and marks it as suspect. The history is then incomplete, so the log is fit only for copying
+    /// values.
     ///
     /// # Errors
-    /// Returns the errors that [`is_damage`] rejects.
+    /// Returns the errors that `is_damage` rejects.
     pub(crate) fn salvage(
         directory: &Arc<ValueDirectory>,
         files: &[ValueFileV1],
         end: u64,
         compacted_revision: u64,
+        is_damage: fn(&io::Error) -> bool,
     ) -> io::Result<(Self, Vec<Deletion>)> {
         let (mut intact, mut salvaged) = (Vec::new(), Vec::new());
         for descriptor in files {
@@ -139,6 +136,7 @@ impl ValueLog {
         }
         let (mut log, deletions) = Self::open(directory, &intact, end, compacted_revision)?;
         for (file, index) in salvaged.into_iter().filter(|(_, index)| index.end <= end) {
+            file.mark_suspect();
             let mut extended = log.clone();
             let segments = Arc::make_mut(&mut extended.segments);
             segments.push(Arc::new(Segment::finished(file, index)));

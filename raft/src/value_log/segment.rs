@@ -167,6 +167,19 @@ impl Segment {
         last_change.map_or(0, |mark| mark.revision)
     }
 
+    /// Returns an upper bound on the revisions of earlier segments, or 0 if they are all cold.
+    pub(super) fn previous_revision(&self) -> u64 {
+        let first = self.contents().index.marks.first().copied();
+        first.map_or_else(|| self.last_revision(), |it| it.revision.saturating_sub(1))
+    }
+
+    /// Returns the last revision of the lost changes that this segment stands in for, if any.
+    pub(super) fn lost_revision(&self) -> Option<u64> {
+        let index = &self.contents().index;
+        let last_change = index.last_change.filter(|_| index.marks.is_empty());
+        last_change.map(|mark| mark.revision)
+    }
+
     /// Returns the last mark that satisfies `is_early`, which must hold for a prefix of the marks.
     pub(super) fn last_mark(&self, is_early: impl Fn(&Mark) -> bool) -> Option<Mark> {
         let index = &self.contents().index;

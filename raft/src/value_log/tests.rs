@@ -104,7 +104,8 @@ fn detects_every_bit_flip() {
         let opened = ValueLog::open(&directory, &files, log.end(), 0);
         if offset >= files[0].index_offset {
             assert_corrupt(&opened.unwrap_err());
-            let (salvaged, _) = ValueLog::salvage(&directory, &files, log.end(), 0).unwrap();
+            let (salvaged, _) =
+                ValueLog::salvage(&directory, &files, log.end(), 0, |_| true).unwrap();
             let read = |segment: &Arc<Segment>| segment.read_value(stored).ok();
             let value = salvaged.segment_at(stored.address).and_then(read);
             // The locations of the values take seven bytes after the frame's header.
@@ -207,10 +208,48 @@ fn salvage_finds_the_values_of_swapped_files() {
     let (files, end) = (descriptors(&state.history.log), state.history.log.end());
     assert_eq!(files[1].bytes, files[2].bytes);
     ValueLog::open(&disk.directory, &files, end, 0).unwrap_err();
-    let (log, _) = ValueLog::salvage(&disk.directory, &files, end, 0).unwrap();
+    let (log, _) = ValueLog::salvage(&disk.directory, &files, end, 0, |_| true).unwrap();
     for value in state.stored_values() {
         let segment = log.segment_at(value.address).unwrap();
         assert_eq!(segment.read_value(value).unwrap(), STORED_VALUE[..]);
+    }
+}
+
+#[test]
+fn rebuild_keeps_addresses_and_never_skips_lost_changes() {
+    for damage in 0..3_u32.pow(4) {
+        let (disk, mut state) = (Disk::new(), State::default());
+        // Revision and file n set key n, and file n is intact, missing or has a corrupt index.
+        let damage_of = |number: u64| damage / 3_u32.pow(number.try_into().unwrap()) % 3;
+        for key in ["0", "1", "2", "3"] {
+            apply_next(&mut state, put(key, &STORED_VALUE));
+            disk.persist(&mut state);
+        }
+        let (files, end) = (descriptors(&state.history.log), state.history.log.end());
+        for (number, file) in (0..).zip(&files) {
+            let path = disk.directory.path(file.number);
+            match damage_of(number) {
+                1 => fs::remove_file(path).unwrap(),
+                2 => fs::write(&path, fs::read(&path).unwrap().split_last().unwrap().1).unwrap(),
+                _ => {}
+            }
+        }
+        let (log, _) = ValueLog::salvage(&disk.directory, &files, end, 1, |_| true).unwrap();
+        let files = log.rebuild(&disk.directory, (1, 4), state.stored_values());
+        let (log, _) = ValueLog::open(&disk.directory, &files.unwrap(), end, 1).unwrap();
+        let last_damaged = (1..4).rfind(|number| damage_of(*number) > 0);
+        let lost_revision = last_damaged.map_or(0, |number| number + 1);
+        assert_eq!(log.lost_revision(), lost_revision, "{damage}");
+        for (number, value) in (0..).zip(state.stored_values()) {
+            let read = log.segment_at(value.address).unwrap().read_value(value);
+            assert!(log.holds(value), "{damage}");
+            assert_eq!(read.is_ok(), damage_of(number) != 1, "{damage}");
+            let after = EventId::end_of(number.max(1));
+            let batch = ChangeReader::new(&log).events(&KeyRange::all(), after, 4, 1);
+            let revisions = batch.map(|batch| batch.events[0].id.parts().0).ok();
+            let expected = Some(number.max(1) + 1).filter(|_| damage_of(number.max(1)) == 0);
+            assert_eq!(revisions, expected, "{damage}");
+        }
     }
 }
 

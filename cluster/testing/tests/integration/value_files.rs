@@ -75,15 +75,22 @@ async fn stopped_cluster_with(nodes: usize, keys: &[&str]) -> Cluster {
         let line = format!("PUT /v1/kv/{key}");
         admin.send_ok(&line, value_of(key)).await;
     }
+    stop_all(&mut cluster).await;
     for i in 0..nodes {
-        ApiClient::admin(cluster.node(i)).revision().await;
-    }
-    for i in 0..nodes {
-        assert!(cluster.terminate(i).await.unwrap().success());
         cluster.add_flag(i, SCRUB_OFF_FLAG);
         cluster.add_flag(i, "--request-timeout=15s");
     }
     cluster
+}
+
+/// Stops the nodes once they have applied every write.
+async fn stop_all(cluster: &mut Cluster) {
+    for node in cluster.nodes() {
+        ApiClient::admin(node).revision().await;
+    }
+    for i in 0..cluster.nodes().len() {
+        assert!(cluster.terminate(i).await.unwrap().success());
+    }
 }
 
 fn hearth(cluster: &Cluster, arguments: &[&str]) -> (bool, String) {
@@ -237,6 +244,51 @@ async fn file_that_vanishes_with_the_last_copy_does_not_prevent_a_restart() {
         .get_key("intact")
         .await;
     assert_eq!(intact.unwrap().unwrap(), "v");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_are_all_damaged_at_startup_repair_each_other() {
+    let keys = ["k0", "k1", "k2"];
+    let mut cluster = stopped_cluster_with(3, &["deleted"]).await;
+    let mut past = 0;
+    for key in keys {
+        cluster.restart_all().await.unwrap();
+        let admin = ApiClient::admin(cluster.node(0));
+        if key == "k0" {
+            past = admin.revision().await;
+            admin.send_ok("DELETE /v1/kv/deleted", "").await;
+        }
+        admin
+            .send_ok(&format!("PUT /v1/kv/{key}"), value_of(key))
+            .await;
+        stop_all(&mut cluster).await;
+    }
+    // Each node has the only copy of one value.
+    for (i, node) in cluster.nodes().iter().enumerate() {
+        for key in keys.iter().filter(|key| **key != keys[i]) {
+            fs::remove_file(find(node, &format!("<{key}>")).unwrap().0).unwrap();
+        }
+    }
+    // The last node must not take the checkpoints of the others, which lack its value.
+    cluster.spawn(0).unwrap();
+    cluster.restart(1).await.unwrap();
+    cluster.restart(2).await.unwrap();
+    for node in cluster.nodes() {
+        let admin = ApiClient::admin(node);
+        wait_until("the values are repaired", async || {
+            keys.iter().all(|key| find(node, &value_of(key)).is_some())
+        })
+        .await;
+        for key in keys {
+            assert!(admin.client.get_key(key).await.unwrap() == Some(value_of(key)));
+        }
+        // The record of the deletion is gone, but the key must not seem to have been absent.
+        let line = format!("GET /v1/kv/deleted?revision={past}");
+        assert_error(&admin.send(&line, &[], "").await, 410, "compacted");
+    }
+    cluster.kill_all().unwrap();
+    cluster.restart_all().await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

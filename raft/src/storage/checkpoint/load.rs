@@ -4,7 +4,7 @@
 //! Reading the bases takes nearly all of the time. They are read in parallel, with one thread per
 //! CPU, because the node is unavailable until loading completes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,11 +17,7 @@ use crate::storage::checkpoint::files::with_path;
 use crate::storage::checkpoint::manifest::{self, BaseV1, ManifestV3};
 use crate::storage::checkpoint::{base, discard, journal};
 use crate::storage::snapshot::restore::{RestoredRange, StateBuilder};
-use crate::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog, is_damage};
-
-/// [`ValueLog::open`] or [`ValueLog::salvage`].
-type OpenValueLog =
-    fn(&Arc<ValueDirectory>, &[ValueFileV1], u64, u64) -> io::Result<(ValueLog, Vec<Deletion>)>;
+use crate::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
 
 /// Loads the state in `dir` even if value files are damaged, in order to copy its current values.
 /// Also returns whether a node would refuse to start from these files. Modifies nothing.
@@ -30,17 +26,61 @@ type OpenValueLog =
 /// Returns `InvalidData`, naming the file, if the manifest, a base or a journal is corrupt or
 /// missing. Other errors come from the file system.
 pub(crate) fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)> {
+    use io::ErrorKind::{OutOfMemory, PermissionDenied, Unsupported};
     if let Some((_, placeholder)) = discard::load(dir)? {
         return Ok((placeholder, false));
     }
-    let manifest = ManifestV3::read(dir)?;
+    let (manifest, mut is_damaged) = (ManifestV3::read(dir)?, false);
+    let is_damage =
+        |it: &io::Error| !matches!(it.kind(), OutOfMemory | PermissionDenied | Unsupported);
     let values = ValueDirectory::new(dir, cache_bytes)?;
-    let load = |open_value_log: OpenValueLog| load(dir, dir, &values, &manifest, open_value_log);
-    // One failed read is not damage.
-    match load(ValueLog::open).or_else(|_| load(ValueLog::open)) {
-        Err(error) if is_damage(&error) => Ok((load(ValueLog::salvage)?, true)),
-        loaded => Ok((loaded?, false)),
-    }
+    let state = load(
+        dir,
+        dir,
+        &values,
+        &manifest,
+        |values, files, end, compacted| {
+            let open = || ValueLog::open(values, files, end, compacted);
+            // One failed read is not damage.
+            let opened = open().or_else(|_| open());
+            is_damaged = opened.as_ref().is_err_and(is_damage);
+            if is_damaged {
+                ValueLog::salvage(values, files, end, compacted, is_damage)
+            } else {
+                opened
+            }
+        },
+    )?;
+    Ok((state, is_damaged))
+}
+
+/// Durably replaces the corrupt and missing value files of the checkpoint in `dir`, which is not
+/// open; see [`ValueLog::rebuild`]. Returns the numbers of the new files.
+///
+/// # Errors
+/// See [`salvage`]. A failed read is an error here, because the file would be deleted.
+pub(crate) fn rebuild(dir: &Path, cache_bytes: u64) -> io::Result<BTreeSet<u64>> {
+    let (mut manifest, values) = (
+        ManifestV3::read(dir)?,
+        ValueDirectory::new(dir, cache_bytes)?,
+    );
+    // A new file must not take the name of a missing one.
+    let old: BTreeSet<u64> = manifest.value_files.iter().map(|it| it.number).collect();
+    while old.last().is_some_and(|last| values.allocate() < *last) {}
+    let is_damage = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
+    let state = load(
+        dir,
+        dir,
+        &values,
+        &manifest,
+        |values, files, end, compacted| ValueLog::salvage(values, files, end, compacted, is_damage),
+    )?;
+    let revisions = (state.compacted_revision(), state.revision());
+    let log = &state.history.log;
+    manifest.value_files = log.rebuild(&values, revisions, state.stored_values())?;
+    manifest.write(dir)?;
+    let numbers = manifest.value_files.iter().map(|file| file.number);
+    Ok(numbers.filter(|number| !old.contains(number)).collect())
 }
 
 /// Loads the state that `manifest` describes. Its bases are in `dir`, its journals in
@@ -54,7 +94,12 @@ pub(super) fn load(
     journal_dir: &Path,
     values: &Arc<ValueDirectory>,
     manifest: &ManifestV3,
-    open_value_log: OpenValueLog,
+    open_value_log: impl FnOnce(
+        &Arc<ValueDirectory>,
+        &[ValueFileV1],
+        u64,
+        u64,
+    ) -> io::Result<(ValueLog, Vec<Deletion>)>,
 ) -> io::Result<State> {
     let mut builder = load_bases(dir, &manifest.bases)?;
     for journal in &manifest.journals {

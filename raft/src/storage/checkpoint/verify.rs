@@ -74,6 +74,12 @@ pub(crate) fn is_corrupt(dir: &Path) -> io::Result<bool> {
     }
 }
 
+/// Returns whether the manifest, the bases and the journals in `dir` are readable and intact.
+pub(crate) fn has_intact_index(dir: &Path) -> bool {
+    let verify = |manifest| index_files(dir, &manifest).iter().try_for_each(verify_file);
+    ManifestV3::read(dir).and_then(verify).is_ok()
+}
+
 /// Returns the membership in the manifest in `dir`, without loading the state.
 ///
 /// # Errors

@@ -5,10 +5,15 @@
 //! that it acknowledged. The corrupt files are deleted only when the copy is durable and loads, or
 //! when a leader offers a copy that would not fit beside them.
 //!
+//! **No intact member.** If only value files are damaged, this node may have the last copy of a
+//! value, so it accepts only a checkpoint whose values are all intact. If the members that are up
+//! supply none, it [rebuilds](load::rebuild) its own files and starts. The members then repair each
+//! other value by value.
+//!
 //! **Crashes.** The copy is received into `state.part/`. Until that directory is renamed, every
 //! start finds the corruption again and continues the repair.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,7 +28,7 @@ use crate::codec;
 use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::state::contents::View;
-use crate::storage::checkpoint::{Checkpoints, verify};
+use crate::storage::checkpoint::{Checkpoints, load, verify};
 use crate::storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
 use crate::storage::disk::staging_dir::remove_dir_if_exists;
 use crate::storage::log::LogStore;
@@ -44,7 +49,8 @@ use crate::transport::socket::tcp::TcpListener;
 
 /// Delay before asking the members again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// Interval between log messages while no member can supply a checkpoint.
+/// Interval between log messages, and between attempts to rebuild, while no member can supply a
+/// checkpoint.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of election timeouts within which another member, if there is one, connects to this node.
 const DISCOVERY_ELECTION_TIMEOUTS: u32 = 4;
@@ -53,6 +59,15 @@ const MEMBERS_MAX: usize = 256;
 
 /// The peer addresses of the other members, by ID.
 type Addresses = Mutex<BTreeMap<u64, String>>;
+
+/// The outcome of a repair.
+enum Repair {
+    /// There is no other member, and nothing has changed.
+    Impossible,
+    Replaced,
+    /// The value files with these numbers are new, and may lack values.
+    Rebuilt(BTreeSet<u64>),
+}
 
 /// Opens the checkpoint of a starting node, and repairs it if necessary.
 pub(super) struct CheckpointLoader<'a> {
@@ -99,18 +114,34 @@ impl CheckpointLoader<'_> {
         let addresses = Mutex::new(self.known_addresses());
         let record_caller = |caller| record_caller(caller, &addresses);
         let own = self.identity.handshake_identity();
-        let is_repaired = tokio::select! {
+        let repair = tokio::select! {
             repaired = self.repair(&addresses, &damage) => repaired.map_err(OpenError::Storage)?,
             never = serve_handshakes_with(self.listener, &own, self.registry, record_caller) => {
                 match never {}
             }
         };
-        if !is_repaired {
-            return Err(OpenError::Corrupt(damage));
-        }
-        tracing::warn!("replaced the corrupt checkpoint with another member's. Check the disk");
+        let incomplete = match repair {
+            Repair::Impossible => return Err(OpenError::Corrupt(damage)),
+            Repair::Replaced => {
+                tracing::warn!(
+                    "replaced the corrupt checkpoint with another member's. Check the disk"
+                );
+                BTreeSet::new()
+            }
+            Repair::Rebuilt(numbers) => {
+                tracing::warn!(
+                    "no member has an intact checkpoint; starting without the history in the \
+                     damaged value files, and fetching their values. Check the disk"
+                );
+                numbers
+            }
+        };
         repairs.inc();
-        open().await
+        let (checkpoints, view) = open().await?;
+        let mut files = view.history.log.files();
+        files.retain(|file| incomplete.contains(&file.descriptor().number));
+        files.iter().for_each(|file| file.mark_suspect());
+        Ok((checkpoints, view))
     }
 
     /// Returns the log index that a checkpoint must include for the log to continue it.
@@ -133,8 +164,8 @@ impl CheckpointLoader<'_> {
         addresses
     }
 
-    /// Replaces the checkpoint. Returns `false`, and changes nothing, if there is no other member.
-    async fn repair(&self, addresses: &Addresses, damage: &io::Error) -> io::Result<bool> {
+    /// Replaces or rebuilds the checkpoint.
+    async fn repair(&self, addresses: &Addresses, damage: &io::Error) -> io::Result<Repair> {
         let members = || {
             let addresses = addresses.lock();
             let mut members: Vec<_> = addresses.clone().into_iter().collect();
@@ -147,7 +178,7 @@ impl CheckpointLoader<'_> {
         let started = Instant::now();
         while members().is_empty() {
             if started.elapsed() >= discovery {
-                return Ok(false);
+                return Ok(Repair::Impossible);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -158,24 +189,41 @@ impl CheckpointLoader<'_> {
             let index = copy.last_position().last_applied.map(|id| id.index);
             index >= Some(self.index_min())
         };
-        let mut last_warning = Instant::now();
+        let (dir, index_min) = (self.options.data_dir.join(STATE_DIR), self.index_min());
+        let can_rebuild = blocking(move || {
+            verify::stored_index(&dir).is_ok_and(|it| it >= index_min)
+                && verify::has_intact_index(&dir)
+        });
+        let can_rebuild = can_rebuild.await?;
+        let (mut last_warning, mut first_contact) = (Instant::now(), None);
         while !is_complete() {
             let mut reasons = Vec::new();
             for (id, address) in members() {
-                match self.fetch(id, &address, &copy).await {
+                let fetch = async {
+                    let connection = self.connect(id, &address).await?;
+                    first_contact.get_or_insert_with(Instant::now);
+                    self.fetch(id, connection, &copy, can_rebuild).await
+                };
+                match fetch.await {
                     Ok(()) => break,
                     Err(error) => reasons.push(format!("member {id}: {error}")),
                 }
             }
             if !is_complete() && last_warning.elapsed() >= WAIT_LOG_INTERVAL {
                 last_warning = Instant::now();
+                // A member that has just started may need a moment to write a suitable checkpoint.
+                if can_rebuild && first_contact.is_some_and(|at| at.elapsed() >= discovery) {
+                    match self.rebuild(&copy).await {
+                        Ok(numbers) => return Ok(Repair::Rebuilt(numbers)),
+                        Err(error) => reasons.push(format!("failed to rebuild the files: {error}")),
+                    }
+                }
                 tracing::error!(
                     error = %damage,
                     blocked_by = reasons.join("; "),
                     "waiting for a member that can replace the corrupt checkpoint. Start the other \
                      nodes. If this node was removed, start it once with --rejoin. If no node has \
-                     intact data, restore a backup or, if the file is a value file, run `hearth \
-                     cluster recover`"
+                     intact data, restore a backup"
                 );
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -191,11 +239,22 @@ impl CheckpointLoader<'_> {
             fs::File::open(data_dir)?.sync_all()
         })
         .await??;
-        Ok(true)
+        Ok(Repair::Replaced)
     }
 
-    /// Installs the checkpoint of member `id` in `copy`.
-    async fn fetch(&self, id: u64, address: &str, copy: &Arc<Checkpoints>) -> io::Result<()> {
+    /// Rebuilds the damaged value files, and removes `copy`. See [`load::rebuild`].
+    async fn rebuild(&self, copy: &Arc<Checkpoints>) -> io::Result<BTreeSet<u64>> {
+        let (data_dir, copy) = (self.options.data_dir.clone(), Arc::clone(copy));
+        blocking(move || {
+            let numbers = load::rebuild(&data_dir.join(STATE_DIR), INSPECTION_CACHE_BYTES)?;
+            copy.close();
+            remove_dir_if_exists(&data_dir.join(STATE_COPY_DIR))?;
+            Ok(numbers)
+        })
+        .await?
+    }
+
+    async fn connect(&self, id: u64, address: &str) -> io::Result<Connection> {
         let Identity {
             cluster_id,
             node_id,
@@ -204,7 +263,18 @@ impl CheckpointLoader<'_> {
         } = self.identity;
         let handshake = HandshakeV1::new(Channel::Snapshot, *cluster_id, *node_id, name, id);
         let connected = self.registry.connect(address, &handshake).await;
-        let mut connection = connected.map_err(io::Error::other)?;
+        connected.map_err(io::Error::other)
+    }
+
+    /// Installs the checkpoint of member `id` in `copy`. If `must_be_intact` is set, rejects it unless
+    /// all of its values are readable.
+    async fn fetch(
+        &self,
+        id: u64,
+        mut connection: Connection,
+        copy: &Arc<Checkpoints>,
+        must_be_intact: bool,
+    ) -> io::Result<()> {
         let request = RequestV1::FetchCheckpoint {
             index_min: self.index_min(),
         };
@@ -221,7 +291,7 @@ impl CheckpointLoader<'_> {
             ResponseV1::Failed(reason) => return Err(io::Error::other(reason)),
             other => return Err(invalid_data(format!("unexpected response: {other:?}"))),
         };
-        let received = receive(&mut connection, copy).await;
+        let received = receive(&mut connection, copy, must_be_intact).await;
         let response = match &received {
             Ok(()) => ResponseV1::Snapshot { vote },
             Err(error) => error_response(error),
@@ -271,7 +341,11 @@ fn open_copy(dir: &Path) -> io::Result<Checkpoints> {
 }
 
 /// Receives a [snapshot transfer](crate::consensus::snapshot_sender) and installs it in `copy`.
-async fn receive(connection: &mut Connection, copy: &Arc<Checkpoints>) -> io::Result<()> {
+async fn receive(
+    connection: &mut Connection,
+    copy: &Arc<Checkpoints>,
+    must_be_intact: bool,
+) -> io::Result<()> {
     // The manifest repeats everything in `SnapshotBegin` that matters here.
     next_body(connection).await?;
     let Connection { reader, writer, .. } = connection;
@@ -285,9 +359,24 @@ async fn receive(connection: &mut Connection, copy: &Arc<Checkpoints>) -> io::Re
         let never = pin!(std::future::pending());
         let incoming = receive_chunks(reader, incoming, never, |_| {}).await?;
         let copy = Arc::clone(copy);
-        blocking(move || copy.install(copy.load_received(incoming)?)).await?
+        blocking(move || {
+            let received = copy.load_received(incoming)?;
+            if must_be_intact {
+                verify_values(&received.view)?;
+            }
+            copy.install(received)
+        })
+        .await?
     })
     .await
+}
+
+/// Reads every current value of `view`. A file's hash does not reveal values that were already lost
+/// when it was written.
+fn verify_values(view: &View) -> io::Result<()> {
+    let mut records = view.keys.iter().map(|(key, it)| view.pin_record(key, it));
+    let read = records.try_for_each(|record| record.read_uncached().map(drop));
+    read.map_err(|error| io::Error::other(format!("its checkpoint lacks a value: {error}")))
 }
 
 async fn next_body(connection: &mut Connection) -> io::Result<bytes::Bytes> {
