@@ -11,7 +11,6 @@ use crate::error::Error;
 use crate::idempotency::{IdempotencyKey, WriteResult};
 use crate::kv::Consistency;
 use crate::path::{Query, resource_path};
-use crate::retry::RequestKind;
 
 impl Client {
     /// Appends `age` to the list of `name`. An idempotency key makes the request safe to retry.
@@ -25,11 +24,7 @@ impl Client {
             name: name.to_owned(),
             age,
         })?;
-        let response = self.call(self.with_fences(call)?).await?;
-        Ok(WriteResult {
-            body: response.json()?,
-            replayed: response.is_replay(),
-        })
+        self.write(call).await
     }
 
     /// Returns the ages of `name` as `(name, age)` pairs in insertion order. The list is empty for
@@ -42,7 +37,7 @@ impl Client {
         let path = consistency
             .add_to_query(Query::new(resource_path("/age", "name", name)?))
             .finish();
-        self.call(Call::get(RequestKind::Read, path)).await?.json()
+        self.read(path).await
     }
 
     /// Deletes all ages of `name`. Succeeds even if there are none. An idempotency key makes the

@@ -3,15 +3,12 @@
 pub use hearth_api::cluster::{ClusterStatus, Member, MemberState};
 pub use hearth_api::membership::MemberRole as Role;
 
-use crate::client::{Call, Client};
+use crate::client::Client;
 use crate::error::Error;
-use crate::retry::RequestKind;
 
 impl Client {
     /// Returns the cluster status as seen by the responding node.
     pub async fn cluster(&self) -> Result<ClusterStatus, Error> {
-        self.call(Call::get(RequestKind::Read, "/v1/cluster"))
-            .await?
-            .json()
+        self.read("/v1/cluster").await
     }
 }

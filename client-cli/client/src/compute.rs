@@ -16,9 +16,7 @@ impl Client {
 
     /// Returns `count` independent sums. `count` must be in 1..=1000.
     pub async fn cpu_sums(&self, count: u16) -> Result<Vec<u32>, Error> {
-        let path = Query::new("/cpu")
-            .with("count", &count.to_string())
-            .finish();
+        let path = Query::new("/cpu").with("count", count).finish();
         self.call(Call::get(RequestKind::Compute, path))
             .await?
             .json()

@@ -12,7 +12,7 @@ impl Client {
     /// Fetches the diagnostics of the member `node` through any node.
     pub async fn diagnose(&self, node: &str) -> Result<Diagnosis, Error> {
         let path = Query::new("/v1/diagnose").with("node", node).finish();
-        self.call(Call::get(RequestKind::Read, path)).await?.json()
+        self.read(path).await
     }
 
     /// Fetches the diagnostics of the node at `endpoint` directly, for use when the cluster has not

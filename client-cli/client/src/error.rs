@@ -117,6 +117,14 @@ impl Error {
     }
 }
 
+/// Converts a rejection with `code` to `None`.
+pub(crate) fn none_if<T>(code: Code, result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.has_code(code) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 impl Problem {
     /// Parses an `application/problem+json` body, or returns `None` if it is not one. Missing
     /// fields default to the response's status, not retryable, and an unknown outcome for a 5xx.

@@ -36,19 +36,9 @@ impl Client {
     /// Probes whether the node at `endpoint` is ready for traffic. Returns [`Error::Unreachable`]
     /// if it does not respond.
     pub async fn check_readiness(&self, endpoint: &Endpoint) -> Result<Health, Error> {
-        self.probe(endpoint, "/readyz?verbose").await
-    }
-
-    /// Probes whether the process at `endpoint` is alive. Returns [`Error::Unreachable`] if it does
-    /// not respond.
-    pub async fn check_liveness(&self, endpoint: &Endpoint) -> Result<Health, Error> {
-        self.probe(endpoint, "/livez?verbose").await
-    }
-
-    async fn probe(&self, endpoint: &Endpoint, path: &str) -> Result<Health, Error> {
         let started = Instant::now();
         let response = self
-            .send_to(endpoint, &Call::get(RequestKind::Read, path))
+            .send_to(endpoint, &Call::get(RequestKind::Read, "/readyz?verbose"))
             .await?;
         let latency = started.elapsed();
         let cluster_id = response
@@ -56,24 +46,24 @@ impl Client {
             .get(HEARTH_CLUSTER_ID)
             .and_then(|id| id.to_str().ok())
             .map(str::to_owned);
-        match response.status.as_u16() {
-            200 => Ok(Health {
-                healthy: true,
-                checks: parse_checks(&response.body),
-                cluster_id,
-                latency,
-            }),
-            503 => Ok(Health {
-                healthy: false,
-                checks: parse_not_ready_checks(&response),
-                cluster_id,
-                latency,
-            }),
-            status => match Problem::parse(status, &response.headers, &response.body) {
-                Some(problem) => Err(Error::Api(Box::new(problem))),
-                None => Err(response.protocol_error(format!("status {status}"))),
-            },
-        }
+        let checks = match response.status.as_u16() {
+            200 => parse_checks(&response.body),
+            503 => parse_not_ready_checks(&response),
+            status => {
+                return Err(
+                    match Problem::parse(status, &response.headers, &response.body) {
+                        Some(problem) => Error::Api(Box::new(problem)),
+                        None => response.protocol_error(format!("status {status}")),
+                    },
+                );
+            }
+        };
+        Ok(Health {
+            healthy: response.status == 200,
+            checks,
+            cluster_id,
+            latency,
+        })
     }
 }
 

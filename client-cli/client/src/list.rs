@@ -7,11 +7,10 @@ use bytes::Bytes;
 pub use hearth_api::kv::PAGE_KEYS_MAX;
 use hearth_api::kv::{KeyItem, KeyPage, PrefixItem};
 
-use crate::client::{Call, Client};
+use crate::client::Client;
 use crate::error::Error;
 use crate::kv::Consistency;
 use crate::path::Query;
-use crate::retry::RequestKind;
 
 /// Options for listing keys. The default lists all keys in byte order, without values.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -114,10 +113,7 @@ impl Client {
     /// Returns the first page of a listing. Fails with 410 `compacted` or 400 `future_revision` if
     /// the requested revision is not available.
     pub async fn kv_list(&self, list: &ListOptions) -> Result<Page, Error> {
-        let page: KeyPage<'_> = self
-            .call(Call::get(RequestKind::Read, list.path()))
-            .await?
-            .json()?;
+        let page: KeyPage<'_> = self.read(list.path()).await?;
         let prefixes = page.prefixes.into_iter().flatten();
         Ok(Page {
             revision: page.revision,
@@ -143,29 +139,16 @@ impl ListOptions {
     fn path(&self) -> String {
         let bounds = [("start", &self.start), ("end", &self.end)];
         let query = Query::new("/v1/kv").with_keys(&self.prefix, &bounds);
-        let mut query = self.consistency.add_to_query(query);
-        if let Some(delimiter) = &self.delimiter {
-            query = query.with("delimiter", delimiter);
-        }
-        if let Some(after) = &self.after {
-            query = query.with("after", after);
-        }
-        if let Some(limit) = self.page_keys_max {
-            query = query.with("limit", &limit.to_string());
-        }
-        for (name, enabled) in [
-            ("values", self.values),
-            ("reverse", self.reverse),
-            ("count", self.count),
-        ] {
-            if enabled {
-                query = query.with(name, "true");
-            }
-        }
-        if let Some(revision) = self.revision {
-            query = query.with("revision", &revision.to_string());
-        }
-        query.finish()
+        self.consistency
+            .add_to_query(query)
+            .with_optional("delimiter", self.delimiter.as_ref())
+            .with_optional("after", self.after.as_ref())
+            .with_optional("limit", self.page_keys_max)
+            .with_flag("values", self.values)
+            .with_flag("reverse", self.reverse)
+            .with_flag("count", self.count)
+            .with_optional("revision", self.revision)
+            .finish()
     }
 }
 

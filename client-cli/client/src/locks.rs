@@ -12,7 +12,7 @@ use hyper::Method;
 use tokio::time::Instant;
 
 use crate::client::{Call, Client};
-use crate::error::{Code, Error};
+use crate::error::{Code, Error, none_if};
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
 use crate::sessions::Session;
@@ -50,28 +50,18 @@ pub type Lock = hearth_api::locks::Lock<'static>;
 impl Client {
     /// Returns the holders and waiters of a lock.
     pub async fn get_lock(&self, name: &str) -> Result<Lock, Error> {
-        self.call(Call::get(
-            RequestKind::Read,
-            resource_path("/v1/locks", "lock", name)?,
-        ))
-        .await?
-        .json()
+        self.read(resource_path("/v1/locks", "lock", name)?).await
     }
 
     /// Returns all held locks whose names start with `prefix`.
     pub async fn list_locks(&self, prefix: &str) -> Result<Vec<Lock>, Error> {
         let (mut locks, mut after) = (Vec::new(), None::<String>);
         loop {
-            let mut path = Query::new("/v1/locks")
+            let path = Query::new("/v1/locks")
                 .with("prefix", prefix)
-                .with("limit", "1000");
-            if let Some(after) = &after {
-                path = path.with("after", after);
-            }
-            let page: LockPage<'_> = self
-                .call(Call::get(RequestKind::Read, path.finish()))
-                .await?
-                .json()?;
+                .with("limit", 1000)
+                .with_optional("after", after);
+            let page: LockPage<'_> = self.read(path.finish()).await?;
             locks.extend(page.items);
             after = page.next.map(Into::into);
             if after.is_none() {
@@ -103,13 +93,12 @@ impl Client {
         } else {
             "/v1/locks"
         };
-        let mut path =
-            Query::new(resource_path(base, "lock", name)?).with("session", &session.to_string());
+        let mut path = Query::new(resource_path(base, "lock", name)?).with("session", session);
         if request.permits != 1 {
-            path = path.with("permits", &request.permits.to_string());
+            path = path.with("permits", request.permits);
         }
         if !wait.is_zero() {
-            path = path.with("wait", &format_ms(wait)).with("keep", "true");
+            path = path.with("wait", format_ms(wait)).with("keep", "true");
         }
         let mut call = Call {
             method: Method::PUT,
@@ -117,24 +106,18 @@ impl Client {
         };
         call.body = request.value.clone().unwrap_or_default().into();
         let deadline = Instant::now() + wait + self.options().request_timeout;
-        match self.call_until(call, deadline).await {
-            Ok(response) => Ok(Some(response.json()?)),
-            Err(error) if error.has_code(Code::LockTaken) => Ok(None),
-            Err(error) => Err(error),
-        }
+        let response = none_if(Code::LockTaken, self.call_until(call, deadline).await)?;
+        response.map(|response| response.json()).transpose()
     }
 
     /// Releases a lock or cancels the session's queue entry. Returns `false` if the session had
     /// neither.
     pub async fn release_lock(&self, name: &str, session: u64) -> Result<bool, Error> {
         let path = Query::new(resource_path("/v1/locks", "lock", name)?)
-            .with("session", &session.to_string())
+            .with("session", session)
             .finish();
-        match self.write_idempotent(Method::DELETE, path).await {
-            Ok(_) => Ok(true),
-            Err(error) if error.has_code(Code::LockLost) => Ok(false),
-            Err(error) => Err(error),
-        }
+        let result = self.write_idempotent(Method::DELETE, path).await;
+        Ok(none_if(Code::LockLost, result)?.is_some())
     }
 }
 

@@ -176,54 +176,31 @@ impl LogStream {
             .opener
             .open(&self.client, &call, self.options.reconnect_timeout)
             .await?;
-        let (buffer, opened, resumed) = (
-            BytesMut::new(),
-            Instant::now(),
-            self.delivered.time_range.is_some(),
-        );
         self.stream = Some(Stream {
             endpoint_index: index,
             endpoint: endpoint.clone(),
             body,
-            buffer,
-            opened_at: opened,
+            buffer: BytesMut::new(),
+            opened_at: Instant::now(),
             has_delivered: false,
-            resumed,
+            resumed: self.delivered.time_range.is_some(),
         });
         Ok(LogEvent::Opened(endpoint))
     }
 
     fn path(&self) -> String {
-        let LogsOptions {
-            follow,
-            node,
-            level,
-            since,
-            request_id,
-            limit,
-            ..
-        } = &self.options;
-        let resume_since = self.delivered.resume_since();
-        let limit = if resume_since.is_some() {
-            Some(DEDUP_WINDOW_LINES.to_string())
-        } else {
-            limit.map(|n| n.to_string())
+        let options = &self.options;
+        let (since, limit) = match self.delivered.resume_since() {
+            Some(since) => (Some(since), Some(DEDUP_WINDOW_LINES as u64)),
+            None => (options.since.clone(), options.limit),
         };
-        let parameters = [
-            ("follow", follow.then(|| "true".to_owned())),
-            ("node", node.clone()),
-            ("level", level.clone()),
-            ("since", resume_since.or_else(|| since.clone())),
-            ("request_id", request_id.clone()),
-            ("limit", limit),
-        ];
-        let present = parameters
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, value?)));
-        present
-            .fold(Query::new("/v1/logs"), |query, (name, value)| {
-                query.with(name, &value)
-            })
+        Query::new("/v1/logs")
+            .with_flag("follow", options.follow)
+            .with_optional("node", options.node.as_ref())
+            .with_optional("level", options.level.as_ref())
+            .with_optional("since", since)
+            .with_optional("request_id", options.request_id.as_ref())
+            .with_optional("limit", limit)
             .finish()
     }
 }

@@ -61,13 +61,9 @@ impl Client {
         accepted_risk: Option<&str>,
     ) -> Result<MembershipChangeResponse, Error> {
         let (method, path) = change.route()?;
-        let mut query = Query::new(path);
-        if let Some(risk) = accepted_risk {
-            query = query.with("accept", risk);
-        }
-        if mode == ChangeMode::DryRun {
-            query = query.with("dry_run", "true");
-        }
+        let query = Query::new(path)
+            .with_optional("accept", accepted_risk)
+            .with_flag("dry_run", mode == ChangeMode::DryRun);
         let call = Call::write(method, query.finish(), None);
         let call = match change {
             MembershipChange::Add(member) => call.json(member)?,

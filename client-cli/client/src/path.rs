@@ -1,5 +1,7 @@
 //! Encoding of keys and names in URL paths, and of query parameters.
 
+use std::fmt::Display;
+
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::error::Error;
@@ -46,12 +48,26 @@ impl Query {
     }
 
     /// Appends a parameter.
-    pub fn with(mut self, name: &str, value: &str) -> Self {
+    pub fn with(mut self, name: &str, value: impl Display) -> Self {
         self.0.push(if self.0.contains('?') { '&' } else { '?' });
         self.0.push_str(name);
         self.0.push('=');
-        self.0.extend(utf8_percent_encode(value, RESERVED));
+        self.0
+            .extend(utf8_percent_encode(&value.to_string(), RESERVED));
         self
+    }
+
+    /// Appends a parameter if it has a value.
+    pub(crate) fn with_optional(self, name: &str, value: Option<impl Display>) -> Self {
+        match value {
+            Some(value) => self.with(name, value),
+            None => self,
+        }
+    }
+
+    /// Appends `name=true` if `is_set`.
+    pub(crate) fn with_flag(self, name: &str, is_set: bool) -> Self {
+        self.with_optional(name, is_set.then_some(true))
     }
 
     /// Appends the parameters that select keys: each of `bounds` that is set, and `prefix` unless
@@ -61,9 +77,7 @@ impl Query {
             self = self.with("prefix", prefix);
         }
         for (name, bound) in bounds {
-            if let Some(bound) = bound {
-                self = self.with(name, bound);
-            }
+            self = self.with_optional(name, bound.as_ref());
         }
         self
     }

@@ -16,8 +16,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Call, Client};
-use crate::error::{Code, Error};
-use crate::path::{Query, resource_path};
+use crate::error::{Code, Error, none_if};
+use crate::path::Query;
 use crate::retry::RequestKind;
 use crate::wire::format_ms;
 
@@ -43,7 +43,7 @@ impl Client {
     /// Opens a session and returns its ID. The session expires unless it is renewed.
     pub async fn open_session(&self, new_session: &NewSession) -> Result<u64, Error> {
         let path = Query::new(SESSIONS_PATH)
-            .with("ttl", &format_ms(new_session.ttl))
+            .with("ttl", format_ms(new_session.ttl))
             .with("name", &new_session.name)
             .finish();
         Ok(self
@@ -62,22 +62,16 @@ impl Client {
             method: Method::POST,
             ..Call::get(RequestKind::Read, path)
         };
-        match self.call_until(call, deadline).await {
-            Ok(_) => Ok(true),
-            Err(error) if error.has_code(Code::SessionNotFound) => Ok(false),
-            Err(error) => Err(error),
-        }
+        let result = self.call_until(call, deadline).await;
+        Ok(none_if(Code::SessionNotFound, result)?.is_some())
     }
 
     /// Closes a session, deleting its keys and releasing its locks. Returns `false` if the session
     /// no longer exists.
     pub async fn close_session(&self, id: u64) -> Result<bool, Error> {
-        let path = resource_path(SESSIONS_PATH, "session", &id.to_string())?;
-        match self.write_idempotent(Method::DELETE, path).await {
-            Ok(_) => Ok(true),
-            Err(error) if error.has_code(Code::SessionNotFound) => Ok(false),
-            Err(error) => Err(error),
-        }
+        let path = format!("{SESSIONS_PATH}/{id}");
+        let result = self.write_idempotent(Method::DELETE, path).await;
+        Ok(none_if(Code::SessionNotFound, result)?.is_some())
     }
 
     /// Returns all sessions in ID order.
@@ -85,13 +79,10 @@ impl Client {
         let (mut all, mut after) = (Vec::new(), 0);
         loop {
             let path = Query::new(SESSIONS_PATH)
-                .with("after", &after.to_string())
+                .with("after", after)
                 .with("limit", "1000")
                 .finish();
-            let page: SessionPage<'_> = self
-                .call(Call::get(RequestKind::Read, path))
-                .await?
-                .json()?;
+            let page: SessionPage<'_> = self.read(path).await?;
             all.extend(page.items);
             match page.next {
                 Some(next) => after = next,

@@ -11,7 +11,6 @@ use crate::client::{Call, Client};
 use crate::error::Error;
 use crate::options::Token;
 use crate::path::resource_path;
-use crate::retry::RequestKind;
 use crate::wire::format_ms;
 
 const TOKENS: &str = "/v1/tokens";
@@ -60,9 +59,7 @@ impl Client {
 
     /// Returns all tokens stored in the cluster, plus those configured on the responding node.
     pub async fn tokens(&self) -> Result<TokenList, Error> {
-        self.call(Call::get(RequestKind::Read, TOKENS))
-            .await?
-            .json()
+        self.read(TOKENS).await
     }
 
     /// Revokes a token by name or ID. Fails with `token_not_found` if it does not exist, or with

@@ -24,25 +24,19 @@ pub(crate) fn format_count(count: u64, noun: &str) -> String {
 
 /// Formats a byte count in the largest binary unit that fits: `0 B`, `1.5 KiB`, `40.1 GiB`.
 pub(crate) fn format_size(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
         return format!("{bytes} B");
     }
     // Integer tenths, rounded down, so that the result is never "1024.0 KiB".
     let mut tenths = u128::from(bytes) * 10 / 1024;
-    let mut unit = UNITS.iter();
-    let mut name = unit.next();
-    while tenths >= 10_240 {
-        let Some(larger) = unit.next() else { break };
-        name = Some(larger);
-        tenths /= 1024;
+    let mut unit = "KiB";
+    for larger in ["MiB", "GiB", "TiB", "PiB"] {
+        if tenths >= 10_240 {
+            tenths /= 1024;
+            unit = larger;
+        }
     }
-    format!(
-        "{}.{} {}",
-        tenths / 10,
-        tenths % 10,
-        name.copied().unwrap_or_default()
-    )
+    format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
 /// Formats a TTL in a suitable unit: `29.5 s`, `60 min`, `7 d`. Returns an empty string for `None`.

@@ -4,7 +4,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::headers::{CBOR, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE};
+use hearth_api::headers::{
+    CBOR, HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE,
+};
 use http_body_util::Full;
 use hyper::header::{
     ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue, USER_AGENT,
@@ -24,7 +26,7 @@ use crate::endpoint::Endpoint;
 use crate::endpoint_set::EndpointSet;
 use crate::error::{EndpointFailure, Error, Outcome, Problem};
 use crate::fence::Fence;
-use crate::idempotency::IdempotencyKey;
+use crate::idempotency::{IdempotencyKey, WriteResult};
 use crate::options::{Options, Token};
 use crate::retry::{EndpointBackoff, FailureKind, RequestKind, RetryDecision};
 
@@ -228,6 +230,26 @@ impl Client {
             }
         }
         Err(attempts.into_error(key))
+    }
+
+    /// Reads `path` and decodes the response.
+    pub(crate) async fn read<T: DeserializeOwned>(
+        &self,
+        path: impl Into<String>,
+    ) -> Result<T, Error> {
+        self.call(Call::get(RequestKind::Read, path)).await?.json()
+    }
+
+    /// Sends a write of keys or ages with this client's fences, and decodes the response.
+    pub(crate) async fn write<T: DeserializeOwned>(
+        &self,
+        call: Call,
+    ) -> Result<WriteResult<T>, Error> {
+        let response = self.call(self.with_fences(call)?).await?;
+        Ok(WriteResult {
+            body: response.json()?,
+            replayed: response.header(&HEARTH_IDEMPOTENT_REPLAY) == "true",
+        })
     }
 
     /// Sends a write without a body, using a random idempotency key that is not exposed in errors.

@@ -489,7 +489,7 @@ async fn health_check_queries_only_the_given_endpoint() {
     );
     assert!(
         client
-            .check_liveness(&server.endpoint)
+            .check_readiness(&server.endpoint)
             .await
             .unwrap()
             .healthy
@@ -498,14 +498,7 @@ async fn health_check_queries_only_the_given_endpoint() {
         client.check_readiness(&other).await,
         Err(Error::Unreachable { .. })
     ));
-    assert_eq!(
-        server.request_lines(),
-        [
-            "GET /readyz?verbose",
-            "GET /readyz?verbose",
-            "GET /livez?verbose"
-        ]
-    );
+    assert_eq!(server.request_lines(), ["GET /readyz?verbose"; 3]);
 }
 
 #[tokio::test]

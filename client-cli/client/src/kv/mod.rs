@@ -7,9 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::headers::{
-    HEARTH_EXPIRES_IN, HEARTH_IDEMPOTENT_REPLAY, HEARTH_REVISION, HEARTH_VERSION, etag_revision,
-};
+use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_REVISION, HEARTH_VERSION, etag_revision};
 use hearth_api::kv::CompactRequest;
 pub use hearth_api::kv::{CompactResponse, DeletePrefixResponse, PutResponse};
 use hyper::Method;
@@ -17,7 +15,7 @@ use hyper::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
 use crate::client::{Call, Client};
 use crate::connection::HttpResponse;
-use crate::error::{Code, Error};
+use crate::error::{Code, Error, none_if};
 use crate::idempotency::{IdempotencyKey, WriteResult};
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
@@ -112,27 +110,24 @@ impl Client {
         revision: u64,
         consistency: Consistency,
     ) -> Result<Option<Value>, Error> {
-        let query = Query::new(resource_path("/v1/kv", "key", key)?)
-            .with("revision", &revision.to_string());
+        let query = Query::new(resource_path("/v1/kv", "key", key)?).with("revision", revision);
         self.get_value(consistency.add_to_query(query)).await
     }
 
     async fn get_value(&self, query: Query) -> Result<Option<Value>, Error> {
-        match self
+        let result = self
             .call(Call::get(RequestKind::Read, query.finish()))
-            .await
-        {
-            Ok(response) => Ok(Some(Value {
-                revision: parse_etag_revision(&response)?,
-                version: response.header(&HEARTH_VERSION).parse().unwrap_or_default(),
-                content_type: Some(response.content_type().to_owned())
-                    .filter(|text| !text.is_empty()),
-                expires_in: parse_ms(response.header(&HEARTH_EXPIRES_IN)),
-                bytes: response.body,
-            })),
-            Err(error) if error.has_code(Code::KeyNotFound) => Ok(None),
-            Err(error) => Err(error),
-        }
+            .await;
+        let Some(response) = none_if(Code::KeyNotFound, result)? else {
+            return Ok(None);
+        };
+        Ok(Some(Value {
+            revision: parse_etag_revision(&response)?,
+            version: response.header(&HEARTH_VERSION).parse().unwrap_or_default(),
+            content_type: Some(response.content_type().to_owned()).filter(|text| !text.is_empty()),
+            expires_in: parse_ms(response.header(&HEARTH_EXPIRES_IN)),
+            bytes: response.body,
+        }))
     }
 
     /// Sets `key` to `bytes`.
@@ -145,24 +140,16 @@ impl Client {
         bytes: impl Into<Bytes>,
         options: &PutOptions,
     ) -> Result<WriteResult<PutResponse>, Error> {
-        let mut path = Query::new(resource_path("/v1/kv", "key", key)?);
-        if let Some(ttl) = options.ttl {
-            path = path.with("ttl", &format_ms(ttl));
-        }
-        if options.keep_expiry {
-            path = path.with("keep_expiry", "true");
-        }
+        let path = Query::new(resource_path("/v1/kv", "key", key)?)
+            .with_optional("ttl", options.ttl.map(format_ms))
+            .with_flag("keep_expiry", options.keep_expiry);
         let mut call = Call::write(Method::PUT, path.finish(), options.idempotency_key.as_ref());
         call = with_precondition(call, options.only_if)?;
         if let Some(content_type) = &options.content_type {
             call = call.header(CONTENT_TYPE, content_type)?;
         }
         call.body = bytes.into();
-        let response = self.call(self.with_fences(call)?).await?;
-        Ok(WriteResult {
-            body: response.json()?,
-            replayed: response.is_replay(),
-        })
+        self.write(call).await
     }
 
     /// Deletes `key`. Returns `false` if the key did not exist.
@@ -197,14 +184,8 @@ impl Client {
     ) -> Result<Option<HttpResponse>, Error> {
         let path = resource_path("/v1/kv", "key", key)?;
         let call = Call::write(Method::DELETE, path, options.idempotency_key.as_ref());
-        match self
-            .call(self.with_fences(with_precondition(call, options.only_if)?)?)
-            .await
-        {
-            Ok(response) => Ok(Some(response)),
-            Err(error) if error.has_code(Code::KeyNotFound) => Ok(None),
-            Err(error) => Err(error),
-        }
+        let call = self.with_fences(with_precondition(call, options.only_if)?)?;
+        none_if(Code::KeyNotFound, self.call(call).await)
     }
 
     /// Atomically deletes all keys with `prefix`. Fails with 413 `prefix_too_large` if there are
@@ -243,18 +224,10 @@ impl Consistency {
         match self {
             Self::Linearizable => query,
             Self::MaxStaleness(max_staleness) => {
-                query.with("max_staleness", &format_ms(max_staleness))
+                query.with("max_staleness", format_ms(max_staleness))
             }
             Self::Local => query.with("consistency", "local"),
         }
-    }
-}
-
-impl HttpResponse {
-    /// Returns whether this is a cached response to an earlier request with the same idempotency
-    /// key.
-    pub(crate) fn is_replay(&self) -> bool {
-        self.header(&HEARTH_IDEMPOTENT_REPLAY) == "true"
     }
 }
 

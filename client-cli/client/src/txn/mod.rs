@@ -78,11 +78,7 @@ impl Client {
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Result<WriteResult<TxnResponse>, Error> {
         let call = Call::write(Method::POST, "/v1/txn", idempotency_key).json(txn)?;
-        let response = self.call(self.with_fences(call)?).await?;
-        Ok(WriteResult {
-            body: response.json()?,
-            replayed: response.is_replay(),
-        })
+        self.write(call).await
     }
 }
 

@@ -2,7 +2,8 @@
 
 use hyper::header::ACCEPT;
 
-use super::stream::{EVENT_BYTES_MAX, EventStream, IDLE_TIMEOUT, RECONNECT_TIMEOUT, ReadOutcome};
+use super::event::ReadOutcome;
+use super::stream::{EVENT_BYTES_MAX, EventStream, IDLE_TIMEOUT, RECONNECT_TIMEOUT};
 use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;
 use crate::error::Error;

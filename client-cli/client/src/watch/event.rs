@@ -60,20 +60,23 @@ pub struct PutEvent {
     pub value: Option<Bytes>,
 }
 
-/// A decoded message from an event stream.
-pub(super) enum Message {
+/// The result of reading from a stream.
+pub(super) enum ReadOutcome {
+    /// A key changed.
     Event(Event),
+    /// An unrecognized event from a newer server.
+    Skipped,
+    /// The stream ended for the given reason and should be resumed.
+    End(String),
     /// The leader of an election, if any.
     Leader(Option<Contender>),
-    /// The server is closing the stream because its next events were compacted.
+    /// The server closed the stream because its next events were compacted.
     Overflow(String),
-    /// The server is closing the stream for the given reason.
-    Error(String),
-    /// An event type that this client does not recognize.
-    Unknown,
+    /// The stream violates the protocol in the given way. Resuming would not help.
+    Malformed(String),
 }
 
-impl Message {
+impl ReadOutcome {
     /// Parses a server-sent event. The error describes why it is malformed.
     pub(super) fn parse(message: &MessageEvent) -> Result<Self, String> {
         let parse_removal = |change| {
@@ -121,9 +124,9 @@ impl Message {
             }
             "error" => {
                 let ErrorEventData { code, detail, .. } = parse_data(message)?;
-                Ok(Self::Error(format!("{detail} ({code})")))
+                Ok(Self::End(format!("{detail} ({code})")))
             }
-            _ => Ok(Self::Unknown),
+            _ => Ok(Self::Skipped),
         }
     }
 }

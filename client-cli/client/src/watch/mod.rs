@@ -9,10 +9,11 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 pub use election::{ElectionUpdate, ElectionWatch};
+use event::ReadOutcome;
 pub use event::{Change, Event, PreviousValue, PutEvent};
 use hearth_api::headers::LAST_EVENT_ID;
 use hyper::header::ACCEPT;
-use stream::{EVENT_BYTES_MAX, EventStream, IDLE_TIMEOUT, RECONNECT_TIMEOUT, ReadOutcome};
+use stream::{EVENT_BYTES_MAX, EventStream, IDLE_TIMEOUT, RECONNECT_TIMEOUT};
 
 use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;
@@ -199,16 +200,11 @@ impl Watch {
             ..
         } = &self.options;
         let bounds = [("key", key), ("start", start), ("end", end)];
-        let mut query = Query::new("/v1/watch").with_keys(prefix, &bounds);
-        if let Some(after) = &self.options.after {
-            query = query.with("after", after);
-        }
-        if !self.options.values {
-            query = query.with("values", "false");
-        }
-        if self.options.previous {
-            query = query.with("previous", "true");
-        }
+        let query = Query::new("/v1/watch")
+            .with_keys(prefix, &bounds)
+            .with_optional("after", self.options.after.as_ref())
+            .with_optional("values", (!self.options.values).then_some(false))
+            .with_flag("previous", self.options.previous);
         let call =
             Call::get(RequestKind::Read, query.finish()).header(ACCEPT, "text/event-stream")?;
         match &self.last_event_id {

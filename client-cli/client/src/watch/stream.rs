@@ -7,10 +7,9 @@ use bytes::Bytes;
 use sse_core::{SseDecoder, SseEvent};
 use tokio::time::Instant;
 
-use super::event::{Event, Message};
+use super::event::{Event, ReadOutcome};
 use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
-use crate::locks::Contender;
 use crate::stream_opener;
 
 /// Default maximum size of an event.
@@ -38,22 +37,6 @@ pub(super) struct EventStream {
     last_revision: Option<u64>,
 }
 
-/// The result of reading from a stream.
-pub(super) enum ReadOutcome {
-    /// A key changed.
-    Event(Event),
-    /// An unrecognized event from a newer server.
-    Skipped,
-    /// The stream ended for the given reason and should be resumed.
-    End(String),
-    /// The leader of an election, if any.
-    Leader(Option<Contender>),
-    /// The server closed the stream because its next events were compacted.
-    Overflow(String),
-    /// The stream violates the protocol in the given way. Resuming would not help.
-    Malformed(String),
-}
-
 impl EventStream {
     pub(super) fn new(
         endpoint_index: usize,
@@ -78,7 +61,9 @@ impl EventStream {
         loop {
             match self.decoder.next(&mut self.buffer) {
                 Some(Ok(SseEvent::Message(message))) => {
-                    return self.handle_message(Message::parse(&message));
+                    return ReadOutcome::parse(&message)
+                        .and_then(|outcome| self.check_order(outcome))
+                        .unwrap_or_else(ReadOutcome::Malformed);
                 }
                 Some(Ok(SseEvent::Retry(_))) => {}
                 Some(Err(_)) => {
@@ -96,21 +81,16 @@ impl EventStream {
         }
     }
 
-    fn handle_message(&mut self, message: Result<Message, String>) -> ReadOutcome {
-        match message {
-            Ok(Message::Event(event)) => match self.last_revision.replace(event.revision) {
-                Some(previous) if previous > event.revision => ReadOutcome::Malformed(format!(
-                    "event out of order: revision {} arrived after revision {previous}",
-                    event.revision
-                )),
-                _ => ReadOutcome::Event(event),
-            },
-            Ok(Message::Leader(leader)) => ReadOutcome::Leader(leader),
-            Ok(Message::Overflow(reason)) => ReadOutcome::Overflow(reason),
-            Ok(Message::Error(reason)) => ReadOutcome::End(reason),
-            Ok(Message::Unknown) => ReadOutcome::Skipped,
-            Err(reason) => ReadOutcome::Malformed(reason),
+    fn check_order(&mut self, outcome: ReadOutcome) -> Result<ReadOutcome, String> {
+        if let ReadOutcome::Event(Event { revision, .. }) = outcome
+            && let Some(previous) = self.last_revision.replace(revision)
+            && previous > revision
+        {
+            return Err(format!(
+                "event out of order: revision {revision} arrived after revision {previous}"
+            ));
         }
+        Ok(outcome)
     }
 
     /// Returns the last SSE ID received, with or without an event. An ID takes effect only once its

@@ -23,19 +23,11 @@ pub(super) struct ValueOutput<'a> {
 
 impl<'a> ValueOutput<'a> {
     pub(super) fn new(bytes: Option<&'a [u8]>) -> Self {
-        match bytes.map(|bytes| (bytes, std::str::from_utf8(bytes))) {
-            None => Self {
-                value: None,
-                value_base64: None,
-            },
-            Some((_, Ok(text))) => Self {
-                value: Some(text),
-                value_base64: None,
-            },
-            Some((bytes, Err(_))) => Self {
-                value: None,
-                value_base64: Some(BASE64.encode(bytes)),
-            },
+        let value = bytes.and_then(|bytes| std::str::from_utf8(bytes).ok());
+        let binary = bytes.filter(|_| value.is_none());
+        Self {
+            value,
+            value_base64: binary.map(|bytes| BASE64.encode(bytes)),
         }
     }
 }

@@ -8,7 +8,6 @@ use hearth_client::client::Client;
 use hearth_client::error::{Code, Error};
 use hearth_client::kv;
 use hearth_client::kv::Condition;
-use serde::Serialize;
 
 use super::input::read_input;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
@@ -54,13 +53,6 @@ pub struct Put {
     pub fencing: FenceArgs,
 }
 
-#[derive(Serialize)]
-struct PutOutput<'a> {
-    key: &'a str,
-    revision: u64,
-    created: bool,
-}
-
 impl Put {
     /// Reads the value, stores it, and prints the new revision.
     pub async fn run(mut self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
@@ -97,11 +89,7 @@ impl Put {
                     other => other.into(),
                 })?;
         match output.format {
-            Format::Json => output.json(&PutOutput {
-                key: &self.key,
-                revision: written.revision,
-                created: written.created,
-            }),
+            Format::Json => output.json(&written),
             Format::Table => {
                 let action = if written.created {
                     "created"

@@ -83,21 +83,10 @@ fn row(op_result: &TxnOpResult) -> [String; 3] {
             created: false,
         } => ("put", key, "updated".to_owned()),
         TxnOpResult::Delete { key, deleted: true } => ("delete", key, "deleted".to_owned()),
-        TxnOpResult::Delete {
-            key,
-            deleted: false,
-        }
-        | TxnOpResult::Get {
+        TxnOpResult::Delete { key, .. } => ("delete", key, "no such key".to_owned()),
+        TxnOpResult::Get {
             key, record: None, ..
-        } => (
-            if matches!(op_result, TxnOpResult::Get { .. }) {
-                "get"
-            } else {
-                "delete"
-            },
-            key,
-            "no such key".to_owned(),
-        ),
+        } => ("get", key, "no such key".to_owned()),
         TxnOpResult::Add { key, result } => ("add", key, result.to_string()),
         TxnOpResult::Get {
             key,

@@ -332,7 +332,7 @@ impl Worker {
             } => {
                 let query = Query::new(path(key)?);
                 let query = match ttl {
-                    Some(ttl) => query.with("ttl", &format_ms(ttl)),
+                    Some(ttl) => query.with("ttl", format_ms(ttl)),
                     None => query,
                 };
                 let mut call = write(Method::PUT, query.finish());
