@@ -152,20 +152,7 @@ mod tests {
     use crate::error::{Error, Outcome, Problem};
 
     fn problem(status: u16, code: &str) -> Box<Problem> {
-        Box::new(Problem {
-            status,
-            title: "Title".into(),
-            detail: String::new(),
-            code: code.into(),
-            retryable: false,
-            outcome: Outcome::NotApplied,
-            request_id: String::new(),
-            retry_after: None,
-            current_revision: None,
-            oldest_revision: None,
-            newest_revision: None,
-            risk: None,
-        })
+        Box::new(Problem::sample(status, code))
     }
 
     #[test]

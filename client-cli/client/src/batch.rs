@@ -335,7 +335,7 @@ mod tests {
             serde_json::json!({"results": [{"status": 200, "revision": 5, "replayed": false}]});
         let cbor = cbor4ii::serde::to_vec(Vec::new(), &json).unwrap();
         let headers = vec!["content-type: application/cbor".to_owned()];
-        let server = MockServer::start(vec![Reply::Response("200 OK", headers, cbor)]).await;
+        let server = MockServer::start(vec![Reply::Response(200, headers, cbor)]).await;
         let client = server.client();
         let operations = [Operation::put("a", vec![0, 255])];
         let written = [BatchOpResult::Written {

@@ -205,6 +205,27 @@ impl Problem {
     }
 }
 
+#[cfg(test)]
+impl Problem {
+    /// Returns a problem that is neither retryable nor applied.
+    pub(crate) fn sample(status: u16, code: &str) -> Self {
+        Self {
+            status,
+            title: "Title".into(),
+            detail: String::new(),
+            code: code.into(),
+            retryable: false,
+            outcome: Outcome::NotApplied,
+            request_id: String::new(),
+            retry_after: None,
+            current_revision: None,
+            oldest_revision: None,
+            newest_revision: None,
+            risk: None,
+        }
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.title)?;

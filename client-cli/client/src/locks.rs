@@ -162,19 +162,14 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock_server::{MockServer, json, problem};
+    use crate::mock_server::{MockServer, client_with, json, problem, rejection};
     use crate::options::Options;
     use crate::sessions::NewSession;
 
     #[tokio::test]
     async fn lock_wait_survives_cancelled_queue_entry_and_interruption() {
-        let cancelled = problem("412 Precondition Failed", "lock_lost", false, "not_applied");
-        let interrupted = problem(
-            "503 Service Unavailable",
-            "wait_interrupted",
-            true,
-            "unknown",
-        );
+        let cancelled = rejection(412, "lock_lost");
+        let interrupted = problem(503, "wait_interrupted", true, "unknown");
         let first = MockServer::start(vec![
             json(r#"{"session":2,"ttl_ms":10000}"#),
             cancelled,
@@ -182,11 +177,8 @@ mod tests {
         ])
         .await;
         let second = MockServer::start(vec![json(r#"{"name":"job","token":5,"session":2}"#)]).await;
-        let client = Client::new(
-            vec![first.endpoint.clone(), second.endpoint.clone()],
-            Options::default(),
-        );
-        let client = client.unwrap().fenced("outer/1".parse().unwrap());
+        let client = client_with(&[&first.endpoint, &second.endpoint], Options::default());
+        let client = client.fenced("outer/1".parse().unwrap());
         let new_session = NewSession {
             ttl: Duration::from_secs(3600),
             name: String::new(),
@@ -204,12 +196,8 @@ mod tests {
                 .token,
             5
         );
-        let mut headers = first
-            .requests()
-            .into_iter()
-            .flat_map(|request| request.headers);
         assert!(
-            !headers.any(|header| header.starts_with("if-fence")),
+            first.header_values("if-fence").concat().is_empty(),
             "only store writes are fenced"
         );
     }

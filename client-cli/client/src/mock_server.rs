@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
+use hyper::StatusCode;
 use rustls::ServerConfig;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
@@ -18,8 +19,8 @@ use crate::options::Options;
 /// A scripted reply to one request.
 #[derive(Clone)]
 pub enum Reply {
-    /// A complete response: status line, extra header lines and body.
-    Response(&'static str, Vec<String>, Vec<u8>),
+    /// A complete response: status, extra header lines and body.
+    Response(u16, Vec<String>, Vec<u8>),
     /// Status 200 with a body of unknown length, sent in chunks. The connection then closes or
     /// stays open and idle.
     Stream(Vec<String>, StreamEnd),
@@ -27,6 +28,17 @@ pub enum Reply {
     Close,
     /// Never responds.
     Hang,
+}
+
+impl Reply {
+    /// Adds a header line to a complete response.
+    #[must_use]
+    pub fn with_header(mut self, line: &str) -> Self {
+        if let Self::Response(_, headers, _) = &mut self {
+            headers.push(line.to_owned());
+        }
+        self
+    }
 }
 
 /// Behaviour of a stream after its last chunk.
@@ -49,6 +61,14 @@ pub struct RecordedRequest {
     pub headers: Vec<String>,
     /// The request body.
     pub body: Vec<u8>,
+}
+
+impl RecordedRequest {
+    /// Asserts that the request has this header line.
+    #[track_caller]
+    pub fn assert_header(&self, line: &str) {
+        assert!(self.headers.iter().any(|sent| sent == line), "{self:?}");
+    }
 }
 
 /// A running mock server. It stops when the test's runtime shuts down.
@@ -116,10 +136,26 @@ impl MockServer {
             .collect()
     }
 
+    /// Returns the value of the header `name` in each request, or an empty string if it is absent.
+    pub fn header_values(&self, name: &str) -> Vec<String> {
+        let prefix = format!("{name}: ");
+        let value = |request: RecordedRequest| {
+            let mut lines = request.headers.iter();
+            let value = lines.find_map(|line| line.strip_prefix(&prefix));
+            value.unwrap_or_default().to_owned()
+        };
+        self.requests().into_iter().map(value).collect()
+    }
+
     /// Returns a client whose only endpoint is this server.
     pub fn client(&self) -> Client {
-        Client::new(vec![self.endpoint.clone()], Options::default()).unwrap()
+        client_with(&[&self.endpoint], Options::default())
     }
+}
+
+/// Returns a client for `endpoints`.
+pub fn client_with(endpoints: &[&Endpoint], options: Options) -> Client {
+    Client::new(endpoints.iter().copied().cloned().collect(), options).unwrap()
 }
 
 /// Returns an endpoint on which nothing is listening.
@@ -136,34 +172,34 @@ pub async fn closed_endpoint() -> Endpoint {
 
 /// Returns a `200 OK` reply with a JSON body.
 pub fn json(body: &str) -> Reply {
-    text_reply("200 OK", "application/json", body)
+    text_reply(200, "application/json", body)
 }
 
 /// Returns a reply containing a problem document.
-pub fn problem(status: &'static str, code: &str, retryable: bool, outcome: &str) -> Reply {
+pub fn problem(status: u16, code: &str, retryable: bool, outcome: &str) -> Reply {
     let body = format!(r#"{{"title":"Title","code":"{code}","detail":"why","#)
         + &format!(r#""retryable":{retryable},"outcome":"{outcome}","request_id":"r1"}}"#);
     text_reply(status, "application/problem+json", &body)
 }
 
 /// Returns a retryable problem reply with a `Retry-After` of `seconds`.
-pub fn problem_with_retry_after(status: &'static str, code: &str, seconds: u64) -> Reply {
-    match problem(status, code, true, "not_applied") {
-        Reply::Response(status, mut headers, body) => {
-            headers.push(format!("Retry-After: {seconds}"));
-            Reply::Response(status, headers, body)
-        }
-        other => other,
-    }
+pub fn problem_with_retry_after(status: u16, code: &str, seconds: u64) -> Reply {
+    problem(status, code, true, "not_applied").with_header(&format!("Retry-After: {seconds}"))
 }
 
-/// Returns a reply with the given status line, media type and body.
-pub fn text_reply(status: &'static str, content_type: &str, body: &str) -> Reply {
-    Reply::Response(
-        status,
-        vec![format!("Content-Type: {content_type}")],
-        body.as_bytes().to_vec(),
-    )
+/// Returns a problem reply that is neither retryable nor applied.
+pub fn rejection(status: u16, code: &str) -> Reply {
+    problem(status, code, false, "not_applied")
+}
+
+/// Returns a reply without headers.
+pub fn response(status: u16, body: impl AsRef<[u8]>) -> Reply {
+    Reply::Response(status, Vec::new(), body.as_ref().to_vec())
+}
+
+/// Returns a reply with the given status, media type and body.
+pub fn text_reply(status: u16, content_type: &str, body: &str) -> Reply {
+    response(status, body).with_header(&format!("Content-Type: {content_type}"))
 }
 
 /// Returns a small backup with the given format version.
@@ -188,7 +224,7 @@ async fn serve(
     while let Some(request) = read_request(&mut stream, connection).await {
         log.lock().unwrap().push(request);
         let reply = replies.lock().unwrap().pop_front();
-        match reply.unwrap_or_else(|| text_reply("500 Oops", "text/plain", "")) {
+        match reply.unwrap_or_else(|| text_reply(500, "text/plain", "")) {
             Reply::Close => return,
             Reply::Hang => std::future::pending().await,
             Reply::Stream(parts, stream_end) => {
@@ -206,8 +242,9 @@ async fn serve(
                 }
             }
             Reply::Response(status, headers, body) => {
+                let status = StatusCode::from_u16(status).unwrap();
                 let mut head = format!("HTTP/1.1 {status}\r\n");
-                if !status.starts_with("204") {
+                if status != 204 {
                     head.push_str(&format!("Content-Length: {}\r\n", body.len()));
                 }
                 let should_close = headers.iter().any(|header| header == "Connection: close");

@@ -220,7 +220,7 @@ mod tests {
     use std::io::Read;
 
     use flate2::read::GzDecoder;
-    use hearth_client::mock_server::{MockServer, closed_endpoint, json, problem};
+    use hearth_client::mock_server::{MockServer, closed_endpoint, json, rejection};
 
     use crate::commands::tests::hearth;
 
@@ -311,7 +311,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("d.tar.gz");
         let file = path.to_str().unwrap();
-        let starting = problem("503 Service Unavailable", "no_leader", false, "not_applied");
+        let starting = rejection(503, "no_leader");
         let (server, closed) = (
             MockServer::start(vec![starting, json(N1_DIAGNOSIS)]).await,
             closed_endpoint().await,

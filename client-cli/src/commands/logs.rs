@@ -167,10 +167,10 @@ fn format_line(
 
 #[cfg(test)]
 mod tests {
-    use hearth_client::mock_server::{MockServer, Reply, StreamEnd, problem};
+    use hearth_client::mock_server::{Reply, StreamEnd, rejection};
 
     use super::{LogLine, format_line};
-    use crate::commands::tests::{hearth, hearth_with_stderr};
+    use crate::commands::tests::{run, stdout_of};
     use crate::support::output::colourize;
 
     const LINES: &str = "\r\n\
@@ -181,25 +181,23 @@ mod tests {
         {\"timestamp\":\"2026-01-31T12:00:02.000001Z\",\"level\":\"WARN\",\"target\":\"hearth_node::logs\",\"node\":\"n3\",\"message\":\"logs \
         are unavailable: connection refused\",\"unreachable\":\"connection refused\"}\n";
 
+    fn stream() -> Reply {
+        Reply::Stream(vec![LINES.to_owned()], StreamEnd::Close)
+    }
+
     #[tokio::test]
     async fn formats_lines_like_text_log() {
-        let server = MockServer::start(vec![Reply::Stream(
-            vec![LINES.to_owned()],
-            StreamEnd::Close,
-        )])
-        .await;
-        let args = "logs --level info --since 10m --node n1 --request-id r-1 --limit 3";
-        let args: Vec<&str> = args.split(' ').collect();
-        let (text, result) = hearth(&server.endpoint.to_string(), &args).await;
-        result.unwrap();
+        let line = "logs --level info --since 10m --node n1 --request-id r-1 --limit 3";
+        let output = run(line, vec![stream()]).await;
+        output.result.unwrap();
         let expected = "\
 2026-01-31T12:00:00.000001Z  INFO n1 hearth_node::node: the store is open node_id=1
 2026-01-31T12:00:01.000001Z ERROR n2 hearth_raft: one\\ntwo cause=\"disk full\" peer=n1
 2026-01-31T12:00:02.000001Z  WARN n3 hearth_node::logs: logs are unavailable: connection refused unreachable=\"connection refused\"
 ";
-        assert_eq!(text, expected);
+        assert_eq!(output.stdout, expected);
         assert_eq!(
-            server.request_lines(),
+            output.requests,
             ["GET /v1/logs?node=n1&level=info&since=10m&request_id=r-1&limit=3"]
         );
     }
@@ -226,36 +224,23 @@ mod tests {
 
     #[tokio::test]
     async fn json_lines_are_printed_verbatim() {
-        let server = MockServer::start(vec![Reply::Stream(
-            vec![LINES.to_owned()],
-            StreamEnd::Close,
-        )])
-        .await;
-        let (text, result) = hearth(&server.endpoint.to_string(), &["logs", "-o", "json"]).await;
-        result.unwrap();
-        assert_eq!(text, LINES[2..]);
+        assert_eq!(stdout_of(stream(), "logs -o json").await, LINES[2..]);
     }
 
     #[tokio::test]
     async fn follow_reconnects_until_rejected() {
-        let rejection = problem("400 Bad Request", "invalid_parameter", false, "not_applied");
-        let server = MockServer::start(vec![
-            Reply::Stream(vec![LINES.to_owned()], StreamEnd::Close),
-            rejection,
-        ])
-        .await;
-        let endpoint = &server.endpoint;
-        let (text, notes, result) =
-            hearth_with_stderr(&endpoint.to_string(), &["logs", "--follow", "-o", "json"]).await;
-        assert_eq!(text, LINES[2..]);
+        let replies = vec![stream(), rejection(400, "invalid_parameter")];
+        let output = run("logs --follow -o json", replies).await;
+        let endpoint = &output.server.endpoint;
+        assert_eq!(output.stdout, LINES[2..]);
         assert_eq!(
-            notes,
+            output.stderr,
             format!(
                 "hearth: lost connection to {endpoint}: the stream ended; trying another node\n"
             )
         );
         assert_eq!(
-            result.unwrap_err().to_string(),
+            output.error(),
             "Title: why (status 400, invalid_parameter, request r1)"
         );
     }

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser};
-use hearth_client::mock_server::{MockServer, Reply, closed_endpoint, json, text_reply};
+use hearth_client::mock_server::{MockServer, Reply, closed_endpoint, json, response, text_reply};
 
 use super::Cli;
 use crate::exit_report::ExitReport;
@@ -55,6 +55,13 @@ pub(crate) struct Run {
     pub(crate) requests: Vec<String>,
     pub(crate) server: MockServer,
     pub(crate) result: Result<(), Failure>,
+}
+
+impl Run {
+    /// Returns the message of a command that must have failed.
+    pub(crate) fn error(&self) -> String {
+        self.result.as_ref().unwrap_err().to_string()
+    }
 }
 
 /// Runs `hearth LINE`, split at spaces, against a server that sends `replies`.
@@ -419,14 +426,8 @@ async fn status_lists_unreachable_endpoints() {
 
 #[tokio::test]
 async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
-    let ready = || text_reply("200 OK", "text/plain", "[+]storage ok\n[+]leader ok\n");
-    let failing = || {
-        text_reply(
-            "503 Service Unavailable",
-            "text/plain",
-            "[-]leader failed: none for 2 s\n",
-        )
-    };
+    let ready = || text_reply(200, "text/plain", "[+]storage ok\n[+]leader ok\n");
+    let failing = || text_reply(503, "text/plain", "[-]leader failed: none for 2 s\n");
     let good = MockServer::start(vec![ready(), ready(), ready()])
         .await
         .endpoint;
@@ -477,8 +478,8 @@ async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
 
 #[tokio::test]
 async fn prints_ages_and_numbers() {
-    let no_content = || Reply::Response("204 No Content", vec![], vec![]);
-    let deleted = || Reply::Response("204 No Content", vec!["Hearth-Revision: 9".into()], vec![]);
+    let no_content = || response(204, "");
+    let deleted = || response(204, "").with_header("Hearth-Revision: 9");
     let list = r#"[["Ann",41],["Ann",42]]"#;
     for (reply, line, expected) in [
         (

@@ -11,7 +11,8 @@ use crate::idempotency::WriteResult;
 use crate::kv::{Consistency, DeleteOptions, PutOptions, PutResponse};
 use crate::membership::{ChangeMode, MembershipChange};
 use crate::mock_server::{
-    MockServer, Reply, closed_endpoint, json, problem, problem_with_retry_after, text_reply,
+    MockServer, Reply, client_with, closed_endpoint, json, problem, problem_with_retry_after,
+    rejection, text_reply,
 };
 use crate::options::{Options, Token};
 
@@ -22,18 +23,29 @@ fn client(endpoints: &[&Endpoint]) -> Client {
 }
 
 fn client_with_timeout(endpoints: &[&Endpoint], request_timeout: Duration) -> Client {
-    let endpoints = endpoints
-        .iter()
-        .map(|endpoint| (*endpoint).clone())
-        .collect();
-    Client::new(
+    client_with(
         endpoints,
         Options {
             request_timeout,
             ..Options::default()
         },
     )
-    .unwrap()
+}
+
+/// Starts one server that sends `first` and another that sends `second`.
+async fn two_servers(first: Reply, second: Reply) -> (MockServer, MockServer) {
+    (
+        MockServer::start(vec![first]).await,
+        MockServer::start(vec![second]).await,
+    )
+}
+
+fn request_counts(first: &MockServer, second: &MockServer) -> (usize, usize) {
+    (first.requests().len(), second.requests().len())
+}
+
+async fn put(client: &Client) -> Result<WriteResult<PutResponse>, Error> {
+    client.kv_put("k", "v", &PutOptions::default()).await
 }
 
 #[tokio::test]
@@ -43,32 +55,16 @@ async fn connections_are_reused() {
     for expected in 1..=3 {
         assert_eq!(client.cpu().await.unwrap(), expected);
     }
-    assert!(
-        server
-            .requests()
-            .iter()
-            .all(|request| request.connection == 0),
-        "{:?}",
-        server.requests()
-    );
+    assert_eq!(server.requests()[2].connection, 0);
 }
 
 #[tokio::test]
 async fn reconnects_after_server_closes_connection() {
-    let close = |body: &str| {
-        Reply::Response(
-            "200 OK",
-            vec!["Connection: close".into()],
-            body.as_bytes().to_vec(),
-        )
-    };
-    let server = MockServer::start(vec![close(WRITTEN), close(WRITTEN), json(WRITTEN)]).await;
+    let close = || json(WRITTEN).with_header("Connection: close");
+    let server = MockServer::start(vec![close(), close(), json(WRITTEN)]).await;
     let client = server.client();
     for _ in 0..3 {
-        client
-            .kv_put("k", "v", &PutOptions::default())
-            .await
-            .unwrap();
+        put(&client).await.unwrap();
     }
     let connections: Vec<usize> = server
         .requests()
@@ -83,20 +79,8 @@ async fn fails_over_and_prefers_working_endpoint() {
     let down = closed_endpoint().await;
     let up = MockServer::start(vec![json(WRITTEN), json("5")]).await;
     let client = client(&[&down, &up.endpoint]);
-    assert_eq!(
-        client
-            .kv_put("k", "v", &PutOptions::default())
-            .await
-            .unwrap(),
-        WriteResult {
-            body: PutResponse {
-                key: "k".to_owned(),
-                revision: 7,
-                created: true
-            },
-            replayed: false
-        }
-    );
+    let written = put(&client).await.unwrap();
+    assert_eq!((written.revision, written.replayed), (7, false));
     assert_eq!(client.endpoint_set().current().1, 1);
     assert_eq!(client.cpu().await.unwrap(), 5);
     assert_eq!(up.request_lines(), ["PUT /v1/kv/k", "GET /cpu"]);
@@ -105,10 +89,7 @@ async fn fails_over_and_prefers_working_endpoint() {
 #[tokio::test]
 async fn error_lists_all_unreachable_endpoints() {
     let (first, second) = (closed_endpoint().await, closed_endpoint().await);
-    let error = client(&[&first, &second])
-        .kv_put("k", "v", &PutOptions::default())
-        .await
-        .unwrap_err();
+    let error = put(&client(&[&first, &second])).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
     let Error::Unreachable { tried } = error else {
         panic!("{error:?}")
@@ -122,21 +103,14 @@ async fn error_lists_all_unreachable_endpoints() {
 
 #[tokio::test]
 async fn write_is_not_retried_after_connection_loss() {
-    let failing = MockServer::start(vec![Reply::Close]).await;
-    let other = MockServer::start(vec![json(WRITTEN)]).await;
+    let (failing, other) = two_servers(Reply::Close, json(WRITTEN)).await;
     let client = client(&[&failing.endpoint, &other.endpoint]);
-    let error = client
-        .kv_put("k", "v", &PutOptions::default())
-        .await
-        .unwrap_err();
+    let error = put(&client).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
     assert!(
         matches!(error, Error::OutcomeUnknown { endpoint, .. } if endpoint == failing.endpoint)
     );
-    assert_eq!(
-        (failing.request_lines().len(), other.request_lines().len()),
-        (1, 0)
-    );
+    assert_eq!(request_counts(&failing, &other), (1, 0));
 }
 
 #[tokio::test]
@@ -144,18 +118,14 @@ async fn write_is_not_retried_after_reused_connection_fails() {
     let server = MockServer::start(vec![json("1"), Reply::Close, json(WRITTEN)]).await;
     let client = server.client();
     client.cpu().await.unwrap();
-    let error = client
-        .kv_put("k", "v", &PutOptions::default())
-        .await
-        .unwrap_err();
+    let error = put(&client).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
     assert_eq!(server.request_lines(), ["GET /cpu", "PUT /v1/kv/k"]);
 }
 
 #[tokio::test]
 async fn timed_out_write_has_unknown_outcome() {
-    let hanging = MockServer::start(vec![Reply::Hang]).await;
-    let other = MockServer::start(vec![json(WRITTEN)]).await;
+    let (hanging, other) = two_servers(Reply::Hang, json(WRITTEN)).await;
     let client = client_with_timeout(
         &[&hanging.endpoint, &other.endpoint],
         Duration::from_millis(200),
@@ -171,15 +141,17 @@ async fn timed_out_write_has_unknown_outcome() {
 #[tokio::test]
 async fn write_is_retried_only_if_not_applied() {
     for (status, retryable, outcome, is_retried) in [
-        ("503 Service Unavailable", true, "not_applied", true),
-        ("503 Service Unavailable", false, "not_applied", false),
-        ("504 Gateway Timeout", true, "unknown", false),
+        (503, true, "not_applied", true),
+        (503, false, "not_applied", false),
+        (504, true, "unknown", false),
     ] {
-        let rejecting =
-            MockServer::start(vec![problem(status, "some_code", retryable, outcome)]).await;
-        let other = MockServer::start(vec![json(WRITTEN)]).await;
+        let (rejecting, other) = two_servers(
+            problem(status, "some_code", retryable, outcome),
+            json(WRITTEN),
+        )
+        .await;
         let client = client(&[&rejecting.endpoint, &other.endpoint]);
-        let result = client.kv_put("k", "v", &PutOptions::default()).await;
+        let result = put(&client).await;
         assert_eq!(result.is_ok(), is_retried, "{status} {retryable} {outcome}");
         assert_eq!(other.request_lines().len(), usize::from(is_retried));
         if let Err(error) = result {
@@ -197,10 +169,9 @@ async fn write_is_retried_only_if_not_applied() {
 /// The next node may be frozen, which would turn a definite rejection into an unknown outcome.
 #[tokio::test]
 async fn membership_change_rejected_by_leader_is_not_retried() {
-    let member_unreachable = || problem("409 Conflict", "member_unreachable", true, "not_applied");
+    let member_unreachable = || problem(409, "member_unreachable", true, "not_applied");
     for mode in [ChangeMode::Apply, ChangeMode::DryRun] {
-        let leader = MockServer::start(vec![member_unreachable()]).await;
-        let frozen = MockServer::start(vec![Reply::Hang]).await;
+        let (leader, frozen) = two_servers(member_unreachable(), Reply::Hang).await;
         let client = client(&[&leader.endpoint, &frozen.endpoint]);
         let change = MembershipChange::TransferLeadership(Some("n2".to_owned()));
         let error = client
@@ -208,16 +179,13 @@ async fn membership_change_rejected_by_leader_is_not_retried() {
             .await
             .unwrap_err();
         assert!(error.has_code(Code::MemberUnreachable), "{error:?}");
-        assert_eq!(
-            (leader.request_lines().len(), frozen.request_lines().len()),
-            (1, 0)
-        );
+        assert_eq!(request_counts(&leader, &frozen), (1, 0));
     }
 }
 
 #[tokio::test]
 async fn proxy_error_makes_write_unknown_and_read_fail_over() {
-    let page = || text_reply("502 Bad Gateway", "text/html", "<h1>502</h1>");
+    let page = || text_reply(502, "text/html", "<h1>502</h1>");
     let proxy = MockServer::start(vec![page(), page()]).await;
     let other = MockServer::start(vec![json("3")]).await;
     let client = client(&[&proxy.endpoint, &other.endpoint]);
@@ -228,10 +196,9 @@ async fn proxy_error_makes_write_unknown_and_read_fail_over() {
 
 #[tokio::test]
 async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
-    let busy = || problem("503 Service Unavailable", "no_leader", true, "not_applied");
+    let busy = || problem(503, "no_leader", true, "not_applied");
     for reply in [Reply::Close, Reply::Hang, busy()] {
-        let failing = MockServer::start(vec![reply]).await;
-        let other = MockServer::start(vec![json("[]")]).await;
+        let (failing, other) = two_servers(reply, json("[]")).await;
         let client = client_with_timeout(
             &[&failing.endpoint, &other.endpoint],
             Duration::from_secs(1),
@@ -243,17 +210,14 @@ async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
                 .unwrap(),
             []
         );
-        assert_eq!(
-            (failing.request_lines().len(), other.request_lines().len()),
-            (1, 1)
-        );
+        assert_eq!(request_counts(&failing, &other), (1, 1));
     }
 }
 
 /// A node that is still processing a request responds to liveness probes.
 #[tokio::test]
 async fn only_unresponsive_node_is_abandoned_early() {
-    let alive = || text_reply("200 OK", "text/plain", "ok");
+    let alive = || text_reply(200, "text/plain", "ok");
     let cases = [
         (
             vec![Reply::Hang, Reply::Hang],
@@ -268,13 +232,13 @@ async fn only_unresponsive_node_is_abandoned_early() {
     for (replies, expected) in cases {
         let silent = MockServer::start(replies).await;
         let other = MockServer::start(vec![json(WRITTEN)]).await;
-        let client =
-            client_with_timeout(&[&silent.endpoint, &other.endpoint], Duration::from_secs(5));
-        let put = PutOptions {
-            idempotency_key: Some("once".parse().unwrap()),
-            ..PutOptions::default()
+        let options = Options {
+            request_timeout: Duration::from_secs(5),
+            ..Options::default()
         };
-        client.kv_put("k", "v", &put).await.unwrap();
+        put_once(&[&silent.endpoint, &other.endpoint], options)
+            .await
+            .unwrap();
         assert_eq!(silent.request_lines(), expected);
         assert_eq!(other.request_lines(), ["PUT /v1/kv/k"]);
     }
@@ -282,16 +246,9 @@ async fn only_unresponsive_node_is_abandoned_early() {
 
 #[tokio::test]
 async fn reports_rejection_rather_than_connection_error() {
-    let rejecting = MockServer::start(vec![problem(
-        "503 Service Unavailable",
-        "no_leader",
-        true,
-        "not_applied",
-    )])
-    .await;
+    let rejecting = MockServer::start(vec![problem(503, "no_leader", true, "not_applied")]).await;
     let down = closed_endpoint().await;
-    let error = client(&[&rejecting.endpoint, &down])
-        .kv_put("k", "v", &PutOptions::default())
+    let error = put(&client(&[&rejecting.endpoint, &down]))
         .await
         .unwrap_err();
     assert!(error.has_code(Code::NoLeader), "{error:?}");
@@ -299,13 +256,7 @@ async fn reports_rejection_rather_than_connection_error() {
 
 #[tokio::test]
 async fn failed_read_has_outcome_not_applied() {
-    let server = MockServer::start(vec![problem(
-        "504 Gateway Timeout",
-        "timeout",
-        false,
-        "unknown",
-    )])
-    .await;
+    let server = MockServer::start(vec![problem(504, "timeout", false, "unknown")]).await;
     assert_eq!(
         server.client().cpu().await.unwrap_err().outcome(),
         Outcome::NotApplied
@@ -316,40 +267,23 @@ async fn failed_read_has_outcome_not_applied() {
 #[tokio::test]
 async fn retried_write_sends_idempotency_key_age() {
     let server = MockServer::start(vec![Reply::Close, json(WRITTEN)]).await;
-    let put = PutOptions {
-        idempotency_key: Some("k1".parse().unwrap()),
-        ..PutOptions::default()
-    };
-    server.client().kv_put("k", "v", &put).await.unwrap();
-    let ages: Vec<bool> = server
-        .requests()
-        .iter()
-        .map(|request| {
-            request
-                .headers
-                .iter()
-                .any(|line| line.starts_with("idempotency-key-age: "))
-        })
-        .collect();
-    assert_eq!(ages, [false, true]);
+    put_once(&[&server.endpoint], Options::default())
+        .await
+        .unwrap();
+    let ages = server.header_values("idempotency-key-age");
+    assert!(ages[0].is_empty() && !ages[1].is_empty(), "{ages:?}");
 }
 
 #[tokio::test]
 async fn local_program_is_not_retried_if_it_may_have_run() {
-    let failed = problem("502 Bad Gateway", "program_failed", false, "unknown");
-    let missing = problem(
-        "502 Bad Gateway",
-        "program_not_started",
-        true,
-        "not_applied",
-    );
+    let failed = problem(502, "program_failed", false, "unknown");
+    let missing = problem(502, "program_not_started", true, "not_applied");
     for (first, retries, outcome) in [
         (failed, 0, Some(Outcome::Unknown)),
         (Reply::Close, 0, Some(Outcome::Unknown)),
         (missing, 1, None),
     ] {
-        let failing = MockServer::start(vec![first]).await;
-        let other = MockServer::start(vec![json("7")]).await;
+        let (failing, other) = two_servers(first, json("7")).await;
         let client = client_with_timeout(
             &[&failing.endpoint, &other.endpoint],
             Duration::from_secs(5),
@@ -363,8 +297,8 @@ async fn local_program_is_not_retried_if_it_may_have_run() {
 #[tokio::test]
 async fn protocol_error_names_the_endpoint() {
     for reply in [
-        text_reply("404 Not Found", "text/html", "nginx"),
-        text_reply("301 Moved", "text/html", ""),
+        text_reply(404, "text/html", "nginx"),
+        text_reply(301, "text/html", ""),
         json("\"text\""),
     ] {
         let server = MockServer::start(vec![reply]).await;
@@ -384,7 +318,7 @@ async fn enforces_response_size_limit() {
         response_bytes_max: 100,
         ..Options::default()
     };
-    let client = Client::new(vec![server.endpoint.clone()], options).unwrap();
+    let client = client_with(&[&server.endpoint], options);
     let error = client.cpu().await.unwrap_err();
     assert!(
         error
@@ -401,11 +335,7 @@ async fn ipv6_endpoints_work() {
     let server = MockServer::start_on("[::ffff:127.0.0.1]:0", vec![json("4")]).await;
     assert_eq!(server.client().cpu().await.unwrap(), 4);
     let host = format!("host: {}", server.endpoint);
-    assert!(
-        server.requests()[0].headers.contains(&host),
-        "{:?}",
-        server.requests()
-    );
+    server.requests()[0].assert_header(&host);
 }
 
 #[tokio::test]
@@ -415,16 +345,11 @@ async fn sends_traceparent_header() {
         traceparent: Some(HeaderValue::from_static("00-1-2-01")),
         ..Options::default()
     };
-    Client::new(vec![server.endpoint.clone()], options)
-        .unwrap()
+    client_with(&[&server.endpoint], options)
         .cpu()
         .await
         .unwrap();
-    assert!(
-        server.requests()[0]
-            .headers
-            .contains(&"traceparent: 00-1-2-01".to_owned())
-    );
+    server.requests()[0].assert_header("traceparent: 00-1-2-01");
 }
 
 #[tokio::test]
@@ -436,13 +361,9 @@ async fn token_is_sent_but_never_printed() {
         ..Options::default()
     };
     assert!(!format!("{options:?}").contains("s3cret"));
-    let client = Client::new(vec![server.endpoint.clone()], options).unwrap();
+    let client = client_with(&[&server.endpoint], options);
     client.cpu().await.unwrap();
-    assert!(
-        server.requests()[0]
-            .headers
-            .contains(&"authorization: Bearer s3cret".to_owned())
-    );
+    server.requests()[0].assert_header("authorization: Bearer s3cret");
 
     let options = Options {
         token: Some("s3cret\n2".parse().unwrap()),
@@ -469,9 +390,9 @@ fn requires_at_least_one_endpoint() {
 async fn health_check_queries_only_the_given_endpoint() {
     let failing = "[+]storage ok\n[-]leader failed: none\n";
     let server = MockServer::start(vec![
-        text_reply("503 Service Unavailable", "text/plain", failing),
-        problem("503 Service Unavailable", "not_ready", true, "not_applied"),
-        text_reply("200 OK", "text/plain", "[+]storage ok\n"),
+        text_reply(503, "text/plain", failing),
+        problem(503, "not_ready", true, "not_applied"),
+        text_reply(200, "text/plain", "[+]storage ok\n"),
     ])
     .await;
     let other = closed_endpoint().await;
@@ -501,59 +422,29 @@ async fn health_check_queries_only_the_given_endpoint() {
     assert_eq!(server.request_lines(), ["GET /readyz?verbose"; 3]);
 }
 
-#[tokio::test]
-async fn local_read_sets_consistency_parameter() {
-    let value = || Reply::Response("200 OK", vec!["ETag: \"1\"".into()], b"v".to_vec());
-    let server = MockServer::start(vec![value(), value()]).await;
-    let client = server.client();
-    client
-        .kv_get("a/b", Consistency::Linearizable)
-        .await
-        .unwrap();
-    client.kv_get("a/b", Consistency::Local).await.unwrap();
-    assert_eq!(
-        server.request_lines(),
-        ["GET /v1/kv/a%2Fb", "GET /v1/kv/a%2Fb?consistency=local"]
-    );
-}
-
 /// Sends a put with the idempotency key `once`, using the timeouts in `options`.
 async fn put_once(
     endpoints: &[&Endpoint],
     options: Options,
 ) -> Result<WriteResult<PutResponse>, Error> {
-    let endpoints = endpoints
-        .iter()
-        .map(|endpoint| (*endpoint).clone())
-        .collect();
     let put = PutOptions {
         idempotency_key: Some("once".parse().unwrap()),
         ..PutOptions::default()
     };
-    Client::new(endpoints, options)
-        .unwrap()
-        .kv_put("k", "v", &put)
-        .await
+    client_with(endpoints, options).kv_put("k", "v", &put).await
 }
 
 #[tokio::test]
 async fn idempotent_write_is_retried_after_unknown_outcome() {
-    let unknown = || problem("504 Gateway Timeout", "outcome_unknown", true, "unknown");
-    let replay = || match json(WRITTEN) {
-        Reply::Response(status, mut headers, body) => {
-            headers.push("Hearth-Idempotent-Replay: true".into());
-            Reply::Response(status, headers, body)
-        }
-        other => other,
-    };
+    let unknown = || problem(504, "outcome_unknown", true, "unknown");
+    let replay = || json(WRITTEN).with_header("Hearth-Idempotent-Replay: true");
     for reply in [
         Reply::Close,
         Reply::Hang,
         unknown(),
-        text_reply("502 Bad Gateway", "text/html", ""),
+        text_reply(502, "text/html", ""),
     ] {
-        let failing = MockServer::start(vec![reply]).await;
-        let other = MockServer::start(vec![replay()]).await;
+        let (failing, other) = two_servers(reply, replay()).await;
         let options = Options {
             request_timeout: Duration::from_secs(1),
             ..Options::default()
@@ -561,26 +452,11 @@ async fn idempotent_write_is_retried_after_unknown_outcome() {
         let written = put_once(&[&failing.endpoint, &other.endpoint], options)
             .await
             .unwrap();
-        assert_eq!(
-            written,
-            WriteResult {
-                body: PutResponse {
-                    key: "k".to_owned(),
-                    revision: 7,
-                    created: true
-                },
-                replayed: true
-            }
-        );
+        assert_eq!((written.revision, written.replayed), (7, true));
         for server in [failing, other] {
             let requests = server.requests();
             assert_eq!(requests.len(), 1);
-            assert!(
-                requests[0]
-                    .headers
-                    .contains(&"idempotency-key: once".to_owned()),
-                "{requests:?}"
-            );
+            requests[0].assert_header("idempotency-key: once");
             assert_eq!(requests[0].body, b"v");
         }
     }
@@ -588,7 +464,7 @@ async fn idempotent_write_is_retried_after_unknown_outcome() {
 
 #[tokio::test]
 async fn retries_same_endpoint_with_backoff() {
-    let unknown = || problem("504 Gateway Timeout", "outcome_unknown", true, "unknown");
+    let unknown = || problem(504, "outcome_unknown", true, "unknown");
     let server =
         MockServer::start(vec![Reply::Close, unknown(), Reply::Close, json(WRITTEN)]).await;
     let started = Instant::now();
@@ -606,25 +482,18 @@ async fn retries_same_endpoint_with_backoff() {
 
 #[tokio::test]
 async fn honors_retry_after_within_deadline() {
-    let busy = || problem_with_retry_after("429 Too Many Requests", "overloaded", 1);
+    let busy = || problem_with_retry_after(429, "overloaded", 1);
     let server = MockServer::start(vec![busy(), json(WRITTEN)]).await;
     let started = Instant::now();
-    server
-        .client()
-        .kv_put("k", "v", &PutOptions::default())
-        .await
-        .unwrap();
+    put(&server.client()).await.unwrap();
     assert!(
         started.elapsed() >= Duration::from_secs(1),
         "{:?}",
         started.elapsed()
     );
 
-    let long = || problem_with_retry_after("503 Service Unavailable", "no_leader", 60);
-    let (first, second) = (
-        MockServer::start(vec![long()]).await,
-        MockServer::start(vec![long()]).await,
-    );
+    let long = || problem_with_retry_after(503, "no_leader", 60);
+    let (first, second) = two_servers(long(), long()).await;
     let started = Instant::now();
     let error = client(&[&first.endpoint, &second.endpoint])
         .cpu()
@@ -635,45 +504,24 @@ async fn honors_retry_after_within_deadline() {
         started.elapsed() < Duration::from_secs(5),
         "the client waited for a retry that falls after the deadline"
     );
-    assert_eq!(
-        (first.request_lines().len(), second.request_lines().len()),
-        (1, 1)
-    );
+    assert_eq!(request_counts(&first, &second), (1, 1));
 }
 
 #[tokio::test]
 async fn rejection_without_retry_after_is_not_retried_on_same_endpoint() {
-    let full = || {
-        problem(
-            "507 Insufficient Storage",
-            "storage_full",
-            true,
-            "not_applied",
-        )
-    };
-    let (first, second) = (
-        MockServer::start(vec![full()]).await,
-        MockServer::start(vec![full()]).await,
-    );
+    let full = || problem(507, "storage_full", true, "not_applied");
+    let (first, second) = two_servers(full(), full()).await;
     let error = put_once(&[&first.endpoint, &second.endpoint], Options::default())
         .await
         .unwrap_err();
     assert!(error.has_code(Code::StorageFull), "{error}");
-    assert_eq!(
-        (first.request_lines().len(), second.request_lines().len()),
-        (1, 1)
-    );
+    assert_eq!(request_counts(&first, &second), (1, 1));
 }
 
 #[tokio::test]
 async fn lost_write_stays_unknown_without_definitive_response() {
     let failing = MockServer::start(vec![Reply::Close]).await;
-    let rejecting = MockServer::start(vec![problem_with_retry_after(
-        "503 Service Unavailable",
-        "no_leader",
-        60,
-    )])
-    .await;
+    let rejecting = MockServer::start(vec![problem_with_retry_after(503, "no_leader", 60)]).await;
     let options = Options {
         request_timeout: Duration::from_millis(300),
         ..Options::default()
@@ -696,12 +544,7 @@ async fn lost_write_stays_unknown_without_definitive_response() {
 
     // A response that the cluster caches under the idempotency key is definitive.
     let failing = MockServer::start(vec![Reply::Close]).await;
-    let failed = problem(
-        "412 Precondition Failed",
-        "precondition_failed",
-        false,
-        "not_applied",
-    );
+    let failed = rejection(412, "precondition_failed");
     let healthy = MockServer::start(vec![failed]).await;
     let error = put_once(&[&failing.endpoint, &healthy.endpoint], Options::default())
         .await

@@ -16,13 +16,13 @@ use crate::retry::RequestKind;
 
 const OURS: HeaderValue = HeaderValue::from_static("ours");
 
-fn reply(status: &'static str, cluster_id: &str, body: &str) -> Reply {
+fn reply(status: u16, cluster_id: &str, body: &str) -> Reply {
     let headers = vec![format!("Hearth-Cluster-Id: {cluster_id}")];
     Reply::Response(status, headers, body.into())
 }
 
 fn ok(cluster_id: &str) -> Reply {
-    reply("200 OK", cluster_id, "ok")
+    reply(200, cluster_id, "ok")
 }
 
 /// Returns a cluster status. Members are numbered by position, and one without an address is down.
@@ -34,7 +34,7 @@ fn status(leader: Option<&str>, members: &[Option<&Endpoint>]) -> Reply {
     let body = json!({"cluster_id": "ours", "node": "n", "leader": leader, "term": 1,
         "revision": 1, "level": 1, "quorum": 1, "failures_left": 0, "changing": false,
         "members": members.collect::<Vec<_>>()});
-    reply("200 OK", "ours", &body.to_string())
+    reply(200, "ours", &body.to_string())
 }
 
 fn members(members: &[Option<&Endpoint>]) -> Reply {
@@ -194,7 +194,7 @@ async fn does_not_verify_the_only_endpoint() {
 async fn returns_to_configured_endpoint_once_it_is_ready() {
     let member = MockServer::start(vec![ok("ours")]).await.endpoint;
     let list = || members(&[Some(&member)]);
-    let not_ready = reply("503 Service Unavailable", "ours", "");
+    let not_ready = reply(503, "ours", "");
     let seed = MockServer::start(vec![list(), list(), not_ready, list(), ok("ours")]);
     let seed = seed.await.endpoint;
     let refresher = &mut refresher(&[&seed]);
@@ -215,7 +215,7 @@ async fn limits_the_number_of_members() {
 
 #[tokio::test]
 async fn reports_that_the_token_may_not_list_members() {
-    for status in ["401 Unauthorized", "403 Forbidden"] {
+    for status in [401, 403] {
         let seed = MockServer::start(vec![reply(status, "ours", "")]).await;
         let result = refresher(&[&seed.endpoint]).refresh(&OURS).await;
         assert!(result.is_err(), "{status}");
@@ -228,7 +228,7 @@ async fn runs_only_if_enabled_and_ends_with_the_client() {
     let mut clients = Vec::new();
     for interval in [None, Some(Duration::from_millis(1))] {
         // A rejection starts discovery too: a program may only ever poll a missing key.
-        let missing = reply("404 Not Found", "ours", "");
+        let missing = reply(404, "ours", "");
         let seed = MockServer::start(vec![missing, members(&[Some(&member.endpoint)])]).await;
         let client = Client::new(vec![seed.endpoint.clone()], options(interval)).unwrap();
         let result = client.call(Call::get(RequestKind::Read, "/")).await;

@@ -2,29 +2,27 @@
 
 use std::time::Duration;
 
-use super::{
-    Condition, Consistency, DeleteOptions, DeletePrefixResponse, PutOptions, PutResponse, Value,
-};
+use super::{Condition, Consistency, DeleteOptions, DeletePrefixResponse, PutOptions, Value};
 use crate::age::AppendResponse;
+use crate::client::Client;
 use crate::error::{Code, Error};
-use crate::mock_server::{MockServer, Reply, json, problem, text_reply};
+use crate::mock_server::{MockServer, Reply, json, rejection, response, text_reply};
 
 const JSON: &str = "content-type: application/json";
 
 fn value(etag: &str) -> Reply {
-    Reply::Response(
-        "200 OK",
-        vec![
-            format!("ETag: {etag}"),
-            "Hearth-Version: 3".into(),
-            "Content-Type: image/png".into(),
-        ],
-        vec![0, 255],
-    )
+    response(200, [0, 255])
+        .with_header(&format!("ETag: {etag}"))
+        .with_header("Hearth-Version: 3")
+        .with_header("Content-Type: image/png")
+}
+
+async fn get(client: &Client) -> Result<Option<Value>, Error> {
+    client.kv_get("k", Consistency::Linearizable).await
 }
 
 fn not_found() -> Reply {
-    problem("404 Not Found", "key_not_found", false, "not_applied")
+    rejection(404, "key_not_found")
 }
 
 #[tokio::test]
@@ -38,35 +36,16 @@ async fn get_returns_content_type_and_revision() {
         version: 3,
         expires_in: None,
     };
-    assert_eq!(
-        client.kv_get("k", Consistency::Linearizable).await.unwrap(),
-        Some(expected)
-    );
-    assert_eq!(
-        client.kv_get("k", Consistency::Linearizable).await.unwrap(),
-        None
-    );
-    let error = client
-        .kv_get("k", Consistency::Linearizable)
-        .await
-        .unwrap_err();
+    assert_eq!(get(&client).await.unwrap(), Some(expected));
+    assert_eq!(get(&client).await.unwrap(), None);
+    let error = get(&client).await.unwrap_err();
     assert!(matches!(error, Error::Protocol { .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn other_404_is_not_a_missing_key() {
-    let server = MockServer::start(vec![problem(
-        "404 Not Found",
-        "not_found",
-        false,
-        "not_applied",
-    )])
-    .await;
-    let error = server
-        .client()
-        .kv_get("k", Consistency::Linearizable)
-        .await
-        .unwrap_err();
+    let server = MockServer::start(vec![rejection(404, "not_found")]).await;
+    let error = get(&server.client()).await.unwrap_err();
     assert!(error.has_code(Code::NotFound), "{error:?}");
 }
 
@@ -74,12 +53,12 @@ async fn other_404_is_not_a_missing_key() {
 async fn put_sends_value_verbatim() {
     let server = MockServer::start(vec![
         text_reply(
-            "201 Created",
+            201,
             "application/json",
             r#"{"key":"k","revision":7,"created":true,"new":1}"#,
         ),
         json(r#"{"key":"k","revision":8,"created":false}"#),
-        Reply::Response("204 No Content", vec![], vec![]),
+        response(204, ""),
         not_found(),
     ])
     .await;
@@ -92,66 +71,23 @@ async fn put_sends_value_verbatim() {
         .kv_put("k", vec![0, 13, 10, 255], &image)
         .await
         .unwrap();
-    assert_eq!(
-        (written.body, written.replayed),
-        (
-            PutResponse {
-                key: "k".to_owned(),
-                revision: 7,
-                created: true
-            },
-            false
-        )
-    );
+    assert_eq!((written.revision, written.created), (7, true));
     let written = client
         .kv_put("k", "", &PutOptions::default())
         .await
         .unwrap();
-    assert_eq!(
-        (written.body, written.replayed),
-        (
-            PutResponse {
-                key: "k".to_owned(),
-                revision: 8,
-                created: false
-            },
-            false
-        )
-    );
-    assert!(
-        client
-            .kv_delete("k", &DeleteOptions::default())
-            .await
-            .unwrap()
-    );
-    assert!(
-        !client
-            .kv_delete("k", &DeleteOptions::default())
-            .await
-            .unwrap()
-    );
+    assert_eq!((written.revision, written.created), (8, false));
+    let options = DeleteOptions::default();
+    for existed in [true, false] {
+        assert_eq!(client.kv_delete("k", &options).await.unwrap(), existed);
+    }
 
     let requests = server.requests();
     assert_eq!(requests[0].body, [0, 13, 10, 255]);
-    assert!(
-        requests[0]
-            .headers
-            .contains(&"content-type: image/png".to_owned())
-    );
+    requests[0].assert_header("content-type: image/png");
     assert!(requests[1].body.is_empty());
-    assert!(
-        requests[1]
-            .headers
-            .contains(&"content-length: 0".to_owned()),
-        "{:?}",
-        requests[1]
-    );
-    assert!(
-        !requests[1]
-            .headers
-            .iter()
-            .any(|header| header.starts_with("content-type"))
-    );
+    requests[1].assert_header("content-length: 0");
+    assert_eq!(server.header_values("content-type")[1], "");
     assert_eq!(requests[2].line, "DELETE /v1/kv/k");
 }
 
@@ -175,7 +111,7 @@ async fn ages_are_json() {
     let server = MockServer::start(vec![
         json(r#"{"name":"O'Brien","age":41,"revision":9}"#),
         json(r#"[["O'Brien",41],["O'Brien",42]]"#),
-        Reply::Response("204 No Content", vec![], vec![]),
+        response(204, ""),
     ])
     .await;
     let client = server.client();
@@ -206,7 +142,7 @@ async fn ages_are_json() {
         ["PUT /age", "GET /age/O%27Brien", "DELETE /age/O%27Brien"]
     );
     assert_eq!(server.requests()[0].body, br#"{"name":"O'Brien","age":41}"#);
-    assert!(server.requests()[0].headers.contains(&JSON.to_owned()));
+    server.requests()[0].assert_header(JSON);
 }
 
 #[tokio::test]
@@ -232,11 +168,7 @@ async fn encodes_preconditions_and_ttl() {
         (Condition::Exists, "if-match: *"),
         (Condition::Revision(7), "if-match: \"7\""),
     ] {
-        let server = MockServer::start(vec![
-            written(),
-            Reply::Response("204 No Content", vec![], vec![]),
-        ])
-        .await;
+        let server = MockServer::start(vec![written(), response(204, "")]).await;
         let client = server.client();
         let ttl = Some(Duration::from_micros(1_500_500));
         let options = PutOptions {
@@ -255,36 +187,16 @@ async fn encodes_preconditions_and_ttl() {
             ["PUT /v1/kv/k?ttl=1501ms", "DELETE /v1/kv/k"]
         );
         let received = server.requests();
-        assert!(
-            received
-                .iter()
-                .all(|received| received.headers.contains(&header.to_owned())),
-            "{received:?}"
-        );
-        assert!(
-            received[1]
-                .headers
-                .contains(&"idempotency-key: d-1".to_owned()),
-            "{received:?}"
-        );
+        received[0].assert_header(header);
+        received[1].assert_header(header);
+        received[1].assert_header("idempotency-key: d-1");
     }
 }
 
 #[tokio::test]
 async fn failed_precondition_reports_current_revision() {
-    let rejection = |etag: &[&str]| match problem(
-        "412 Precondition Failed",
-        "precondition_failed",
-        false,
-        "not_applied",
-    ) {
-        Reply::Response(status, mut headers, body) => {
-            headers.extend(etag.iter().map(|etag| format!("ETag: {etag}")));
-            Reply::Response(status, headers, body)
-        }
-        other => other,
-    };
-    let server = MockServer::start(vec![rejection(&["\"9\""]), rejection(&[])]).await;
+    let failed = || rejection(412, "precondition_failed");
+    let server = MockServer::start(vec![failed().with_header("ETag: \"9\""), failed()]).await;
     let client = server.client();
     for expected in [Some(9), None] {
         let error = client
@@ -323,7 +235,7 @@ async fn delete_prefix_rejects_empty_prefix() {
 #[tokio::test]
 async fn reads_send_max_staleness_and_return_ttl() {
     let reply = Reply::Response(
-        "200 OK",
+        200,
         vec!["ETag: \"1\"".into(), "Hearth-Expires-In: 1500ms".into()],
         vec![],
     );
@@ -347,7 +259,7 @@ async fn reads_revision_from_etag_altered_by_proxy() {
     let server = MockServer::start(vec![value("W/\"12\""), value("\"12-gzip\"")]).await;
     let client = server.client();
     for _ in 0..2 {
-        let found = client.kv_get("k", Consistency::Linearizable).await.unwrap();
+        let found = get(&client).await.unwrap();
         assert_eq!(found.unwrap().revision, 12);
     }
 }

@@ -35,18 +35,10 @@ fn problem(
     retry_after: bool,
 ) -> Problem {
     Problem {
-        status,
-        title: "Title".into(),
-        detail: String::new(),
-        code: code.into(),
         retryable,
         outcome,
-        request_id: String::new(),
         retry_after: SECOND.filter(|_| retry_after),
-        current_revision: None,
-        oldest_revision: None,
-        newest_revision: None,
-        risk: None,
+        ..Problem::sample(status, code)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Outcome};
 use crate::kv::PutOptions;
-use crate::mock_server::{MockServer, json};
+use crate::mock_server::{MockServer, Reply, json};
 use crate::options::Options;
 
 const PUT_RESPONSE: &str = r#"{"key":"k","revision":7,"created":true}"#;
@@ -56,6 +56,15 @@ impl Ca {
             params.signed_by(&key, &self.issuer).unwrap().pem(),
             key.serialize_pem(),
         )
+    }
+
+    /// Starts a server with a valid certificate from this CA.
+    async fn serve(&self, replies: Vec<Reply>) -> MockServer {
+        MockServer::start_tls(
+            server_config(self.issue("127.0.0.1", false), None, &TLS13),
+            replies,
+        )
+        .await
     }
 
     /// Writes a client certificate and its key to files.
@@ -101,9 +110,9 @@ fn server_config(
         .unwrap()
 }
 
-fn client(endpoints: Vec<Endpoint>, ca: &Path, identity: Option<Identity>) -> Client {
+fn client(endpoints: Vec<Endpoint>, ca: &Ca, identity: Option<Identity>) -> Client {
     let tls = Tls {
-        ca: Some(ca.to_owned()),
+        ca: Some(ca.cert_path()),
         identity,
     };
     Client::new(
@@ -120,9 +129,8 @@ fn client(endpoints: Vec<Endpoint>, ca: &Path, identity: Option<Identity>) -> Cl
 #[tokio::test]
 async fn reuses_one_connection_to_trusted_server() {
     let ca = Ca::new();
-    let config = server_config(ca.issue("127.0.0.1", false), None, &TLS13);
-    let node = MockServer::start_tls(config, vec![json("1"), json(PUT_RESPONSE)]).await;
-    let client = client(vec![node.endpoint.clone()], &ca.cert_path(), None);
+    let node = ca.serve(vec![json("1"), json(PUT_RESPONSE)]).await;
+    let client = client(vec![node.endpoint.clone()], &ca, None);
     assert_eq!(client.cpu().await.unwrap(), 1);
     client
         .kv_put("k", "v", &PutOptions::default())
@@ -131,13 +139,8 @@ async fn reuses_one_connection_to_trusted_server() {
     let host = format!("host: 127.0.0.1:{}", node.endpoint.port());
     for request in node.requests() {
         assert_eq!(request.connection, 0);
-        assert!(request.headers.contains(&host), "{request:?}");
-        assert!(
-            request
-                .headers
-                .contains(&"authorization: Bearer s3cret".to_owned()),
-            "{request:?}"
-        );
+        request.assert_header(&host);
+        request.assert_header("authorization: Bearer s3cret");
     }
     assert!(
         client.check_readiness(&node.endpoint).await.is_err(),
@@ -149,7 +152,7 @@ async fn reuses_one_connection_to_trusted_server() {
 async fn write_failure_reason(
     node: &MockServer,
     endpoint: &Endpoint,
-    ca: &Path,
+    ca: &Ca,
     identity: Option<Identity>,
 ) -> String {
     let error = client(vec![endpoint.clone()], ca, identity)
@@ -190,7 +193,7 @@ async fn reports_invalid_server_certificate_without_sending_request() {
         )
         .await;
         assert_eq!(
-            write_failure_reason(&node, &node.endpoint, &ca.cert_path(), None).await,
+            write_failure_reason(&node, &node.endpoint, &ca, None).await,
             expected
         );
     }
@@ -202,27 +205,17 @@ async fn server_can_require_client_certificate() {
     for version in [&TLS12, &TLS13] {
         let config = || server_config(ca.issue("127.0.0.1", false), Some(&ca), version);
         let node = MockServer::start_tls(config(), vec![json("5")]).await;
-        let reason = write_failure_reason(&node, &node.endpoint, &ca.cert_path(), None).await;
+        let reason = write_failure_reason(&node, &node.endpoint, &ca, None).await;
         assert_eq!(
             reason, "the server requires a client certificate: specify --cert FILE --key FILE",
             "{version:?}"
         );
-        let reason = write_failure_reason(
-            &node,
-            &node.endpoint,
-            &ca.cert_path(),
-            Some(other.identity()),
-        )
-        .await;
+        let reason = write_failure_reason(&node, &node.endpoint, &ca, Some(other.identity())).await;
         assert!(
             reason.starts_with("the server rejected the client certificate ("),
             "{version:?}: {reason}"
         );
-        let client = client(
-            vec![node.endpoint.clone()],
-            &ca.cert_path(),
-            Some(ca.identity()),
-        );
+        let client = client(vec![node.endpoint.clone()], &ca, Some(ca.identity()));
         assert_eq!(client.cpu().await.unwrap(), 5, "{version:?}");
     }
 }
@@ -241,11 +234,7 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
             .await
             .unwrap();
     });
-    let client = client(
-        vec![format!("https://{plain}").parse().unwrap()],
-        &ca.cert_path(),
-        None,
-    );
+    let client = client(vec![format!("https://{plain}").parse().unwrap()], &ca, None);
     let error = client
         .kv_put("k", "v", &PutOptions::default())
         .await
@@ -257,14 +246,9 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
     );
     assert_eq!(error.to_string(), expected);
 
-    let node = MockServer::start_tls(
-        server_config(ca.issue("127.0.0.1", false), None, &TLS13),
-        Vec::new(),
-    )
-    .await;
+    let node = ca.serve(Vec::new()).await;
     let authority = node.endpoint.authority();
-    let reason =
-        write_failure_reason(&node, &authority.parse().unwrap(), &ca.cert_path(), None).await;
+    let reason = write_failure_reason(&node, &authority.parse().unwrap(), &ca, None).await;
     assert_eq!(
         reason,
         format!("the endpoint requires TLS: use https://{authority}")
@@ -274,21 +258,9 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
 #[tokio::test]
 async fn fails_over_from_untrusted_server() {
     let (ca, other) = (Ca::new(), Ca::new());
-    let bad = MockServer::start_tls(
-        server_config(other.issue("127.0.0.1", false), None, &TLS13),
-        Vec::new(),
-    )
-    .await;
-    let good = MockServer::start_tls(
-        server_config(ca.issue("127.0.0.1", false), None, &TLS13),
-        vec![json(PUT_RESPONSE)],
-    )
-    .await;
-    let client = client(
-        vec![bad.endpoint.clone(), good.endpoint.clone()],
-        &ca.cert_path(),
-        None,
-    );
+    let bad = other.serve(Vec::new()).await;
+    let good = ca.serve(vec![json(PUT_RESPONSE)]).await;
+    let client = client(vec![bad.endpoint.clone(), good.endpoint.clone()], &ca, None);
     client
         .kv_put("k", "v", &PutOptions::default())
         .await

@@ -227,15 +227,8 @@ mod tests {
 
         let sent = server.requests().remove(0);
         assert_eq!(sent.line, "POST /v1/txn");
-        assert!(
-            sent.headers.contains(&"idempotency-key: t-1".to_owned()),
-            "{sent:?}"
-        );
-        assert!(
-            sent.headers
-                .contains(&"content-type: application/json".to_owned()),
-            "{sent:?}"
-        );
+        sent.assert_header("idempotency-key: t-1");
+        sent.assert_header("content-type: application/json");
         let expected = serde_json::json!({
             "if": [{"key": "a", "exists": true}, {"key": "b", "exists": false}, {"key": "c", "revision": 7},
                    {"key": "d", "value": "AP8="}, {"key": "e", "version": 2}],

@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use super::{Change, ElectionUpdate, Event, PutEvent, WatchOptions, WatchUpdate};
+use super::{Change, ElectionUpdate, Event, PutEvent, Watch, WatchOptions, WatchUpdate};
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::mock_server::{MockServer, Reply, StreamEnd, closed_endpoint, problem_with_retry_after};
+use crate::mock_server::{
+    MockServer, Reply, StreamEnd, client_with, closed_endpoint, problem_with_retry_after,
+    text_reply,
+};
 use crate::options::Options;
-
-/// Returns the end of the response headers, with the revision after which the stream starts.
-fn revision_header(revision: u64) -> String {
-    format!("Hearth-Revision: {revision}\r\n\r\n")
-}
 
 fn put_event(id: &str, key: &str) -> String {
     let revision = id.split('.').next().unwrap();
@@ -29,37 +27,36 @@ fn removal_event(event: &str, id: &str, key: &str) -> String {
     format!("event: {event}\nid: {id}\ndata: {{\"key\":\"{key}\",\"revision\":{id}}}\n\n")
 }
 
-fn stream_reply(parts: &[&str], stream_end: StreamEnd) -> Reply {
-    Reply::Stream(
-        parts.iter().map(|part| (*part).to_owned()).collect(),
-        stream_end,
-    )
+/// Returns a stream that starts after `revision`.
+fn stream(revision: u64, parts: &[&str], end: StreamEnd) -> Reply {
+    let header = format!("Hearth-Revision: {revision}\r\n\r\n");
+    let parts = parts.iter().map(|part| (*part).to_owned());
+    Reply::Stream([header].into_iter().chain(parts).collect(), end)
 }
 
-fn compacted_reply(oldest: u64) -> Reply {
-    let body = format!(
-        r#"{{"title":"Title","status":410,"code":"compacted","detail":"oldest is {oldest}","retryable":false,"outcome":"not_applied"}}"#
-    );
-    let headers = vec![
-        "Content-Type: application/problem+json".to_owned(),
-        format!("Hearth-Oldest-Revision: {oldest}"),
-    ];
-    Reply::Response("410 Gone", headers, body.into_bytes())
+/// Starts a server whose only stream stays open after `parts`.
+async fn serve(revision: u64, parts: &[&str]) -> MockServer {
+    MockServer::start(vec![stream(revision, parts, StreamEnd::Hang)]).await
+}
+
+/// Starts a server whose history begins at revision `oldest`.
+async fn serve_compacted(oldest: u64) -> MockServer {
+    let body = format!(r#"{{"code":"compacted","detail":"oldest is {oldest}"}}"#);
+    let reply = text_reply(410, "application/problem+json", &body);
+    MockServer::start(vec![
+        reply.with_header(&format!("Hearth-Oldest-Revision: {oldest}")),
+    ])
+    .await
 }
 
 fn client(endpoints: &[&Endpoint]) -> Client {
-    let endpoints = endpoints
-        .iter()
-        .map(|endpoint| (*endpoint).clone())
-        .collect();
-    Client::new(
+    client_with(
         endpoints,
         Options {
             request_timeout: Duration::from_secs(2),
             ..Options::default()
         },
     )
-    .unwrap()
 }
 
 fn options_after(id: &str) -> WatchOptions {
@@ -69,23 +66,16 @@ fn options_after(id: &str) -> WatchOptions {
     }
 }
 
-/// Returns the IDs and keys of the next `count` events.
-async fn next_events(watch: &mut super::Watch, count: usize) -> Vec<(String, String)> {
-    let mut events = Vec::new();
-    while events.len() < count {
-        let event = watch.next_event().await.unwrap();
-        events.push((event.id, event.key));
-    }
-    events
+async fn next_id(watch: &mut Watch) -> String {
+    watch.next_event().await.unwrap().id
 }
 
-fn last_event_id_headers(server: &MockServer) -> Vec<Option<String>> {
-    let header = |line: &String| line.strip_prefix("last-event-id: ").map(str::to_owned);
-    server
-        .requests()
-        .iter()
-        .map(|request| request.headers.iter().find_map(header))
-        .collect()
+async fn assert_disconnected(watch: &mut Watch, server: &MockServer, reason: &str) {
+    let expected = WatchUpdate::Disconnected {
+        endpoint: server.endpoint.clone(),
+        reason: reason.to_owned(),
+    };
+    assert_eq!(watch.next().await.unwrap(), expected);
 }
 
 #[tokio::test]
@@ -96,7 +86,7 @@ async fn decodes_events_in_order() {
         {\"key\":\"a\\nb\",\"revision\":7,\"created_revision\":7,\"version\":1,\"created\":true,\"content_type\":\"text/plain\",\"size\":5,\"expires_in_ms\":1500}\n\n\
         ";
     let all = [
-        &revision_header(5),
+        "Hearth-Revision: 5\r\n\r\n",
         ": hello\n\n",
         set,
         &removal_event("delete", "8", "k"),
@@ -150,7 +140,7 @@ async fn decodes_events_in_order() {
             server.request_lines(),
             ["GET /v1/watch?prefix=a%2Fb%20c&values=false"]
         );
-        assert_eq!(last_event_id_headers(&server), [None]);
+        assert_eq!(server.header_values("last-event-id"), [""]);
     }
 }
 
@@ -159,23 +149,13 @@ async fn resumes_on_another_node_after_last_event() {
     // The third event of the first stream is truncated, so its ID must be ignored.
     let truncated = put_event("8", "c");
     let truncated = truncated.split_at(truncated.len() - 1).0;
-    let first = stream_reply(
-        &[
-            &revision_header(5),
-            &put_event("6.1", "a"),
-            &put_event("6", "b"),
-            truncated,
-        ],
+    let first = stream(
+        5,
+        &[&put_event("6.1", "a"), &put_event("6", "b"), truncated],
         StreamEnd::Close,
     );
-    let second = stream_reply(
-        &[&revision_header(6), &put_event("8", "c")],
-        StreamEnd::Hang,
-    );
-    let (first_server, second_server) = (
-        MockServer::start(vec![first]).await,
-        MockServer::start(vec![second]).await,
-    );
+    let first_server = MockServer::start(vec![first]).await;
+    let second_server = serve(6, &[&put_event("8", "c")]).await;
     let mut watch =
         client(&[&first_server.endpoint, &second_server.endpoint]).watch(WatchOptions::default());
     assert!(matches!(
@@ -188,96 +168,53 @@ async fn resumes_on_another_node_after_last_event() {
         };
         assert_eq!(event.id, id);
     }
-    let disconnected = WatchUpdate::Disconnected {
-        endpoint: first_server.endpoint.clone(),
-        reason: "the stream ended".into(),
-    };
-    assert_eq!(watch.next().await.unwrap(), disconnected);
+    assert_disconnected(&mut watch, &first_server, "the stream ended").await;
     let reopened = WatchUpdate::Opened {
         endpoint: second_server.endpoint.clone(),
         revision: Some(6),
     };
     assert_eq!(watch.next().await.unwrap(), reopened);
-    assert_eq!(watch.next_event().await.unwrap().id, "8");
-    assert_eq!(
-        (
-            last_event_id_headers(&first_server),
-            last_event_id_headers(&second_server)
-        ),
-        (vec![None], vec![Some("6".to_owned())])
-    );
+    assert_eq!(next_id(&mut watch).await, "8");
+    assert_eq!(first_server.header_values("last-event-id"), [""]);
+    assert_eq!(second_server.header_values("last-event-id"), ["6"]);
 }
 
 #[tokio::test]
 async fn heartbeat_advances_resume_position() {
-    let first = stream_reply(
-        &[&revision_header(5), ": heartbeat\nid: 17\n\n"],
-        StreamEnd::Close,
-    );
-    let second = stream_reply(
-        &[&revision_header(17), &put_event("20", "a")],
-        StreamEnd::Hang,
-    );
+    let first = stream(5, &[": heartbeat\nid: 17\n\n"], StreamEnd::Close);
+    let second = stream(17, &[&put_event("20", "a")], StreamEnd::Hang);
     let server = MockServer::start(vec![first, second]).await;
     let mut watch = server.client().watch(options_after("4.2"));
-    assert_eq!(
-        next_events(&mut watch, 1).await,
-        [("20".to_owned(), "a".to_owned())]
-    );
+    assert_eq!(next_id(&mut watch).await, "20");
     let line = "GET /v1/watch?prefix=&after=4.2";
     assert_eq!(server.request_lines(), [line, line]);
-    assert_eq!(
-        last_event_id_headers(&server),
-        [None, Some("17".to_owned())]
-    );
+    assert_eq!(server.header_values("last-event-id"), ["", "17"]);
 }
 
 #[tokio::test]
 async fn abandons_idle_stream() {
-    let silent = MockServer::start(vec![stream_reply(
-        &[&revision_header(5), &put_event("6", "a")],
-        StreamEnd::Hang,
-    )])
-    .await;
-    let other = MockServer::start(vec![stream_reply(
-        &[&revision_header(6), &put_event("7", "b")],
-        StreamEnd::Hang,
-    )])
-    .await;
+    let silent = serve(5, &[&put_event("6", "a")]).await;
+    let other = serve(6, &[&put_event("7", "b")]).await;
     let options = WatchOptions {
         idle_timeout: Duration::from_millis(200),
         ..WatchOptions::default()
     };
     let mut watch = client(&[&silent.endpoint, &other.endpoint]).watch(options);
-    assert_eq!(next_events(&mut watch, 1).await.len(), 1);
-    let disconnected = WatchUpdate::Disconnected {
-        endpoint: silent.endpoint.clone(),
-        reason: "no data received for 200 ms".into(),
-    };
-    assert_eq!(watch.next().await.unwrap(), disconnected);
-    assert_eq!(
-        next_events(&mut watch, 1).await,
-        [("7".to_owned(), "b".to_owned())]
-    );
+    next_id(&mut watch).await;
+    assert_disconnected(&mut watch, &silent, "no data received for 200 ms").await;
+    assert_eq!(next_id(&mut watch).await, "7");
 }
 
 #[tokio::test]
 async fn comments_keep_a_stream_alive() {
-    let parts: Vec<String> = [revision_header(5)]
-        .into_iter()
-        .chain((0..2000).map(|_| ":\n\n".to_owned()))
-        .collect();
-    let server = MockServer::start(vec![Reply::Stream(parts, StreamEnd::Hang)]).await;
+    let server = serve(5, &[":\n\n"; 2000]).await;
     let options = WatchOptions {
         idle_timeout: Duration::from_millis(300),
         ..WatchOptions::default()
     };
     let mut watch = server.client().watch(options);
     watch.next().await.unwrap();
-    let WatchUpdate::Disconnected { reason, .. } = watch.next().await.unwrap() else {
-        panic!("expected a disconnect")
-    };
-    assert_eq!(reason, "no data received for 300 ms");
+    assert_disconnected(&mut watch, &server, "no data received for 300 ms").await;
 }
 
 #[tokio::test]
@@ -285,51 +222,35 @@ async fn slow_reader_resumes_after_last_received_event() {
     let overflow = "event: overflow\n\
         id: 99\n\
         data: {\"code\":\"overflow\",\"detail\":\"too slow\",\"resume_after\":\"99\"}\n\n";
-    let first = stream_reply(
-        &[&revision_header(5), &put_event("6", "a"), overflow],
-        StreamEnd::Close,
-    );
+    let first = stream(5, &[&put_event("6", "a"), overflow], StreamEnd::Close);
     let server = MockServer::start(vec![
         first,
-        stream_reply(
-            &[&revision_header(6), &put_event("7", "b")],
-            StreamEnd::Hang,
-        ),
+        stream(6, &[&put_event("7", "b")], StreamEnd::Hang),
     ])
     .await;
     let mut watch = server.client().watch(WatchOptions::default());
-    assert_eq!(next_events(&mut watch, 1).await.len(), 1);
-    let reason = "the client could not keep up: too slow".to_owned();
-    assert_eq!(
-        watch.next().await.unwrap(),
-        WatchUpdate::Disconnected {
-            endpoint: server.endpoint.clone(),
-            reason
-        }
-    );
-    assert_eq!(next_events(&mut watch, 1).await.len(), 1);
-    assert_eq!(last_event_id_headers(&server), [None, Some("6".to_owned())]);
+    next_id(&mut watch).await;
+    assert_disconnected(
+        &mut watch,
+        &server,
+        "the client could not keep up: too slow",
+    )
+    .await;
+    next_id(&mut watch).await;
+    assert_eq!(server.header_values("last-event-id"), ["", "6"]);
 }
 
 #[tokio::test]
 async fn tries_every_node_once_after_compaction() {
-    let (first, second) = (
-        MockServer::start(vec![compacted_reply(70)]).await,
-        MockServer::start(vec![compacted_reply(50)]).await,
-    );
-    let longer_history = MockServer::start(vec![stream_reply(
-        &[&revision_header(5), &put_event("6", "a")],
-        StreamEnd::Hang,
-    )])
-    .await;
+    let (first, second) = (serve_compacted(70).await, serve_compacted(50).await);
+    let longer_history = serve(5, &[&put_event("6", "a")]).await;
     let mut watch = client(&[&first.endpoint, &second.endpoint, &longer_history.endpoint])
         .watch(options_after("5"));
-    assert_eq!(next_events(&mut watch, 1).await.len(), 1);
+    next_id(&mut watch).await;
 
-    let start_compacted = || async { MockServer::start(vec![compacted_reply(70)]).await };
     let (first, second, down) = (
-        start_compacted().await,
-        MockServer::start(vec![compacted_reply(50)]).await,
+        serve_compacted(70).await,
+        serve_compacted(50).await,
         closed_endpoint().await,
     );
     let mut watch = client(&[&first.endpoint, &second.endpoint, &down]).watch(options_after("5"));
@@ -353,20 +274,11 @@ async fn tries_every_node_once_after_compaction() {
 
 #[tokio::test]
 async fn fails_over_from_overloaded_or_unreachable_node() {
-    let busy = MockServer::start(vec![problem_with_retry_after(
-        "429 Too Many Requests",
-        "overloaded",
-        60,
-    )])
-    .await;
+    let busy = MockServer::start(vec![problem_with_retry_after(429, "overloaded", 60)]).await;
     let down = closed_endpoint().await;
-    let good = MockServer::start(vec![stream_reply(
-        &[&revision_header(5), &put_event("6", "a")],
-        StreamEnd::Hang,
-    )])
-    .await;
+    let good = serve(5, &[&put_event("6", "a")]).await;
     let mut watch = client(&[&busy.endpoint, &down, &good.endpoint]).watch(WatchOptions::default());
-    assert_eq!(next_events(&mut watch, 1).await.len(), 1);
+    next_id(&mut watch).await;
 }
 
 #[tokio::test]
@@ -380,7 +292,7 @@ async fn fails_if_initially_unreachable_or_reconnect_times_out() {
     assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
 
     let server = MockServer::start(vec![
-        stream_reply(&[&revision_header(5)], StreamEnd::Close),
+        stream(5, &[], StreamEnd::Close),
         Reply::Close,
         Reply::Close,
     ])
@@ -401,11 +313,7 @@ async fn fails_if_initially_unreachable_or_reconnect_times_out() {
 
 #[tokio::test]
 async fn backs_off_after_short_lived_streams() {
-    let server = MockServer::start(vec![
-        stream_reply(&[&revision_header(5)], StreamEnd::Close);
-        100
-    ])
-    .await;
+    let server = MockServer::start(vec![stream(5, &[], StreamEnd::Close); 100]).await;
     let mut watch = server.client().watch(WatchOptions::default());
     let steps = async {
         loop {
@@ -440,11 +348,7 @@ async fn malformed_stream_error_names_the_node() {
         ),
         (large, "event exceeds the limit of 150 bytes"),
     ] {
-        let server = MockServer::start(vec![stream_reply(
-            &[&revision_header(5), &events],
-            StreamEnd::Hang,
-        )])
-        .await;
+        let server = serve(5, &[&events]).await;
         let options = WatchOptions {
             event_bytes_max: 150.try_into().unwrap(),
             ..WatchOptions::default()
@@ -472,27 +376,16 @@ async fn skips_unknown_event_types() {
         "event: lease\nid: 6\ndata: [1]\n\nretry: 5\n\n{}",
         put_event("7", "a")
     );
-    let server = MockServer::start(vec![stream_reply(
-        &[&revision_header(5), &events],
-        StreamEnd::Hang,
-    )])
-    .await;
+    let server = serve(5, &[&events]).await;
     let mut watch = server.client().watch(WatchOptions::default());
-    assert_eq!(
-        next_events(&mut watch, 1).await,
-        [("7".to_owned(), "a".to_owned())]
-    );
+    assert_eq!(next_id(&mut watch).await, "7");
 }
 
 #[tokio::test]
 async fn next_event_is_cancel_safe() {
     let (first, rest) = (put_event("6", "a"), put_event("7", "b"));
     let (start, end) = rest.split_at(20);
-    let server = MockServer::start(vec![stream_reply(
-        &[&revision_header(5), &first, start, end],
-        StreamEnd::Hang,
-    )])
-    .await;
+    let server = serve(5, &[&first, start, end]).await;
     let mut watch = server.client().watch(WatchOptions::default());
     watch.next().await.unwrap();
     let mut ids = Vec::new();
@@ -513,48 +406,24 @@ const STALE_ERROR_EVENT: &str =
 
 #[tokio::test]
 async fn watch_reports_error_event_and_resumes_on_another_node() {
-    let stale = MockServer::start(vec![stream_reply(
-        &[&revision_header(4), "id: 6\n\n", STALE_ERROR_EVENT],
-        StreamEnd::Hang,
-    )])
-    .await;
-    let current = MockServer::start(vec![stream_reply(
-        &[&revision_header(6), &put_event("7", "k")],
-        StreamEnd::Hang,
-    )])
-    .await;
+    let stale = serve(4, &["id: 6\n\n", STALE_ERROR_EVENT]).await;
+    let current = serve(6, &[&put_event("7", "k")]).await;
     let mut watch = client(&[&stale.endpoint, &current.endpoint]).watch(WatchOptions::default());
     assert!(matches!(
         watch.next().await.unwrap(),
         WatchUpdate::Opened { .. }
     ));
-    let disconnected = WatchUpdate::Disconnected {
-        endpoint: stale.endpoint.clone(),
-        reason: "stale (no_leader)".to_owned(),
-    };
-    assert_eq!(watch.next().await.unwrap(), disconnected);
-    assert_eq!(watch.next_event().await.unwrap().id, "7");
-    assert!(
-        current.requests()[0]
-            .headers
-            .contains(&"last-event-id: 6".to_owned())
-    );
+    assert_disconnected(&mut watch, &stale, "stale (no_leader)").await;
+    assert_eq!(next_id(&mut watch).await, "7");
+    current.requests()[0].assert_header("last-event-id: 6");
 }
 
 #[tokio::test]
 async fn election_stream_reports_error_event_and_resumes_on_another_node() {
     let leader =
         "event: leader\ndata: {\"name\":\"e\",\"session\":2,\"token\":3,\"value\":\"v\"}\n\n";
-    let stale = MockServer::start(vec![stream_reply(
-        &[&revision_header(4), leader, STALE_ERROR_EVENT],
-        StreamEnd::Hang,
-    )])
-    .await;
-    let current = MockServer::start(vec![stream_reply(
-        &[&revision_header(6), "event: vacant\ndata: {}\n\n"],
-        StreamEnd::Hang,
-    )])
-    .await;
+    let stale = serve(4, &[leader, STALE_ERROR_EVENT]).await;
+    let current = serve(6, &["event: vacant\ndata: {}\n\n"]).await;
     let mut watch = client(&[&stale.endpoint, &current.endpoint]).watch_election("e");
     assert!(
         matches!(watch.next().await.unwrap(), ElectionUpdate::Leader(Some(leader)) if leader.token == 3)
@@ -571,17 +440,11 @@ async fn election_stream_reports_error_event_and_resumes_on_another_node() {
 #[tokio::test]
 async fn resumes_after_final_id_of_a_stopping_node() {
     let server = MockServer::start(vec![
-        stream_reply(&[&revision_header(5), "id: 90\n\n"], StreamEnd::Close),
-        stream_reply(
-            &[&revision_header(90), &put_event("91", "a")],
-            StreamEnd::Hang,
-        ),
+        stream(5, &["id: 90\n\n"], StreamEnd::Close),
+        stream(90, &[&put_event("91", "a")], StreamEnd::Hang),
     ])
     .await;
     let mut watch = server.client().watch(WatchOptions::default());
-    assert_eq!(watch.next_event().await.unwrap().id, "91");
-    assert_eq!(
-        last_event_id_headers(&server),
-        [None, Some("90".to_owned())]
-    );
+    assert_eq!(next_id(&mut watch).await, "91");
+    assert_eq!(server.header_values("last-event-id"), ["", "90"]);
 }

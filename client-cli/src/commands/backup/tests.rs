@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use clap::Parser;
-use hearth_client::mock_server::{MockServer, Reply, sample_backup};
+use hearth_client::mock_server::{MockServer, response, sample_backup};
 
 use crate::commands::tests::hearth;
 use crate::commands::{Cli, run};
@@ -67,8 +67,7 @@ async fn inspect_prints_summary_and_rejects_invalid_files() {
 /// Runs `hearth backup save` against a server that responds with `body`. Returns the output and the
 /// result.
 async fn save(body: &[u8], file: &Path, flags: &[&str]) -> (String, Result<(), Failure>) {
-    let server =
-        MockServer::start(vec![Reply::Response("200 OK", Vec::new(), body.to_vec())]).await;
+    let server = MockServer::start(vec![response(200, body)]).await;
     let args = [&["backup", "save", file.to_str().unwrap()], flags].concat();
     hearth(&server.endpoint.to_string(), &args).await
 }
@@ -137,8 +136,7 @@ impl Write for Pipe {
 async fn save_to_closed_pipe_fails() {
     let good = sample_backup(1);
     for (bytes_max, is_complete) in [(good.len(), true), (good.len() - 1, false)] {
-        let server =
-            MockServer::start(vec![Reply::Response("200 OK", Vec::new(), good.clone())]).await;
+        let server = MockServer::start(vec![response(200, &good)]).await;
         let endpoint = server.endpoint.to_string();
         let cli = Cli::try_parse_from(["hearth", "--endpoints", &endpoint, "backup", "save", "-"])
             .unwrap();

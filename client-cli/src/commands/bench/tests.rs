@@ -1,6 +1,6 @@
 //! Tests for the requests, measurements and output of `hearth bench`.
 
-use hearth_client::mock_server::{MockServer, json, problem};
+use hearth_client::mock_server::{MockServer, json, rejection};
 
 use crate::commands::tests::hearth_with_stderr;
 
@@ -66,7 +66,7 @@ async fn sends_regular_client_requests_and_cleans_up() {
 
 #[tokio::test]
 async fn aborts_if_cluster_rejects_first_request() {
-    let rejection = problem("401 Unauthorized", "unauthenticated", false, "not_applied");
+    let rejection = rejection(401, "unauthenticated");
     let (server, text, _, is_ok) = run(&["ping"], vec![json("{}"), rejection]).await;
     assert!(!is_ok && text.is_empty(), "{text}");
     assert_eq!(server.request_lines(), ["GET /livez", "GET /livez"]);

@@ -136,9 +136,9 @@ pub(super) async fn reserve_member(
 
 #[cfg(test)]
 mod tests {
-    use hearth_client::mock_server::{MockServer, json, problem};
+    use hearth_client::mock_server::{json, rejection};
 
-    use crate::commands::tests::hearth_with_stderr;
+    use crate::commands::tests::run;
 
     const CHANGED: &str = r#"{"change":"add n4","dry_run":false,"log_index":7,
         "before":{"leader":"n1","quorum":1,"failures_left":0,"members":[]},
@@ -150,33 +150,17 @@ mod tests {
             ("table", "\nreserved a member ID for n4; n4 becomes"),
             ("json", "\"log_index\":7"),
         ] {
-            let rejection = problem(
-                "500 Internal Server Error",
-                "internal",
-                false,
-                "not_applied",
-            );
-            let server = MockServer::start(vec![json(CHANGED), rejection]).await;
-            let args = [
-                "cluster",
-                "add",
-                "n4",
-                "--peer",
-                "host4:7080",
-                "--yes",
-                "-o",
-                format,
-            ];
-            let (text, notes, result) =
-                hearth_with_stderr(&server.endpoint.to_string(), &args).await;
-            result.unwrap();
+            let line = format!("cluster add n4 --peer host4:7080 --yes -o {format}");
+            let output = run(&line, vec![json(CHANGED), rejection(500, "internal")]).await;
+            output.result.unwrap();
+            let (text, notes) = (output.stdout, output.stderr);
             assert!(
                 text.contains(expected) && !text.contains("hearthd"),
                 "{text}"
             );
             assert!(notes.contains("the member ID is reserved"), "{notes}");
             assert_eq!(
-                server.request_lines(),
+                output.requests,
                 ["POST /v1/cluster/members", "GET /v1/cluster"]
             );
         }

@@ -45,19 +45,10 @@ fn change_json(change: &str, before: &[&str], after: &[&str]) -> serde_json::Val
 fn rejection(code: &str, detail: &str, risk: Option<&str>) -> Reply {
     let body = json!({"title": "Membership change rejected", "code": code, "detail": detail, "retryable": false,
         "outcome": "not_applied", "request_id": "r1"});
-    match (
-        text_reply(
-            "409 Conflict",
-            "application/problem+json",
-            &body.to_string(),
-        ),
-        risk,
-    ) {
-        (Reply::Response(status, mut headers, body), Some(risk)) => {
-            headers.push(format!("Hearth-Risk: {risk}"));
-            Reply::Response(status, headers, body)
-        }
-        (reply, _) => reply,
+    let reply = text_reply(409, "application/problem+json", &body.to_string());
+    match risk {
+        Some(risk) => reply.with_header(&format!("Hearth-Risk: {risk}")),
+        None => reply,
     }
 }
 

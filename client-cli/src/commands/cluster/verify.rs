@@ -84,9 +84,9 @@ fn summary(verification: &VerifyResponse) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use hearth_client::mock_server::{MockServer, json};
+    use hearth_client::mock_server::json;
 
-    use crate::commands::tests::{hearth, stdout_of};
+    use crate::commands::tests::{Run, run, stdout_of};
     use crate::support::failure::Failure;
 
     const MISMATCH_RESPONSE: &str = r#"{"equal":false,"complete":true,"log_index":77,"members":[
@@ -96,8 +96,7 @@ mod tests {
 
     #[tokio::test]
     async fn mismatch_is_printed_and_fails_command() {
-        let server = MockServer::start(vec![json(MISMATCH_RESPONSE)]).await;
-        let (text, result) = hearth(&server.endpoint.to_string(), &["cluster", "verify"]).await;
+        let Run { stdout, result, .. } = run("cluster verify", vec![json(MISMATCH_RESPONSE)]).await;
         assert!(matches!(result, Err(Failure::Reported)), "{result:?}");
         let expected = "\
 NODE  ID  DATA     HASH              DETAIL
@@ -107,7 +106,7 @@ n3    3   equal    00000000000000aa  -
 
 NOT ALL MEMBERS HOLD THE SAME DATA (at log index 77)
 ";
-        assert_eq!(text, expected);
+        assert_eq!(stdout, expected);
     }
 
     #[tokio::test]

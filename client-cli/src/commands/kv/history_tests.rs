@@ -2,11 +2,11 @@
 
 use hearth_client::mock_server::{Reply, StreamEnd, json, text_reply};
 
-use crate::commands::tests::{Run, run};
+use crate::commands::tests::run;
 
 #[tokio::test]
 async fn sends_revision_and_range() {
-    let value = Reply::Response("200 OK", vec!["ETag: \"5\"".to_owned()], b"old".to_vec());
+    let value = Reply::Response(200, vec!["ETag: \"5\"".to_owned()], b"old".to_vec());
     let page = || json(r#"{"revision":7,"items":[],"next":null,"count":12}"#);
     for (line, reply, request, output) in [
         (
@@ -63,10 +63,7 @@ async fn export_reads_all_pages_at_one_revision() {
 
 #[tokio::test]
 async fn unavailable_revision_has_no_hint_that_repeats_the_detail() {
-    for (status, code) in [
-        ("410 Gone", "compacted"),
-        ("400 Bad Request", "future_revision"),
-    ] {
+    for (status, code) in [(410, "compacted"), (400, "future_revision")] {
         let body = format!(r#"{{"code":"{code}","oldest_revision":4,"newest_revision":9}}"#);
         let reply = text_reply(status, "application/problem+json", &body);
         let failure = run("kv get k --revision 2", vec![reply])
@@ -86,23 +83,19 @@ async fn watch_prints_previous_values() {
          {{\"key\":\"a\",\"revision\":6,\"previous\":{{{previous},\"value\":\"b2xk\"}}}}\n\n"
     );
     let stream = || vec![Reply::Stream(vec![event.clone()], StreamEnd::Hang)];
-    let Run {
-        stdout: text,
-        requests,
-        ..
-    } = run("kv watch a --exact --previous --limit 1 -o json", stream()).await;
-    assert_eq!(requests, ["GET /v1/watch?key=a&previous=true"]);
+    let output = run("kv watch a --exact --previous --limit 1 -o json", stream()).await;
+    assert_eq!(output.requests, ["GET /v1/watch?key=a&previous=true"]);
     let expected = format!("\"previous\":{{{previous},\"value\":\"old\"}}}}\n");
-    assert!(text.ends_with(&expected), "{text}");
+    assert!(output.stdout.ends_with(&expected), "{}", output.stdout);
 
-    let Run {
-        stdout: text,
-        requests,
-        ..
-    } = run("kv watch --start a --end b --previous --limit 1", stream()).await;
-    assert_eq!(requests, ["GET /v1/watch?start=a&end=b&previous=true"]);
+    let output = run("kv watch --start a --end b --previous --limit 1", stream()).await;
+    assert_eq!(
+        output.requests,
+        ["GET /v1/watch?start=a&end=b&previous=true"]
+    );
     assert!(
-        text.contains(" PREVIOUS\n") && text.ends_with(" old\n"),
-        "{text}"
+        output.stdout.contains(" PREVIOUS\n") && output.stdout.ends_with(" old\n"),
+        "{}",
+        output.stdout
     );
 }

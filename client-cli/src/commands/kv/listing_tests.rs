@@ -90,7 +90,7 @@ async fn binary_prefix_is_exact_or_refused() {
     let listed = run("kv list --delimiter / -o json", reply()).await;
     assert_eq!(listed.stdout, format!("{prefix}\n"));
     let listed = run("kv list --delimiter / --keys-only", reply()).await;
-    let message = listed.result.unwrap_err().to_string();
+    let message = listed.error();
     assert!(message.contains(r#""\xff/" is not UTF-8"#), "{message}");
 }
 
@@ -156,7 +156,7 @@ async fn compaction_during_the_listing_fails_without_the_marker() {
     let body = r#"{"code":"compacted","oldest_revision":8,"newest_revision":9}"#;
     let replies = vec![
         page(&["a"], json!({"next": "a"})),
-        text_reply("410 Gone", "application/problem+json", body),
+        text_reply(410, "application/problem+json", body),
     ];
     let watched = run("kv watch --initial", replies).await;
     let failure = watched.result.unwrap_err();

@@ -1,17 +1,15 @@
 //! Tests for the requests and output of the `hearth kv` commands.
 
-use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, problem};
+use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, rejection, response};
 
-use crate::commands::tests::{Run, hearth, run, stdout_of};
+use crate::commands::tests::{hearth, run, stdout_of};
 use crate::support::failure::Failure;
 
 fn value_reply(bytes: &[u8]) -> Reply {
-    let headers = vec![
-        "ETag: \"5\"".to_owned(),
-        "Hearth-Version: 2".to_owned(),
-        "Content-Type: text/plain".to_owned(),
-    ];
-    Reply::Response("200 OK", headers, bytes.to_vec())
+    response(200, bytes)
+        .with_header("ETag: \"5\"")
+        .with_header("Hearth-Version: 2")
+        .with_header("Content-Type: text/plain")
 }
 
 #[tokio::test]
@@ -52,10 +50,10 @@ async fn kv_get_prints_value_or_writes_a_file() {
 #[tokio::test]
 async fn missing_key_is_an_error() {
     for line in ["kv get k", "kv delete k"] {
-        let reply = problem("404 Not Found", "key_not_found", false, "not_applied");
+        let reply = rejection(404, "key_not_found");
         let run = run(line, vec![reply]).await;
         assert_eq!(run.stdout, "");
-        assert_eq!(run.result.unwrap_err().to_string(), "key \"k\" not found");
+        assert_eq!(run.error(), "key \"k\" not found");
     }
 }
 
@@ -88,7 +86,7 @@ async fn kv_put_reads_value_from_argument_or_file() {
         let request = &run.server.requests()[0];
         assert_eq!(request.body, body, "{args}");
         let header = format!("content-type: {content_type}");
-        assert!(request.headers.contains(&header), "{request:?}");
+        request.assert_header(&header);
     }
     assert_eq!(
         stdout_of(created(), "kv put k v -o json").await,
@@ -133,11 +131,7 @@ async fn kv_get_sends_consistency_and_prints_ttl() {
         "Hearth-Version: 2".to_owned(),
         "Hearth-Expires-In: 1500ms".to_owned(),
     ];
-    let text = stdout_of(
-        Reply::Response("200 OK", headers, vec![]),
-        "kv get k -o json",
-    )
-    .await;
+    let text = stdout_of(Reply::Response(200, headers, vec![]), "kv get k -o json").await;
     let expected = r#"{"key":"k","revision":5,"version":2,"content_type":null,"size":0,"expires_in_ms":1500,"value":""}"#;
     assert_eq!(text, format!("{expected}\n"));
 }
@@ -148,8 +142,7 @@ async fn every_write_sends_given_or_random_idempotency_key() {
     let file = dir.path().join("txn.json");
     std::fs::write(&file, r#"{"then":[{"op":"get","key":"a"}]}"#).unwrap();
     let file = file.to_str().unwrap();
-    let no_content =
-        || Reply::Response("204 No Content", vec!["Hearth-Revision: 7".into()], vec![]);
+    let no_content = || response(204, "").with_header("Hearth-Revision: 7");
     for (args, reply) in [
         (
             &["kv", "put", "k", "v"][..],
@@ -181,12 +174,7 @@ async fn every_write_sends_given_or_random_idempotency_key() {
         .await
         .1
         .unwrap();
-        let key = |line: &String| line.strip_prefix("idempotency-key: ").map(str::to_owned);
-        let keys: Vec<String> = server
-            .requests()
-            .iter()
-            .filter_map(|request| request.headers.iter().find_map(key))
-            .collect();
+        let keys = server.header_values("idempotency-key");
         assert_eq!(
             (keys.len(), keys[0].len(), keys[2].as_str()),
             (3, 32, "order-1"),
@@ -211,18 +199,14 @@ async fn sends_preconditions_and_ttl() {
             "if-match: \"7\"",
         ),
     ] {
-        let failed = problem(
-            "412 Precondition Failed",
-            "precondition_failed",
-            false,
-            "not_applied",
-        );
+        let failed = rejection(412, "precondition_failed");
         let run = run(args, vec![failed]).await;
-        assert_eq!((&*run.stdout, run.requests), ("", vec![line.to_owned()]));
+        assert_eq!(run.stdout, "");
+        assert_eq!(run.requests, [line]);
         let request = &run.server.requests()[0];
-        assert!(request.headers.contains(&header.to_owned()), "{request:?}");
+        request.assert_header(header);
         assert_eq!(
-            run.result.unwrap_err().to_string(),
+            run.error(),
             "Title: why (status 412, precondition_failed, request r1)"
         );
     }
@@ -230,27 +214,12 @@ async fn sends_preconditions_and_ttl() {
 
 #[tokio::test]
 async fn if_absent_reports_existing_key() {
-    let Reply::Response(status, mut headers, body) = problem(
-        "412 Precondition Failed",
-        "precondition_failed",
-        false,
-        "not_applied",
-    ) else {
-        panic!()
-    };
-    headers.push("ETag: \"6\"".to_owned());
-    let replies = vec![Reply::Response(status, headers, body)];
+    let replies = vec![rejection(412, "precondition_failed").with_header("ETag: \"6\"")];
     let run = run("kv put lease you --if-absent --ttl 500ms", replies).await;
-    assert_eq!(
-        run.result.unwrap_err().to_string(),
-        "key \"lease\" already exists (revision 6)"
-    );
+    assert_eq!(run.error(), "key \"lease\" already exists (revision 6)");
     assert_eq!(run.requests, ["PUT /v1/kv/lease?ttl=500ms"]);
     let request = &run.server.requests()[0];
-    assert!(
-        request.headers.contains(&"if-none-match: *".to_owned()),
-        "{request:?}"
-    );
+    request.assert_header("if-none-match: *");
 }
 
 #[tokio::test]
@@ -299,24 +268,19 @@ fn page_reply(keys: &[&str], next: Option<&str>) -> Reply {
 #[tokio::test]
 async fn kv_list_prints_table() {
     let page = page_reply(&["a", "long/key"], Some("long/key"));
-    let Run {
-        stdout: text,
-        stderr: notes,
-        requests,
-        ..
-    } = run("kv list --limit 2", vec![page]).await;
+    let output = run("kv list --limit 2", vec![page]).await;
     let expected = "\
 KEY       REVISION  CREATED  SIZE     EXPIRES IN  CONTENT TYPE
 a         12        3        2.0 KiB              text/plain
 long/key  12        3        2.0 KiB              text/plain
 ";
-    assert_eq!(text, expected);
+    assert_eq!(output.stdout, expected);
     assert_eq!(
-        notes,
+        output.stderr,
         "hearth: revision 20\n\
          hearth: more keys are available: continue with --after \"long/key\", or use --all\n"
     );
-    assert_eq!(requests, ["GET /v1/kv?prefix=&limit=2"]);
+    assert_eq!(output.requests, ["GET /v1/kv?prefix=&limit=2"]);
 }
 
 #[tokio::test]
@@ -354,22 +318,21 @@ async fn kv_list_paginates_up_to_limit() {
         ),
         ("--all", vec![page_reply(&[], None)], "", false),
     ] {
-        let Run {
-            stdout: text,
-            stderr: notes,
-            result,
-            ..
-        } = run(&format!("kv list -o json {args}"), replies).await;
-        result.unwrap();
+        let output = run(&format!("kv list -o json {args}"), replies).await;
+        output.result.unwrap();
         let key = |line| {
             serde_json::from_str::<serde_json::Value>(line).unwrap()["key"]
                 .as_str()
                 .unwrap()
                 .to_owned()
         };
-        assert_eq!(text.lines().map(key).collect::<String>(), keys, "{args:?}");
         assert_eq!(
-            notes,
+            output.stdout.lines().map(key).collect::<String>(),
+            keys,
+            "{args:?}"
+        );
+        assert_eq!(
+            output.stderr,
             if has_more {
                 "hearth: revision 20\n\
                  hearth: more keys are available: continue with --after \"c\", or use --all\n"
@@ -442,11 +405,11 @@ get     h     no such key
     std::fs::write(&file, r#"{"then":[{"op":"add","key":"n"},{"op":"cas"}]}"#).unwrap();
     let invalid = run(&line, vec![]).await;
     let expected = "then[1]: unknown variant `cas`, expected one of `put`, `delete`, `get`, `add`";
-    assert_eq!(invalid.result.unwrap_err().to_string(), expected);
+    assert_eq!(invalid.error(), expected);
     assert!(invalid.requests.is_empty());
     let missing = run("kv txn /no/such/file", vec![]).await;
     assert_eq!(
-        missing.result.unwrap_err().to_string(),
+        missing.error(),
         "cannot open /no/such/file: No such file or directory (os error 2)"
     );
 }
@@ -473,27 +436,21 @@ async fn kv_watch_streams_table_and_reports_reconnects() {
             Reply::Stream(vec![EVENTS.to_owned()], StreamEnd::Close),
             Reply::Stream(vec![second.to_owned()], StreamEnd::Hang),
         ];
-        let Run {
-            stdout: text,
-            stderr: notes,
-            server,
-            result,
-            ..
-        } = run(line, replies).await;
-        result.unwrap();
+        let output = run(line, replies).await;
+        output.result.unwrap();
         let expected = "\
 REVISION  EVENT   KEY                               VALUE
 6         put     a                                 text
 7         delete  a
 8         expire  a longer key
 ";
-        assert_eq!(text, expected);
-        let endpoint = &server.endpoint;
+        assert_eq!(output.stdout, expected);
+        let endpoint = &output.server.endpoint;
         let expected = format!(
             "hearth: lost connection to {endpoint}: the stream ended; resuming after 7\n\
              hearth: reconnected to {endpoint}\n"
         );
-        assert_eq!(notes, expected);
+        assert_eq!(output.stderr, expected);
     }
 }
 
@@ -501,16 +458,14 @@ REVISION  EVENT   KEY                               VALUE
 async fn kv_watch_prints_one_json_line_per_event() {
     let stream = Reply::Stream(vec![EVENTS.to_owned()], StreamEnd::Hang);
     let line = "kv watch a/ --after 5 --no-values --limit 2 -o json";
-    let Run {
-        stdout: text,
-        requests,
-        result,
-        ..
-    } = run(line, vec![stream]).await;
-    result.unwrap();
+    let output = run(line, vec![stream]).await;
+    output.result.unwrap();
     let expected = r#"{"event":"put","id":"6","key":"a","revision":6,"created":true,"created_revision":6,"version":1,"content_type":"text/plain","size":4,"expires_in_ms":1500,"value":"text"}
 {"event":"delete","id":"7","key":"a","revision":7}
 "#;
-    assert_eq!(text, expected);
-    assert_eq!(requests, ["GET /v1/watch?prefix=a%2F&after=5&values=false"]);
+    assert_eq!(output.stdout, expected);
+    assert_eq!(
+        output.requests,
+        ["GET /v1/watch?prefix=a%2F&after=5&values=false"]
+    );
 }

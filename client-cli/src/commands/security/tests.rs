@@ -19,26 +19,26 @@ use super::authority::{CertificateAuthority, Subject, Validity};
 use super::certificate::Certificate;
 use super::node::Node;
 use super::secret::{TokenFile, hash_secret};
-use crate::commands::tests::{Transcript, parser_without_env, run_parsed};
+use crate::commands::tests::{Transcript, hearth, parser_without_env, run_parsed};
 use crate::support::failure::Failure;
 use crate::usage::parse;
 
-/// Runs `hearth security LINE --dir DIR`. Returns the output and the result.
-async fn run_security(line: &str, dir: &Path) -> (String, Result<(), Failure>) {
-    let dir = dir.to_str().unwrap();
+/// Runs `hearth security LINE --dir DIR`. Returns the output or the error message.
+async fn run_security(line: &str, dir: &Path) -> Result<String, String> {
     let args = ["hearth", "security"]
         .into_iter()
         .chain(line.split(' '))
-        .chain(["--dir", dir]);
+        .chain(["--dir", dir.to_str().unwrap()]);
     let (stdout, notes, result) = run_parsed(parse(parser_without_env(), args).unwrap()).await;
-    (stdout + &notes, result)
+    result.map_err(|failure| failure.to_string())?;
+    Ok(stdout + &notes)
 }
 
 /// Runs `security init` in a temporary directory. Returns the guard and the generated directory.
 async fn init_temp_dir(line: &str) -> (TempDir, std::path::PathBuf) {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("s");
-    run_security(line, &dir).await.1.unwrap();
+    run_security(line, &dir).await.unwrap();
     (root, dir)
 }
 
@@ -62,6 +62,18 @@ fn modes(dir: &Path) -> BTreeMap<String, u32> {
 
 fn read(dir: &Path, file: &str) -> String {
     fs::read_to_string(dir.join(file)).unwrap()
+}
+
+fn read_toml(dir: &Path, file: &str) -> toml::Table {
+    read(dir, file).parse().unwrap()
+}
+
+async fn show(path: &Path, format: &str) -> (String, Result<(), Failure>) {
+    hearth(
+        "a:1",
+        &["security", "show", path.to_str().unwrap(), "-o", format],
+    )
+    .await
 }
 
 fn der(dir: &Path, file: &str) -> CertificateDer<'static> {
@@ -144,59 +156,46 @@ async fn init_creates_expected_files_with_owner_only_modes() {
         secret.trim().len() == 64 && secret.trim().bytes().all(|digit| digit.is_ascii_hexdigit())
     );
 
-    let (_, result) = run_security("init n1=10.0.0.1", &dir).await;
-    assert!(
-        result
-            .unwrap_err()
-            .to_string()
-            .starts_with(&format!("{} already exists", dir.display()))
-    );
+    let error = run_security("init n1=10.0.0.1", &dir).await.unwrap_err();
+    assert!(error.starts_with(&format!("{} already exists", dir.display())));
 }
 
 #[tokio::test]
 async fn certificates_are_valid_only_for_their_purpose() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1,node1.example n2=::2").await;
-    for name in [
-        "10.0.0.1",
-        "node1.example",
-        "n1",
-        "localhost",
-        "127.0.0.1",
-        "::1",
+    for (file, ca, names, is_valid) in [
+        (
+            "n1/server.crt",
+            "ca.crt",
+            "10.0.0.1 node1.example n1 localhost 127.0.0.1 ::1",
+            true,
+        ),
+        ("n2/server.crt", "ca.crt", "::2", true),
+        ("n1/server.crt", "ca.crt", "n2", false),
+        ("n1/server.crt", "peer-ca.crt", "n1", false),
+        ("n1/peer.crt", "peer-ca.crt", "n1", true),
+        ("n1/peer.crt", "peer-ca.crt", "localhost", false),
     ] {
-        assert!(
-            is_valid_server_cert(&dir, "n1/server.crt", "ca.crt", name),
-            "{name}"
+        for name in names.split(' ') {
+            assert_eq!(
+                is_valid_server_cert(&dir, file, ca, name),
+                is_valid,
+                "{file} {ca} {name}"
+            );
+        }
+    }
+    for (file, ca, is_valid) in [
+        ("n1/server.crt", "ca.crt", false),
+        ("n1/peer.crt", "peer-ca.crt", true),
+        ("admin.crt", "ca.crt", true),
+        ("admin.crt", "peer-ca.crt", false),
+    ] {
+        assert_eq!(
+            is_valid_client_cert(&dir, file, ca),
+            is_valid,
+            "{file} {ca}"
         );
     }
-    assert!(is_valid_server_cert(&dir, "n2/server.crt", "ca.crt", "::2"));
-    assert!(!is_valid_server_cert(&dir, "n1/server.crt", "ca.crt", "n2"));
-    assert!(!is_valid_server_cert(
-        &dir,
-        "n1/server.crt",
-        "peer-ca.crt",
-        "n1"
-    ));
-    assert!(
-        !is_valid_client_cert(&dir, "n1/server.crt", "ca.crt"),
-        "a server certificate must not work as a client credential"
-    );
-
-    assert!(
-        is_valid_server_cert(&dir, "n1/peer.crt", "peer-ca.crt", "n1")
-            && is_valid_client_cert(&dir, "n1/peer.crt", "peer-ca.crt")
-    );
-    assert!(!is_valid_server_cert(
-        &dir,
-        "n1/peer.crt",
-        "peer-ca.crt",
-        "localhost"
-    ));
-
-    assert!(
-        is_valid_client_cert(&dir, "admin.crt", "ca.crt")
-            && !is_valid_client_cert(&dir, "admin.crt", "peer-ca.crt")
-    );
     let load = |file: &str| {
         Certificate::parse_all(read(&dir, file).as_bytes(), &dir)
             .unwrap()
@@ -308,12 +307,8 @@ async fn generated_files_suffice_for_mutual_tls() {
 async fn configurations_list_all_nodes_and_files() {
     let (_root, dir) =
         init_temp_dir("init n1=127.0.0.1 n2=127.0.0.1 n3=fd00::3,node3.example").await;
-    let table = |file: &str| toml::from_str::<toml::Table>(&read(&dir, file)).unwrap();
-    let (first, second, third) = (
-        table("n1/hearthd.toml"),
-        table("n2/hearthd.toml"),
-        table("n3/hearthd.toml"),
-    );
+    let [first, second, third] =
+        ["n1", "n2", "n3"].map(|node| read_toml(&dir.join(node), "hearthd.toml"));
     let text = |table: &toml::Table, key: &str| table[key].as_str().unwrap().to_owned();
     for table in [&first, &second, &third] {
         let expected = "n1=127.0.0.1:7080,n2=127.0.0.1:7081,n3=[fd00::3]:7080";
@@ -352,7 +347,7 @@ async fn configurations_list_all_nodes_and_files() {
     );
 
     let (_root, dir) = init_temp_dir("init n1=host1 --install-dir /etc/hearth").await;
-    let table = toml::from_str::<toml::Table>(&read(&dir, "n1/hearthd.toml")).unwrap();
+    let table = read_toml(&dir, "n1/hearthd.toml");
     assert_eq!(
         table["security"]["tls_key"].as_str(),
         Some("/etc/hearth/server.key")
@@ -366,13 +361,14 @@ async fn configurations_list_all_nodes_and_files() {
 #[tokio::test]
 async fn issue_adds_new_node_and_renews_existing_node() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1 n2=10.0.0.2").await;
-    let (text, result) = run_security("issue n4=10.0.0.2,n4.example", &dir).await;
-    result.unwrap();
+    let text = run_security("issue n4=10.0.0.2,n4.example", &dir)
+        .await
+        .unwrap();
     assert!(
         text.starts_with(&format!("created {}/n4, valid until ", dir.display())),
         "{text}"
     );
-    let table = toml::from_str::<toml::Table>(&read(&dir, "n4/hearthd.toml")).unwrap();
+    let table = read_toml(&dir, "n4/hearthd.toml");
     assert_eq!(
         table["join"].to_string(),
         r#"["10.0.0.1:7080", "10.0.0.2:7080"]"#
@@ -392,19 +388,16 @@ async fn issue_adds_new_node_and_renews_existing_node() {
     ));
 
     let before = read(&dir, "n1/server.crt");
-    let moved = run_security("issue n1=10.0.0.9", &dir)
-        .await
-        .1
-        .unwrap_err()
-        .to_string();
+    let moved = run_security("issue n1=10.0.0.9", &dir).await.unwrap_err();
     assert!(
         moved.contains("advertises 10.0.0.1:8080") && read(&dir, "n1/server.crt") == before,
         "{moved}"
     );
     fs::write(dir.join("n1/tokens.toml"), "token = []").unwrap();
     fs::write(dir.join("n1/hearthd.toml"), "changed by hand").unwrap();
-    let (text, result) = run_security("issue n1=10.0.0.9 --valid-for 40d", &dir).await;
-    result.unwrap();
+    let text = run_security("issue n1=10.0.0.9 --valid-for 40d", &dir)
+        .await
+        .unwrap();
     assert!(
         text.starts_with(&format!("renewed {}/n1 until ", dir.display())),
         "{text}"
@@ -425,45 +418,37 @@ async fn issue_adds_new_node_and_renews_existing_node() {
     .unwrap();
     run_security("client reader --role read", &dir)
         .await
-        .1
         .unwrap();
     fs::copy(dir.join("n4/ca.crt"), dir.join("own.crt")).unwrap();
     assert!(is_valid_client_cert(&dir, "reader.crt", "own.crt"));
     fs::copy(other.join("ca.key"), dir.join("peer-ca.key")).unwrap();
-    let (_, result) = run_security("issue n5=10.0.0.5", &dir).await;
+    let result = run_security("issue n5=10.0.0.5", &dir).await;
     let (key, file) = (dir.join("peer-ca.key"), dir.join("peer-ca.crt"));
     let expected = format!(
         "{} does not match any certificate in {}",
         key.display(),
         file.display()
     );
-    assert_eq!(result.unwrap_err().to_string(), expected);
+    assert_eq!(result.unwrap_err(), expected);
 }
 
 #[tokio::test]
 async fn revocation_applies_to_all_nodes() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1 n2=10.0.0.2").await;
-    assert!(run_security("revoke nobody", &dir).await.1.is_err());
-    run_security("revoke admin", &dir).await.1.unwrap();
+    assert!(run_security("revoke nobody", &dir).await.is_err());
+    run_security("revoke admin", &dir).await.unwrap();
     run_security("issue n1=10.0.0.1 n3=10.0.0.3", &dir)
         .await
-        .1
         .unwrap();
     let expected: toml::Table = "token = []\n[[certificate]]\nname = 'admin'\nrevoked = true"
         .parse()
         .unwrap();
     for node in ["n1", "n2", "n3"] {
-        assert_eq!(
-            read(&dir, &format!("{node}/tokens.toml"))
-                .parse::<toml::Table>()
-                .unwrap(),
-            expected
-        );
+        assert_eq!(read_toml(&dir.join(node), "tokens.toml"), expected);
     }
     assert!(
         run_security("client admin --role admin", &dir)
             .await
-            .1
             .is_err()
     );
 }
@@ -471,18 +456,7 @@ async fn revocation_applies_to_all_nodes() {
 #[tokio::test]
 async fn show_marks_expiring_certificates_and_fails_on_expired() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1,node1.example").await;
-    let show = async |path: &Path, format: &str| {
-        let args = [
-            "hearth",
-            "security",
-            "show",
-            path.to_str().unwrap(),
-            "-o",
-            format,
-        ];
-        let (stdout, _, result) = run_parsed(parse(parser_without_env(), args).unwrap()).await;
-        (stdout, result)
-    };
+
     let (text, result) = show(&dir, "table").await;
     result.unwrap();
     let words = |line: &str| {
@@ -502,7 +476,6 @@ async fn show_marks_expiring_certificates_and_fails_on_expired() {
 
     run_security("issue n1=10.0.0.1,node1.example --valid-for 20d", &dir)
         .await
-        .1
         .unwrap();
     let (text, result) = show(&dir, "table").await;
     result.unwrap();
@@ -618,13 +591,9 @@ async fn output_matches_transcript() {
 async fn malformed_token_file_does_not_hide_revocations() {
     let (_root, dir) = init_temp_dir("init n1=127.0.0.1").await;
     fs::write(dir.join("tokens.toml"), "[[certificate").unwrap();
-    let issued = run_security("client app --role read", &dir).await.1;
-    let show = ["hearth", "security", "show", dir.to_str().unwrap()];
-    let shown = run_parsed(parse(parser_without_env(), show).unwrap())
-        .await
-        .2;
-    for result in [issued, shown] {
-        let error = result.unwrap_err().to_string();
+    let issued = run_security("client app --role read", &dir).await;
+    let (_, shown) = show(&dir, "table").await;
+    for error in [issued.unwrap_err(), shown.unwrap_err().to_string()] {
         assert!(error.contains("tokens.toml"), "{error}");
     }
 }

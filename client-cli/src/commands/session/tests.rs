@@ -1,7 +1,7 @@
 //! Golden requests and output of the session and lock commands. The `supervision` cluster tests run
 //! commands under real locks.
 
-use hearth_client::mock_server::{Reply, json, problem, text_reply};
+use hearth_client::mock_server::{Reply, json, rejection, response};
 
 use crate::commands::tests::Transcript;
 
@@ -17,7 +17,7 @@ fn session_list() -> Reply {
 }
 
 fn session_not_found() -> Reply {
-    problem("404 Not Found", "session_not_found", false, "not_applied")
+    rejection(404, "session_not_found")
 }
 
 #[tokio::test]
@@ -28,10 +28,7 @@ async fn output_matches_transcript() {
         ("session list -h", vec![]),
         ("session list", vec![session_list()]),
         ("session list -o json", vec![session_list()]),
-        (
-            "session close 12",
-            vec![text_reply("204 No Content", "text/plain", "")],
-        ),
+        ("session close 12", vec![response(204, "")]),
         ("session close 12", vec![session_not_found()]),
         ("session close 0", vec![]),
         ("lock -h", vec![]),

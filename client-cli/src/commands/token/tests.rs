@@ -1,8 +1,8 @@
 //! Compares the requests and output of every `hearth token` command with `transcript.txt`.
 
-use hearth_client::mock_server::{MockServer, Reply, json, problem, text_reply};
+use hearth_client::mock_server::{Reply, json, rejection, response, text_reply};
 
-use crate::commands::tests::{Transcript, hearth_with_stderr};
+use crate::commands::tests::{Transcript, run};
 
 const SECRET: &str = "hearth_0123456789abcdef_5ec7e7";
 
@@ -10,7 +10,7 @@ fn created() -> Reply {
     let body = format!(
         r#"{{"id":"0123456789abcdef","name":"ci","role":"write","prefixes":["app/"],"expires_in_ms":2592000000,"source":"cluster","token":"{SECRET}"}}"#
     );
-    text_reply("201 Created", "application/json", &body)
+    text_reply(201, "application/json", &body)
 }
 
 fn token_list() -> Reply {
@@ -35,53 +35,23 @@ async fn output_matches_transcript() {
         ("token create ci --role write -o json", vec![created()]),
         (
             "token create ci --role admin",
-            vec![problem("409 Conflict", "name_taken", false, "not_applied")],
+            vec![rejection(409, "name_taken")],
         ),
         // If the response is lost, the token is unusable. The request is not retried.
         ("token create ci --role read", vec![Reply::Close, created()]),
         ("token list -h", vec![]),
         ("token list", vec![token_list()]),
         ("token list -o json", vec![token_list()]),
-        (
-            "token list",
-            vec![problem(
-                "401 Unauthorized",
-                "unauthenticated",
-                false,
-                "not_applied",
-            )],
-        ),
+        ("token list", vec![rejection(401, "unauthenticated")]),
         ("token revoke -h", vec![]),
-        (
-            "token revoke ci",
-            vec![text_reply("204 No Content", "text/plain", "")],
-        ),
-        (
-            "token revoke ci -o json",
-            vec![text_reply("204 No Content", "text/plain", "")],
-        ),
-        (
-            "token revoke no",
-            vec![problem(
-                "404 Not Found",
-                "token_not_found",
-                false,
-                "not_applied",
-            )],
-        ),
+        ("token revoke ci", vec![response(204, "")]),
+        ("token revoke ci -o json", vec![response(204, "")]),
+        ("token revoke no", vec![rejection(404, "token_not_found")]),
         (
             "token revoke admin",
-            vec![problem(
-                "409 Conflict",
-                "token_configured",
-                false,
-                "not_applied",
-            )],
+            vec![rejection(409, "token_configured")],
         ),
-        (
-            "token revoke ci",
-            vec![problem("403 Forbidden", "forbidden", false, "not_applied")],
-        ),
+        ("token revoke ci", vec![rejection(403, "forbidden")]),
     ] {
         transcript.add(line, replies).await;
     }
@@ -90,11 +60,10 @@ async fn output_matches_transcript() {
 
 #[tokio::test]
 async fn stdout_contains_only_the_token() {
-    let server = MockServer::start(vec![created()]).await;
-    let args = ["token", "create", "ci", "--role", "write"];
-    let (stdout, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
-    result.unwrap();
-    assert_eq!(stdout, format!("{SECRET}\n"));
+    let output = run("token create ci --role write", vec![created()]).await;
+    output.result.unwrap();
+    let notes = output.stderr;
+    assert_eq!(output.stdout, format!("{SECRET}\n"));
     assert!(
         !notes.contains("5ec7e7")
             && notes.starts_with("hearth: created token ci (0123456789abcdef)"),

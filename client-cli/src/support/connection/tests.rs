@@ -29,21 +29,6 @@ fn write(file: &Path, text: &str, mode: u32) {
     fs::set_permissions(file, Permissions::from_mode(mode)).unwrap();
 }
 
-/// Returns the token sent with each request.
-fn tokens(server: &MockServer) -> Vec<String> {
-    let token = |headers: &[String]| {
-        let found = headers
-            .iter()
-            .find_map(|header| header.strip_prefix("authorization: Bearer "));
-        found.unwrap_or("none").to_owned()
-    };
-    server
-        .requests()
-        .iter()
-        .map(|request| token(&request.headers))
-        .collect()
-}
-
 #[tokio::test]
 async fn flags_override_context_per_option() {
     let dir = tempfile::tempdir().unwrap();
@@ -81,12 +66,10 @@ async fn flags_override_context_per_option() {
         --token-file instead\n";
     assert_eq!(notes, expected);
     assert_eq!(
-        (tokens(&a), tokens(&b)),
-        (
-            vec!["of-a".into(), "typed".into()],
-            vec!["none".into(), "none".into()]
-        )
+        a.header_values("authorization"),
+        ["Bearer of-a", "Bearer typed"]
     );
+    assert_eq!(b.header_values("authorization"), ["", ""]);
 
     let (_, result) = hearth(&file, "--context c cpu").await;
     assert_eq!(
@@ -177,7 +160,7 @@ async fn reports_invalid_or_insecure_token_file() {
         notes,
         format!("hearth: token file {path} is accessible to other users: run chmod 600 {path}\n")
     );
-    assert_eq!(tokens(&server), ["good"]);
+    assert_eq!(server.header_values("authorization"), ["Bearer good"]);
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Tests that the checkers detect histories containing a single anomaly.
 
-use hearth_client::mock_server::{MockServer, Reply, json, problem};
+use hearth_client::mock_server::{MockServer, Reply, json, rejection};
 
 use super::*;
 
@@ -321,9 +321,9 @@ fn unapplied_write_is_checked_like_a_read() {
 #[tokio::test]
 async fn historical_reads_skip_compacted_revisions_and_must_match_the_changes() {
     let headers = vec!["ETag: \"10\"".to_owned(), "Hearth-Version: 1".to_owned()];
-    let first_value = Reply::Response("200 OK", headers, b"1".to_vec());
+    let first_value = Reply::Response(200, headers, b"1".to_vec());
     let server = MockServer::start(vec![
-        problem("410 Gone", "compacted", false, "not_applied"),
+        rejection(410, "compacted"),
         first_value.clone(),
         first_value.clone(),
         // The key is deleted at this revision.
@@ -435,7 +435,7 @@ async fn reports_members_that_return_no_age_lists() {
         {"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"state":"unreachable","peer":"b:1"},
         {"id":3,"name":"n3","role":"learner","wanted_role":"voter","state":"unreachable","peer":"c:1","awaited":true}]}"#;
     let ages = Reply::Response(
-        "200 OK",
+        200,
         vec!["Hearth-Node: n1".to_owned()],
         br#"[["p",36]]"#.to_vec(),
     );

@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use clap::Parser;
 use hearth_client::batch::Operation;
-use hearth_client::mock_server::{MockServer, json, problem};
+use hearth_client::mock_server::{MockServer, json, problem, rejection};
 
 use super::staging::{InputArgs, Staged};
 use crate::commands::kv::Kv;
 use crate::commands::kv::export_format::Entry;
-use crate::commands::tests::hearth_with_stderr;
+use crate::commands::tests::{hearth_with_stderr, run};
 use crate::commands::{Cli, Command};
 use crate::support::import::Input;
 
@@ -286,24 +286,24 @@ async fn export_is_importable_only_if_it_succeeded() {
     };
     let export = async |second_page| {
         let first_page = page("a", r#""value":"dGVzdA==","content_type":"a/b""#, r#""a""#);
-        let server = MockServer::start(vec![first_page, second_page]).await;
-        hearth_with_stderr(&server.endpoint.to_string(), &["kv", "export"]).await
+        run("kv export", vec![first_page, second_page]).await
     };
-    let (text, notes, _) = export(page("b", r#""value":"AP8=""#, "null")).await;
-    assert_eq!(text, EXPORT);
-    assert_eq!(notes, "hearth: 2 keys exported at revision 7\n");
+    let output = export(page("b", r#""value":"AP8=""#, "null")).await;
+    assert_eq!(output.stdout, EXPORT);
+    assert_eq!(output.stderr, "hearth: 2 keys exported at revision 7\n");
 
-    let (text, notes, _) = export(page("b", r#""value":"","session":9"#, "null")).await;
+    let output = export(page("b", r#""value":"","session":9"#, "null")).await;
+    assert!(output.stderr.contains("1 of them are attached to sessions"));
     assert!(
-        notes.contains("1 of them are attached to sessions"),
-        "{notes}"
+        read(&output.stdout)
+            .unwrap_err()
+            .contains("would become permanent")
     );
-    assert!(read(&text).unwrap_err().contains("would become permanent"));
 
-    let (text, _, result) = export(problem("410 Gone", "compacted", false, "not_applied")).await;
-    assert_eq!(result.unwrap_err().code(), "compacted");
+    let output = export(rejection(410, "compacted")).await;
+    assert_eq!(output.result.unwrap_err().code(), "compacted");
     assert!(
-        read(&text)
+        read(&output.stdout)
             .unwrap_err()
             .contains("the export is incomplete")
     );
@@ -320,9 +320,9 @@ async fn suggests_repeating_only_if_that_can_help() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, r#"{"key":"a","text":""}"#).unwrap();
     for (status, code, outcome, can_help) in [
-        ("400 Bad Request", "invalid_body", "not_applied", false),
-        ("412 Precondition Failed", "lock_lost", "not_applied", false),
-        ("504 Gateway Timeout", "outcome_unknown", "unknown", true),
+        (400, "invalid_body", "not_applied", false),
+        (412, "lock_lost", "not_applied", false),
+        (504, "outcome_unknown", "unknown", true),
     ] {
         let server = MockServer::start(vec![problem(status, code, false, outcome)]).await;
         // An unknown outcome is retried until the timeout.
