@@ -169,18 +169,12 @@ mod tests {
 
     fn problem(status: u16, code: &str, retryable: bool, outcome: Outcome) -> Failure {
         Failure::Client(Error::Api(Box::new(Problem {
-            status,
             title: "Title".into(),
             detail: "two\nlines".into(),
-            code: code.into(),
             retryable,
             outcome,
             request_id: "r7".into(),
-            retry_after: None,
-            current_revision: None,
-            oldest_revision: None,
-            newest_revision: None,
-            risk: None,
+            ..Problem::new(status, code)
         })))
     }
 

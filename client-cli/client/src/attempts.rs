@@ -152,7 +152,10 @@ mod tests {
     use crate::error::{Error, Outcome, Problem};
 
     fn problem(status: u16, code: &str) -> Box<Problem> {
-        Box::new(Problem::sample(status, code))
+        Box::new(Problem {
+            title: "Title".into(),
+            ..Problem::new(status, code)
+        })
     }
 
     #[test]

@@ -126,6 +126,24 @@ pub(crate) fn none_if<T>(code: Code, result: Result<T, Error>) -> Result<Option<
 }
 
 impl Problem {
+    /// Creates a problem without text that is neither retryable nor applied.
+    pub fn new(status: u16, code: &str) -> Self {
+        Self {
+            status,
+            title: String::new(),
+            detail: String::new(),
+            code: code.into(),
+            retryable: false,
+            outcome: Outcome::NotApplied,
+            request_id: String::new(),
+            retry_after: None,
+            current_revision: None,
+            oldest_revision: None,
+            newest_revision: None,
+            risk: None,
+        }
+    }
+
     /// Parses an `application/problem+json` body, or returns `None` if it is not one. Missing
     /// fields default to the response's status, not retryable, and an unknown outcome for a 5xx.
     pub fn parse(status: u16, headers: &HeaderMap, body: &[u8]) -> Option<Self> {
@@ -201,27 +219,6 @@ impl Problem {
             .iter()
             .any(|code| code.status() == self.status && self.has_code(*code)),
             _ => false,
-        }
-    }
-}
-
-#[cfg(test)]
-impl Problem {
-    /// Returns a problem that is neither retryable nor applied.
-    pub(crate) fn sample(status: u16, code: &str) -> Self {
-        Self {
-            status,
-            title: "Title".into(),
-            detail: String::new(),
-            code: code.into(),
-            retryable: false,
-            outcome: Outcome::NotApplied,
-            request_id: String::new(),
-            retry_after: None,
-            current_revision: None,
-            oldest_revision: None,
-            newest_revision: None,
-            risk: None,
         }
     }
 }

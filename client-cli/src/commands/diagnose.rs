@@ -69,8 +69,7 @@ impl Diagnose {
         let path = self
             .out_file
             .unwrap_or_else(|| format!("{directory}.tar.gz").into());
-        let write_error =
-            |error: io::Error| Failure::Failed(format!("cannot write {}: {error}", path.display()));
+        let write_error = |error: io::Error| Failure::file("write", &path, error);
         // Create the file first, so that an invalid path fails before any request is sent.
         let file = File::options()
             .write(true)

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use hearth_client::client::Client;
-use hearth_client::locks::{Contender, LockRequest};
+use hearth_client::locks::LockRequest;
 
 use crate::support::failure::Failure;
 use crate::support::locked_command::{LockOptions, LockedCommand};
@@ -74,34 +74,20 @@ impl Lock {
         match output.format {
             Format::Json => locks.iter().try_for_each(|lock| output.json(lock)),
             Format::Table => {
-                let rows = locks.into_iter().flat_map(|lock| {
-                    let row = |state: &str, contender: Contender| {
-                        let Contender {
-                            session,
-                            token,
-                            value,
-                        } = contender;
-                        let value = value.unwrap_or_default().into_owned();
-                        [
-                            lock.name.to_string(),
-                            state.to_owned(),
-                            token.to_string(),
-                            session.to_string(),
-                            value,
-                        ]
-                    };
-                    let held = lock
-                        .holders
-                        .into_iter()
-                        .map(|contender| row("held", contender));
-                    held.chain(
-                        lock.waiting
-                            .into_iter()
-                            .map(|contender| row("waiting", contender)),
-                    )
-                    .collect::<Vec<_>>()
-                });
-                let rows: Vec<_> = rows.collect();
+                let mut rows = Vec::new();
+                for lock in locks {
+                    for (state, contenders) in [("held", lock.holders), ("waiting", lock.waiting)] {
+                        rows.extend(contenders.into_iter().map(|contender| {
+                            [
+                                lock.name.to_string(),
+                                state.to_owned(),
+                                contender.token.to_string(),
+                                contender.session.to_string(),
+                                contender.value.unwrap_or_default().into_owned(),
+                            ]
+                        }));
+                    }
+                }
                 if let (Some(name), true) = (&name, rows.is_empty()) {
                     output.note(&format!("lock '{name}' is not held"));
                     return Ok(());

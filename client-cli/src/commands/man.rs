@@ -18,8 +18,6 @@ impl Man {
         let directory = self.directory;
         std::fs::create_dir_all(&directory)
             .and_then(|()| clap_mangen::generate_to(parser, &directory))
-            .map_err(|error| {
-                Failure::Failed(format!("cannot write to {}: {error}", directory.display()))
-            })
+            .map_err(|error| Failure::file("write to", &directory, error))
     }
 }

@@ -10,7 +10,7 @@ use crate::support::output::{Format, Output};
 
 pub mod age;
 pub mod backup;
-pub mod bench;
+mod bench;
 pub mod check;
 pub mod cluster;
 pub mod completions;

@@ -65,10 +65,7 @@ impl Contexts {
                     return Ok(Self::default());
                 }
                 _ => {
-                    return Err(Failure::Failed(format!(
-                        "cannot read {}: {error}",
-                        file.display()
-                    )));
+                    return Err(Failure::file("read", file, error));
                 }
             },
         };

@@ -1,6 +1,8 @@
 //! Command failures and the hints shown for them.
 
+use std::fmt::Display;
 use std::io;
+use std::path::Path;
 
 use hearth_client::error::{Code, Error, Outcome, Problem};
 
@@ -63,6 +65,11 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns the failure to apply `action`, such as `read`, to `path`.
+    pub(crate) fn file(action: &str, path: &Path, error: impl Display) -> Self {
+        Self::Failed(format!("cannot {action} {}: {error}", path.display()))
+    }
+
     /// Returns a suggested remedy, if there is one.
     pub(crate) fn hint(&self) -> Option<String> {
         let hint = match self {

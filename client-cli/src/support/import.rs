@@ -10,9 +10,10 @@ use hearth_client::batch::{BatchOpResult, Operation};
 use hearth_client::client::Client;
 use hearth_client::error::{Error, Outcome, Problem};
 use hearth_client::idempotency::IdempotencyKey;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
 use super::failure::Failure;
+use super::output::progress_style;
 
 /// Maximum size of one entry or row. Fits the largest value with every byte escaped.
 const ENTRY_BYTES_MAX: usize = 10 << 20;
@@ -125,10 +126,8 @@ pub(crate) fn quote(text: &str) -> String {
 
 /// Returns a bar for `total` of `unit`, which is drawn only on a terminal and until it is dropped.
 pub(crate) fn progress_bar(total: u64, unit: &'static str) -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:30} {pos} of {len} {msg}, {eta} left");
-    ProgressBar::new(total)
-        .with_message(unit)
-        .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
+    let style = progress_style("{bar:30} {pos} of {len} {msg}, {eta} left");
+    ProgressBar::new(total).with_message(unit).with_style(style)
 }
 
 /// Sends a batch, and retries it on other nodes if necessary. Returns the result of each operation.
@@ -190,17 +189,9 @@ fn to_result(result: BatchOpResult) -> Result<(), Box<Problem>> {
         return Ok(());
     };
     Err(Box::new(Problem {
-        status,
-        title: String::new(),
         detail,
-        code: code.into(),
         retryable,
         outcome,
-        request_id: String::new(),
-        retry_after: None,
-        current_revision: None,
-        oldest_revision: None,
-        newest_revision: None,
-        risk: None,
+        ..Problem::new(status, &code)
     }))
 }

@@ -7,6 +7,7 @@ pub mod context_file;
 pub(crate) mod duration;
 pub mod failure;
 pub(crate) mod hearthd;
+pub(crate) mod html;
 pub(crate) mod import;
 pub(crate) mod locked_command;
 pub mod output;

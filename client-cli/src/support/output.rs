@@ -2,6 +2,7 @@
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 
+use indicatif::ProgressStyle;
 use serde::Serialize;
 
 use super::failure::Failure;
@@ -108,6 +109,14 @@ impl Output<'_> {
             Failure::Failed(format!("cannot encode the result as JSON: {error}"))
         })?;
         self.line(&text)
+    }
+
+    /// Writes `value` as JSON or `text` as a line, depending on the format.
+    pub fn json_or_line(&mut self, value: &impl Serialize, text: &str) -> Result<(), Failure> {
+        match self.format {
+            Format::Json => self.json(value),
+            Format::Table => self.line(text),
+        }
     }
 
     /// Writes a value verbatim. On a terminal, adds a missing final newline and rejects anything
@@ -225,6 +234,11 @@ impl<const N: usize> StreamingTable<N> {
 pub(crate) fn colours_enabled(stream: &impl IsTerminal) -> bool {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     stream.is_terminal() && !no_color && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
+}
+
+/// Returns the style of a progress bar.
+pub(crate) fn progress_style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }
 
 pub(crate) fn colourize(colour: Colour, text: &str) -> String {

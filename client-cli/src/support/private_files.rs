@@ -18,7 +18,7 @@ pub(crate) fn write(file: &Path, text: &str) -> Result<(), Failure> {
     written.map_err(|error| {
         // Remove the partial file. The original error matters more than a failure to remove it.
         drop(fs::remove_file(&new));
-        Failure::Failed(format!("cannot write {}: {error}", file.display()))
+        Failure::file("write", file, error)
     })
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn create_dirs(dir: &Path) -> Result<(), Failure> {
 }
 
 fn with_context(dir: &Path, result: io::Result<()>) -> Result<(), Failure> {
-    result.map_err(|error| Failure::Failed(format!("cannot create {}: {error}", dir.display())))
+    result.map_err(|error| Failure::file("create", dir, error))
 }
 
 /// Makes `path` absolute, so that it does not depend on the working directory.

@@ -38,7 +38,7 @@ fn problem(
         retryable,
         outcome,
         retry_after: SECOND.filter(|_| retry_after),
-        ..Problem::sample(status, code)
+        ..Problem::new(status, code)
     }
 }
 

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::support::arguments::{FenceArgs, IdempotencyArgs};
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 /// Deletes all ages stored under a name. Succeeds even if there are none.
 #[derive(Debug, clap::Args)]
@@ -15,12 +15,10 @@ use crate::support::output::{Format, Output};
 pub struct Delete {
     /// Name of the age list
     pub name: String,
-    /// Idempotency options.
     #[command(flatten)]
-    pub idempotency: IdempotencyArgs,
-    /// Fencing options.
+    idempotency: IdempotencyArgs,
     #[command(flatten)]
-    pub fencing: FenceArgs,
+    fencing: FenceArgs,
 }
 
 #[derive(Serialize)]
@@ -36,12 +34,12 @@ impl Delete {
         client
             .delete_ages(&self.name, Some(&self.idempotency.key_or_random()))
             .await?;
-        match output.format {
-            Format::Json => output.json(&DeleteOutput {
+        output.json_or_line(
+            &DeleteOutput {
                 name: &self.name,
                 deleted: true,
-            }),
-            Format::Table => output.line("deleted"),
-        }
+            },
+            "deleted",
+        )
     }
 }

@@ -12,9 +12,8 @@ use crate::support::output::{Format, Output};
 pub struct Get {
     /// Name of the age list
     pub name: String,
-    /// Read consistency options.
     #[command(flatten)]
-    pub read_args: ConsistencyArgs,
+    read_args: ConsistencyArgs,
 }
 
 impl Get {

@@ -4,7 +4,7 @@ use hearth_client::client::Client;
 
 use crate::support::arguments::{FenceArgs, IdempotencyArgs};
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 /// Appends an age to the list stored under a name.
 #[derive(Debug, clap::Args)]
@@ -15,12 +15,10 @@ pub struct Put {
     /// Age in years, from 0 to 150
     #[arg(value_parser = parse_age)]
     pub age: u8,
-    /// Idempotency options.
     #[command(flatten)]
-    pub idempotency: IdempotencyArgs,
-    /// Fencing options.
+    idempotency: IdempotencyArgs,
     #[command(flatten)]
-    pub fencing: FenceArgs,
+    fencing: FenceArgs,
 }
 
 pub(super) fn parse_age(text: &str) -> Result<u8, &'static str> {
@@ -39,9 +37,6 @@ impl Put {
                 Some(&self.idempotency.key_or_random()),
             )
             .await?;
-        match output.format {
-            Format::Json => output.json(&written),
-            Format::Table => output.line(&format!("added, revision {}", written.revision)),
-        }
+        output.json_or_line(&written, &format!("added, revision {}", written.revision))
     }
 }

@@ -37,9 +37,10 @@ impl Inspect {
         } else if self.file.as_os_str() == "-" {
             verify_reader(io::stdin(), Path::new("stdin"))
         } else {
-            let path = resolve_path(&self.file).map_err(|error| read_error(&self.file, &error))?;
+            let path = resolve_path(&self.file)
+                .map_err(|error| Failure::file("read", &self.file, error))?;
             verify_reader(
-                File::open(&path).map_err(|error| read_error(&path, &error))?,
+                File::open(&path).map_err(|error| Failure::file("read", &path, error))?,
                 &path,
             )
         };
@@ -64,14 +65,10 @@ fn verify_reader(mut input: impl Read, name: &Path) -> Result<Header, Failure> {
             Ok(0) => break,
             Ok(len) => verifier.update(&buffer[..len]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(read_error(name, &error)),
+            Err(error) => return Err(Failure::file("read", name, error)),
         }
     }
     verifier
         .finish()
         .map_err(|invalid| Failure::Failed(format!("{} {invalid}", name.display())))
-}
-
-fn read_error(path: &Path, error: &io::Error) -> Failure {
-    Failure::Failed(format!("cannot read {}: {error}", path.display()))
 }

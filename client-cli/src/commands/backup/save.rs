@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use hearth_client::backup::{BackupVerifier, Header};
 use hearth_client::client::Client;
 use hearth_s3::Location;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
 use super::s3_object;
 use super::summary::{omitted_lines, print_header};
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::{Format, Output, progress_style};
 use crate::support::private_files;
 use crate::support::text::format_size;
 
@@ -37,9 +37,8 @@ pub struct Save {
     /// Leave out the keys whose values no member can read, and list them
     #[arg(long)]
     pub omit_damaged: bool,
-    /// Read consistency options.
     #[command(flatten)]
-    pub read_args: ConsistencyArgs,
+    read_args: ConsistencyArgs,
 }
 
 impl Save {
@@ -131,10 +130,9 @@ impl Save {
         } else {
             client.backup(consistency).await?
         };
-        let (mut verifier, progress) = (
-            BackupVerifier::default(),
-            ProgressBar::new(0).with_style(progress_style()),
-        );
+        let mut verifier = BackupVerifier::default();
+        let style = "{bar:30} {bytes} of about {total_bytes}, {bytes_per_sec}, {eta} left";
+        let progress = ProgressBar::new(0).with_style(progress_style(style));
         loop {
             let chunk = download.next_chunk().await;
             let chunk = chunk.map_err(|reason| {
@@ -176,11 +174,6 @@ fn require_stdout_write(written: Result<(), Failure>) -> Result<(), Failure> {
     })
 }
 
-fn progress_style() -> ProgressStyle {
-    let style = "{bar:30} {bytes} of about {total_bytes}, {bytes_per_sec}, {eta} left";
-    ProgressStyle::with_template(style).unwrap_or_else(|_| ProgressStyle::default_bar())
-}
-
 /// A temporary file that is removed on drop.
 struct PartialFile(PathBuf);
 
@@ -191,8 +184,7 @@ impl PartialFile {
     }
 
     fn with_context<T>(&self, result: std::io::Result<T>) -> Result<T, Failure> {
-        result
-            .map_err(|error| Failure::Failed(format!("cannot write {}: {error}", self.0.display())))
+        result.map_err(|error| Failure::file("write", &self.0, error))
     }
 
     /// Durably renames the file to its final name.

@@ -1,7 +1,6 @@
 //! Renders a benchmark report as a self-contained HTML page with SVG charts.
 
-use std::fmt::{Display, Write};
-use std::fs;
+use std::fmt::Write;
 use std::ops::Range;
 use std::path::Path;
 
@@ -9,6 +8,7 @@ use plotters::prelude::*;
 
 use super::report::{IntervalStats, Report, format_ms};
 use crate::support::failure::Failure;
+use crate::support::html::{escape_html, write_page};
 
 const CHART_SIZE: (u32, u32) = (900, 300);
 const STYLE: &str = "body{font:16px sans-serif;max-width:900px;margin:2em auto;padding:0 1em;\
@@ -19,20 +19,11 @@ const STYLE: &str = "body{font:16px sans-serif;max-width:900px;margin:2em auto;p
 /// A chart series: name, colour and points.
 type Series<'a> = (&'a str, RGBColor, Vec<(f64, f64)>);
 
-/// Checks that `path` is writable before the run starts.
-pub(super) fn check_writable(path: &Path) -> Result<(), Failure> {
-    with_context(path, fs::write(path, ""))
-}
-
 /// Writes the page.
 pub(super) fn write(report: &Report, path: &Path) -> Result<(), Failure> {
     let page = render(report)
         .map_err(|error| Failure::Failed(format!("cannot draw the charts: {error}")))?;
-    with_context(path, fs::write(path, page))
-}
-
-fn with_context(path: &Path, result: std::io::Result<()>) -> Result<(), Failure> {
-    result.map_err(|error| Failure::Failed(format!("cannot write {}: {error}", path.display())))
+    write_page(path, &page)
 }
 
 fn render(report: &Report) -> Result<String, Box<dyn std::error::Error>> {
@@ -95,7 +86,11 @@ fn render(report: &Report) -> Result<String, Box<dyn std::error::Error>> {
         "<!doctype html><html lang=en><meta \
          charset=utf-8><title>{title}</title><style>{STYLE}</style>"
     )?;
-    write!(page, "<h1>{title}</h1><p>{}</p>", escape_html(report))?;
+    write!(
+        page,
+        "<h1>{title}</h1><p>{}</p>",
+        escape_html(&report.to_string())
+    )?;
     write!(
         page,
         "<table><tr><th>request<th>responses<th>per second<th>mean \
@@ -176,11 +171,4 @@ fn plot(
     drop(chart);
     drop(root);
     Ok(svg)
-}
-
-fn escape_html(text: &(impl Display + ?Sized)) -> String {
-    text.to_string()
-        .replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
 }

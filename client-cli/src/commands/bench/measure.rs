@@ -10,7 +10,7 @@ use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_workload::load::request::{KEY_PLACEHOLDER, Request};
 use hearth_workload::load::{LoadRunner, Pace, Plan, Samples, http1, request, send_per_key};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use tokio::signal::ctrl_c;
 use tokio::time::{MissedTickBehavior, interval_at};
 
@@ -18,7 +18,8 @@ use super::report::{IntervalStats, Measurements, Report, Settings};
 use super::workload::{RequestSpec, Workload};
 use super::{LoadArgs, html};
 use crate::support::failure::Failure;
-use crate::support::output::Output;
+use crate::support::html::write_page;
+use crate::support::output::{Output, progress_style};
 use crate::support::scratch;
 use crate::support::scratch::reachable_endpoints;
 
@@ -57,7 +58,7 @@ async fn measure_workload(
 ) -> Result<Report, Failure> {
     // An invalid path must not waste a run.
     if let Some(path) = &load.html {
-        html::check_writable(path)?;
+        write_page(path, "")?;
     }
     prepare(workload, client, endpoints).await?;
 
@@ -265,8 +266,4 @@ async fn collect_measurements(
     }
     bar.finish_and_clear();
     measurements
-}
-
-fn progress_style(template: &str) -> ProgressStyle {
-    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }

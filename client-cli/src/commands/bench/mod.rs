@@ -31,10 +31,8 @@ mod workload;
 pub enum Bench {
     /// Write keys
     Put {
-        /// Load options.
         #[command(flatten)]
         load: LoadArgs,
-        /// Data set options.
         #[command(flatten)]
         data: DataArgs,
     },
@@ -46,22 +44,17 @@ pub enum Bench {
         /// Send JSON instead of CBOR
         #[arg(long)]
         json: bool,
-        /// Load options.
         #[command(flatten)]
         load: LoadArgs,
-        /// Data set options.
         #[command(flatten)]
         data: DataArgs,
     },
     /// Read keys
     Get {
-        /// Read consistency options.
         #[command(flatten)]
         read_args: ConsistencyArgs,
-        /// Load options.
         #[command(flatten)]
         load: LoadArgs,
-        /// Data set options.
         #[command(flatten)]
         data: DataArgs,
     },
@@ -70,49 +63,39 @@ pub enum Bench {
         /// Percentage of requests that are reads
         #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u32).range(1..=99))]
         reads: u32,
-        /// Read consistency options.
         #[command(flatten)]
         read_args: ConsistencyArgs,
-        /// Load options.
         #[command(flatten)]
         load: LoadArgs,
-        /// Data set options.
         #[command(flatten)]
         data: DataArgs,
     },
     /// Run transactions that decrement one counter and increment another
     Txn {
-        /// Load options.
         #[command(flatten)]
         load: LoadArgs,
-        /// Data set options.
         #[command(flatten)]
         data: DataArgs,
     },
     /// Append to age lists
     Age {
-        /// Load options.
         #[command(flatten)]
         load: LoadArgs,
-        /// Data set options.
         #[command(flatten)]
         data: DataArgs,
     },
     /// Call the /cpu endpoint, which sums random numbers
     Cpu {
-        /// Load options.
         #[command(flatten)]
         load: LoadArgs,
     },
     /// Run the nodes' local program
     LocalProgram {
-        /// Load options.
         #[command(flatten)]
         load: LoadArgs,
     },
     /// Send no-op requests to measure the HTTP overhead
     Ping {
-        /// Load options.
         #[command(flatten)]
         load: LoadArgs,
     },

@@ -46,16 +46,22 @@ pub(super) struct RequestSpec {
     pub(super) forbidden_text: Option<&'static str>,
 }
 
+impl RequestSpec {
+    fn new(name: &'static str, make_call: MakeCall) -> Self {
+        Self {
+            name,
+            weight: 1,
+            make_call,
+            body_bytes: None,
+            forbidden_text: None,
+        }
+    }
+}
+
 /// Writes keys.
 pub(super) fn put(data: DataArgs) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
-    let put = RequestSpec {
-        name: "put",
-        weight: 1,
-        make_call: put_call(&data, &run_prefix),
-        body_bytes: None,
-        forbidden_text: None,
-    };
+    let put = RequestSpec::new("put", put_call(&data, &run_prefix));
     key_workload("put", vec![put], None, run_prefix, data)
 }
 
@@ -71,11 +77,8 @@ pub(super) fn batch(data: DataArgs, operations: u16, is_json: bool) -> Result<Wo
     // four-byte string starts with 0x64 (`d`).
     let forbidden_text = Some(if is_json { "\"code\":" } else { "dcode" });
     let batch = RequestSpec {
-        name: "batch",
-        weight: 1,
-        make_call: call,
-        body_bytes: None,
         forbidden_text,
+        ..RequestSpec::new("batch", call)
     };
     key_workload("batch", vec![batch], None, run_prefix, data)
 }
@@ -99,11 +102,8 @@ pub(super) fn mixed(
     let run_prefix = unique_prefix(&data.prefix);
     let get = get_request(&data, &run_prefix, consistency, reads);
     let put = RequestSpec {
-        name: "put",
         weight: 100 - reads,
-        make_call: put_call(&data, &run_prefix),
-        body_bytes: None,
-        forbidden_text: None,
+        ..RequestSpec::new("put", put_call(&data, &run_prefix))
     };
     let fill = put_call(&data, &run_prefix);
     key_workload("mixed", vec![get, put], Some(fill), run_prefix, data)
@@ -121,13 +121,7 @@ pub(super) fn txn(data: DataArgs) -> Result<Workload, Failure> {
     });
     key_workload(
         "txn",
-        vec![RequestSpec {
-            name: "txn",
-            weight: 1,
-            make_call: call,
-            body_bytes: None,
-            forbidden_text: None,
-        }],
+        vec![RequestSpec::new("txn", call)],
         None,
         run_prefix,
         data,
@@ -149,13 +143,7 @@ pub(super) fn age(data: DataArgs) -> Result<Workload, Failure> {
             None,
         ))
     });
-    let requests = vec![RequestSpec {
-        name: "age",
-        weight: 1,
-        make_call: call,
-        body_bytes: None,
-        forbidden_text: None,
-    }];
+    let requests = vec![RequestSpec::new("age", call)];
     let keys = key_distribution(&data)?;
     Ok(Workload {
         name: "age",
@@ -171,13 +159,7 @@ pub(super) fn age(data: DataArgs) -> Result<Workload, Failure> {
 /// Repeats one fixed request.
 pub(super) fn simple(name: &'static str, path: &'static str) -> Result<Workload, Failure> {
     let call: MakeCall = Box::new(move |_| Ok(Call::get(RequestKind::Write, path)));
-    let requests = vec![RequestSpec {
-        name,
-        weight: 1,
-        make_call: call,
-        body_bytes: None,
-        forbidden_text: None,
-    }];
+    let requests = vec![RequestSpec::new(name, call)];
     let keys = KeyDistribution::Uniform(1);
     Ok(Workload {
         name,
@@ -248,10 +230,8 @@ fn get_request(
         ))
     });
     RequestSpec {
-        name: "get",
         weight,
-        make_call: call,
         body_bytes: Some(data.value_bytes),
-        forbidden_text: None,
+        ..RequestSpec::new("get", call)
     }
 }

@@ -13,14 +13,15 @@ use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_workload::check::record::History;
 use hearth_workload::check::{clients, lists};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use tokio::signal::unix::SignalKind;
 use tokio::time::sleep;
 
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
-use crate::support::output::Output;
+use crate::support::html::write_page;
+use crate::support::output::{Output, progress_style};
 use crate::support::scratch::{reachable_endpoints, unique_prefix};
 use crate::support::{duration, scratch};
 
@@ -96,7 +97,7 @@ impl Check {
             return Err(Failure::Usage(message.to_owned()));
         }
         if let Some(path) = &self.html {
-            verdict::write_page(path, "")?;
+            write_page(path, "")?;
         }
         let cluster = if self.faults {
             Some(Cluster::start().await?)
@@ -116,7 +117,7 @@ impl Check {
         let verdict = result?;
         verdict.write(output)?;
         if let Some(path) = &self.html {
-            verdict::write_page(path, &verdict.to_html())?;
+            write_page(path, &verdict.to_html())?;
         }
         verdict.ensure_success()
     }
@@ -239,9 +240,7 @@ fn interrupted() -> Failure {
 
 /// Displays a progress bar. Never completes.
 async fn show_progress(completed: &AtomicU32, started: Instant, until: Duration) {
-    let style = ProgressStyle::with_template("{bar:30} {msg}");
-    let bar = ProgressBar::new(until.as_secs())
-        .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+    let bar = ProgressBar::new(until.as_secs()).with_style(progress_style("{bar:30} {msg}"));
     loop {
         bar.set_position(started.elapsed().as_secs());
         bar.set_message(format!("{} operations", completed.load(Ordering::Relaxed)));

@@ -3,8 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
@@ -17,6 +15,7 @@ use serde_json::json;
 
 use super::faults::{Fault, FaultKind};
 use crate::support::failure::Failure;
+use crate::support::html::escape_html;
 use crate::support::output::{Format, Output};
 
 /// Maximum number of violations to print. A single bug often causes thousands.
@@ -434,16 +433,4 @@ fn check_key_histories(
         }
     }
     (linearizable, undecided)
-}
-
-/// Writes an HTML page. Also used with an empty page to check that `path` is writable.
-pub(super) fn write_page(path: &Path, page: &str) -> Result<(), Failure> {
-    fs::write(path, page)
-        .map_err(|error| Failure::Failed(format!("cannot write {}: {error}", path.display())))
-}
-
-fn escape_html(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
 }

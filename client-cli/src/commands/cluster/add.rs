@@ -33,9 +33,8 @@ pub struct Add {
     /// not wait for it
     #[arg(long)]
     pub learner: bool,
-    /// Confirmation options.
     #[command(flatten)]
-    pub confirm_args: ConfirmArgs,
+    confirm_args: ConfirmArgs,
 }
 
 /// JSON output: the membership change and the start command.

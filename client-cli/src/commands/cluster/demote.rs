@@ -16,9 +16,8 @@ use crate::support::output::Output;
 pub struct Demote {
     /// Name or ID of the member
     pub member: String,
-    /// Confirmation options.
     #[command(flatten)]
-    pub confirm_args: ConfirmArgs,
+    confirm_args: ConfirmArgs,
 }
 
 impl Demote {

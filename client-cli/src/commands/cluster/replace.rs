@@ -30,9 +30,8 @@ pub struct Replace {
     /// used by a member on that host]
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<Endpoint>,
-    /// Confirmation options.
     #[command(flatten)]
-    pub confirm_args: ConfirmArgs,
+    confirm_args: ConfirmArgs,
 }
 
 impl Replace {

@@ -8,7 +8,7 @@ use hearth_client::membership::MembershipChange;
 
 use super::change::{ConfirmArgs, apply_change};
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 /// Transfers leadership to another voter.
 #[derive(Debug, clap::Args)]
@@ -20,9 +20,8 @@ use crate::support::output::{Format, Output};
 pub struct Transfer {
     /// Name or ID of the new leader [default: the voter with the most up-to-date log]
     pub to: Option<String>,
-    /// Confirmation options.
     #[command(flatten)]
-    pub confirm_args: ConfirmArgs,
+    confirm_args: ConfirmArgs,
 }
 
 impl Transfer {
@@ -43,13 +42,13 @@ impl Transfer {
         else {
             return Ok(());
         };
-        match output.format {
-            Format::Json => output.json(&response),
-            Format::Table => output.line(&format!(
+        output.json_or_line(
+            &response,
+            &format!(
                 "\ndone: the leader is {}",
                 response.after.leader.as_deref().unwrap_or("unknown")
-            )),
-        }
+            ),
+        )
     }
 }
 

@@ -27,9 +27,8 @@ pub struct UpdateAddress {
     /// New client address
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<Endpoint>,
-    /// Confirmation options.
     #[command(flatten)]
-    pub confirm_args: ConfirmArgs,
+    confirm_args: ConfirmArgs,
 }
 
 impl UpdateAddress {

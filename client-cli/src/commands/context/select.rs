@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::support::context_file::Contexts;
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 /// Sets the current context, which is used when no other is specified.
 #[derive(Debug, clap::Args)]
@@ -34,9 +34,9 @@ impl Use {
         }
         contexts.current = Some(name.clone());
         contexts.write(file)?;
-        match output.format {
-            Format::Json => output.json(&UseOutput { current: &name }),
-            Format::Table => output.line(&format!("switched to context {name}")),
-        }
+        output.json_or_line(
+            &UseOutput { current: &name },
+            &format!("switched to context {name}"),
+        )
     }
 }

@@ -3,7 +3,7 @@
 use hearth_client::client::Client;
 
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 /// Discards the history before a revision on every node. Current values are not affected.
 #[derive(Debug, clap::Args)]
@@ -23,12 +23,12 @@ impl Compact {
     /// Compacts the history and prints the oldest readable revision.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let response = client.compact(self.revision).await?;
-        match output.format {
-            Format::Json => output.json(&response),
-            Format::Table => output.line(&format!(
+        output.json_or_line(
+            &response,
+            &format!(
                 "compacted: the oldest readable revision is {}",
                 response.oldest_revision
-            )),
-        }
+            ),
+        )
     }
 }

@@ -11,7 +11,7 @@ use super::format::format_key_count;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 /// Deletes a key, or atomically deletes all keys with a prefix.
 #[derive(Debug, clap::Args)]
@@ -35,12 +35,10 @@ pub struct Delete {
     /// Delete only if the key has this revision; `*` matches any existing key
     #[arg(long, value_name = "REVISION", value_parser = if_match, conflicts_with = "prefix")]
     pub if_match: Option<Condition>,
-    /// Idempotency options.
     #[command(flatten)]
-    pub idempotency: IdempotencyArgs,
-    /// Fencing options.
+    idempotency: IdempotencyArgs,
     #[command(flatten)]
-    pub fencing: FenceArgs,
+    fencing: FenceArgs,
 }
 
 #[derive(Serialize)]
@@ -81,14 +79,14 @@ impl Delete {
         let Some(revision) = client.kv_delete_with_revision(key, &options).await? else {
             return Err(Failure::KeyNotFound(key.to_owned()));
         };
-        match output.format {
-            Format::Json => output.json(&DeleteOutput {
+        output.json_or_line(
+            &DeleteOutput {
                 key,
                 deleted: true,
                 revision,
-            }),
-            Format::Table => output.line(&format!("deleted, revision {revision}")),
-        }
+            },
+            &format!("deleted, revision {revision}"),
+        )
     }
 
     async fn delete_prefix(
@@ -106,18 +104,18 @@ impl Delete {
         let result = client
             .kv_delete_prefix(prefix, Some(&self.idempotency.key_or_random()))
             .await?;
-        match output.format {
-            Format::Json => output.json(&DeletePrefixOutput {
+        output.json_or_line(
+            &DeletePrefixOutput {
                 prefix,
                 deleted: result.deleted,
                 revision: result.revision,
-            }),
-            Format::Table => output.line(&format!(
+            },
+            &format!(
                 "deleted {}, revision {}",
                 format_key_count(result.deleted),
                 result.revision
-            )),
-        }
+            ),
+        )
     }
 }
 

@@ -24,15 +24,13 @@ use crate::support::output::Output;
         A failed export lacks the last line, and `hearth kv import` rejects it."
 )]
 pub struct Export {
-    /// The keys to select.
     #[command(flatten)]
-    pub keys: KeyRangeArgs,
+    keys: KeyRangeArgs,
     /// Read the keys as they were at this revision [default: the current revision]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub revision: Option<u64>,
-    /// Read consistency options.
     #[command(flatten)]
-    pub read_args: ConsistencyArgs,
+    read_args: ConsistencyArgs,
 }
 
 impl Export {

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 
-use crate::support::text::{escape_control_chars, format_size};
+use crate::support::text::{escape_control_chars, format_count, format_size};
 
 /// Maximum number of characters of a value shown in a table.
 const PREVIEW_CHARS_MAX: usize = 60;
@@ -47,7 +47,7 @@ pub(super) fn preview_value(bytes: &[u8]) -> String {
 
 /// Formats a number of keys, such as `1 key` or `3 keys`.
 pub(super) fn format_key_count(count: u64) -> String {
-    format!("{count} key{}", if count == 1 { "" } else { "s" })
+    format_count(count, "key")
 }
 
 /// Converts a duration to milliseconds for JSON output.

@@ -29,9 +29,8 @@ pub struct Get {
     /// Read the value that the key had at this revision [default: the current revision]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub revision: Option<u64>,
-    /// Read consistency options.
     #[command(flatten)]
-    pub read_args: ConsistencyArgs,
+    read_args: ConsistencyArgs,
     /// Write the value to this file, overwriting it; `-` writes to stdout even if the value is
     /// binary
     #[arg(long, value_name = "FILE")]
@@ -65,9 +64,8 @@ impl Get {
             .as_ref()
             .filter(|path| path.as_os_str() != "-");
         if let Some(path) = file {
-            std::fs::write(path, &value.bytes).map_err(|error| {
-                Failure::Failed(format!("cannot write {}: {error}", path.display()))
-            })?;
+            std::fs::write(path, &value.bytes)
+                .map_err(|error| Failure::file("write", path, error))?;
         }
         match (output.format, file) {
             (Format::Json, _) => {

@@ -29,9 +29,8 @@ const LIMIT_DEFAULT: u64 = 100;
         To list keys and then follow their changes, use `hearth kv watch --initial`."
 )]
 pub struct List {
-    /// The keys to select.
     #[command(flatten)]
-    pub keys: KeyRangeArgs,
+    keys: KeyRangeArgs,
     /// List one level, like a folder: keys that contain this string after PREFIX are grouped into
     /// common prefixes
     #[arg(
@@ -66,9 +65,8 @@ pub struct List {
     /// to each common prefix
     #[arg(long, conflicts_with = "keys_only")]
     pub count: bool,
-    /// Read consistency options.
     #[command(flatten)]
-    pub read_args: ConsistencyArgs,
+    read_args: ConsistencyArgs,
 }
 
 /// A key in JSON output.

@@ -45,12 +45,10 @@ pub struct Put {
     /// application/octet-stream]
     #[arg(long, value_name = "TYPE")]
     pub content_type: Option<String>,
-    /// Idempotency options.
     #[command(flatten)]
-    pub idempotency: IdempotencyArgs,
-    /// Fencing options.
+    idempotency: IdempotencyArgs,
     #[command(flatten)]
-    pub fencing: FenceArgs,
+    fencing: FenceArgs,
 }
 
 impl Put {

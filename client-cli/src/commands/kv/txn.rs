@@ -36,12 +36,10 @@ pub struct Txn {
     /// File containing the transaction; `-` reads from stdin
     #[arg(default_value = "-")]
     pub file: PathBuf,
-    /// Idempotency options.
     #[command(flatten)]
-    pub idempotency: IdempotencyArgs,
-    /// Fencing options.
+    idempotency: IdempotencyArgs,
     #[command(flatten)]
-    pub fencing: FenceArgs,
+    fencing: FenceArgs,
 }
 
 impl Txn {

@@ -39,9 +39,8 @@ use crate::support::text::format_size;
         only after that line."
 )]
 pub struct Watch {
-    /// The keys to select.
     #[command(flatten)]
-    pub keys: KeyRangeArgs,
+    keys: KeyRangeArgs,
     /// Watch only the key that equals PREFIX
     #[arg(long, requires = "prefix", conflicts_with_all = ["start", "end"])]
     pub exact: bool,

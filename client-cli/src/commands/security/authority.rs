@@ -99,8 +99,7 @@ impl CertificateAuthority {
             dir.join(format!("{name}.crt")),
         );
         let read = |file: &Path| {
-            let read_error =
-                |error| Failure::Failed(format!("cannot read {}: {error}", file.display()));
+            let read_error = |error| Failure::file("read", file, error);
             fs::read_to_string(file).map_err(read_error)
         };
         let invalid_key = |error| {

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use hearth_client::tls::format_timestamp;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::certificate::X509Certificate;
@@ -57,6 +58,15 @@ impl Certificate {
         });
         certificates.collect()
     }
+}
+
+/// Formats the expiry time of a certificate.
+pub(super) fn format_expiry(time: SystemTime) -> String {
+    format_timestamp(
+        time.duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs(),
+    )
 }
 
 fn common_name(certificate: &X509Certificate<'_>) -> String {

@@ -1,14 +1,14 @@
 //! `hearth security client`
 
 use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use hearth_client::tls::format_timestamp;
 use hearth_client::tokens::Role;
 use serde::Serialize;
 
 use super::DIR;
 use super::authority::{CertificateAuthority, Subject, Validity};
+use super::certificate::format_expiry;
 use super::revoke::is_revoked;
 use crate::support::arguments::{name, role_parser};
 use crate::support::failure::Failure;
@@ -76,10 +76,7 @@ impl Client {
         let issued = CertificateAuthority::load(&dir, "ca")?
             .issue(subject, Validity::from_now(self.valid_for))?;
         issued.write(&dir, &name)?;
-        let expiry = issued
-            .not_after
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
+
         let (cert, key) = (
             dir.join(format!("{name}.crt")),
             dir.join(format!("{name}.key")),
@@ -87,7 +84,7 @@ impl Client {
         let result = ClientOutput {
             cert,
             key,
-            ends_at: format_timestamp(expiry.as_secs()),
+            ends_at: format_expiry(issued.not_after),
         };
         if output.format == Format::Json {
             return output.json(&result);

@@ -1,13 +1,13 @@
 //! `hearth security issue`
 
 use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use hearth_client::tls::format_timestamp;
 use serde::Serialize;
 
 use super::DIR;
 use super::authority::Validity;
+use super::certificate::format_expiry;
 use super::init::{NodeOutput, check_install_dir};
 use super::node::{
     Authorities, Node, NodeAddresses, NodeLocation, Peers, configured_install_dir,
@@ -110,14 +110,11 @@ impl Issue {
                 dir: dir.join(&node.name),
                 config: location.config_path(),
             };
-            let expiry = server
-                .not_after
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default();
+
             issued.push(IssueOutput {
                 node,
                 is_new,
-                ends_at: format_timestamp(expiry.as_secs()),
+                ends_at: format_expiry(server.not_after),
             });
         }
         if output.format == Format::Json {

@@ -187,8 +187,7 @@ pub(super) fn copy_shared_files(name: &str, dir: &Path) -> Result<(), Failure> {
             .into_iter()
             .max_by_key(|path| path.metadata().and_then(|file| file.modified()).ok());
         let from = newest.unwrap_or_else(|| dir.join(file));
-        let read_error =
-            |error| Failure::Failed(format!("cannot read {}: {error}", from.display()));
+        let read_error = |error| Failure::file("read", &from, error);
         private_files::write(
             &dir.join(name).join(file),
             &fs::read_to_string(&from).map_err(read_error)?,
@@ -219,7 +218,7 @@ impl IssuedCertificate {
 
 /// Returns the nodes that have a configuration in `dir`, by name.
 pub(super) fn configured_nodes(dir: &Path) -> Result<BTreeMap<String, NodeAddresses>, Failure> {
-    let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", dir.display()));
+    let read_error = |error| Failure::file("read", dir, error);
     let mut nodes = BTreeMap::new();
     for entry in fs::read_dir(dir).map_err(read_error)? {
         let file = entry.map_err(read_error)?.path().join(CONFIG_FILE);

@@ -80,7 +80,7 @@ fn read_token_file(file: &Path) -> Result<Table, Failure> {
         text.parse()
             .map_err(|error: toml::de::Error| error.message().to_owned())
     });
-    table.map_err(|error| Failure::Failed(format!("cannot read {}: {error}", file.display())))
+    table.map_err(|error| Failure::file("read", file, error))
 }
 
 /// Removes the tokens called `name`, and revokes the certificate if there is one. Returns whether

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
-use hearth_client::tls::format_timestamp;
 use serde::Serialize;
 
 use super::DIR;
-use super::certificate::Certificate;
+use super::certificate::{Certificate, format_expiry};
 use super::revoke::is_revoked;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -119,7 +118,7 @@ impl Show {
 /// Lists the files in `dir` that may contain certificates, sorted by name, descending at most
 /// `depth` levels.
 fn find_certificate_files(dir: &Path, depth: usize) -> Result<Vec<PathBuf>, Failure> {
-    let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", dir.display()));
+    let read_error = |error| Failure::file("read", dir, error);
     let entries = fs::read_dir(dir)
         .map_err(read_error)?
         .map(|entry| Ok(entry.map_err(read_error)?.path()));
@@ -146,7 +145,7 @@ fn collect_certificates(
     now: SystemTime,
     statuses: &mut Vec<CertificateStatus>,
 ) -> Result<(), Failure> {
-    let read_error = |error| Failure::Failed(format!("cannot read {}: {error}", file.display()));
+    let read_error = |error| Failure::file("read", &file, error);
     let text = fs::read(&file).map_err(read_error)?;
     for certificate in Certificate::parse_all(&text, &file)? {
         let remaining = certificate.not_after.duration_since(now).ok();
@@ -167,30 +166,14 @@ fn collect_certificates(
 }
 
 impl CertificateStatus {
-    fn expiry_date(&self) -> String {
-        format_timestamp(
-            self.certificate
-                .not_after
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_secs(),
-        )
-    }
-
     fn to_output(&self) -> CertificateOutput<'_> {
-        let Certificate {
-            common_name,
-            role,
-            alt_names: names,
-            ..
-        } = &self.certificate;
         let days_left = self.days_left.unwrap_or_default();
         CertificateOutput {
             file: &self.file,
-            whose: common_name,
-            role,
-            names,
-            ends_at: self.expiry_date(),
+            whose: &self.certificate.common_name,
+            role: &self.certificate.role,
+            names: &self.certificate.alt_names,
+            ends_at: format_expiry(self.certificate.not_after),
             days_left,
             revoked: self.is_revoked,
         }
@@ -212,7 +195,7 @@ impl CertificateStatus {
             } else {
                 names.join(",")
             },
-            self.expiry_date(),
+            format_expiry(self.certificate.not_after),
             match self.days_left {
                 _ if self.is_revoked => "REVOKED".to_owned(),
                 None => "EXPIRED".to_owned(),

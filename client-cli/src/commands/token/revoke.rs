@@ -4,7 +4,7 @@ use hearth_client::client::Client;
 use serde::Serialize;
 
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 /// Revokes a token. All nodes reject it within a second.
 #[derive(Debug, clap::Args)]
@@ -25,12 +25,12 @@ impl Revoke {
     /// Revokes the token.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         client.revoke_token(&self.name).await?;
-        match output.format {
-            Format::Json => output.json(&RevokeOutput {
+        output.json_or_line(
+            &RevokeOutput {
                 token: &self.name,
                 revoked: true,
-            }),
-            Format::Table => output.line(&format!("revoked {}", self.name)),
-        }
+            },
+            &format!("revoked {}", self.name),
+        )
     }
 }

@@ -28,7 +28,8 @@ use crate::support::failure::Failure;
 use crate::support::import::{
     Input, is_temporary, progress_bar, quote, repeat_advice, write_batch, write_failure,
 };
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
+use crate::support::text::format_count;
 
 mod rows;
 
@@ -58,9 +59,8 @@ pub struct Import {
     /// Skip and list the names that already have other ages, instead of failing
     #[arg(long)]
     pub skip_conflicts: bool,
-    /// Fencing options.
     #[command(flatten)]
-    pub fencing: FenceArgs,
+    fencing: FenceArgs,
 }
 
 /// Number of ages that were appended, were already stored, or belong to conflicting names.
@@ -91,16 +91,15 @@ impl Import {
             ));
         }
         let counts = result?;
-        match output.format {
-            Format::Json => output.json(&counts),
-            Format::Table => output.line(&format!(
-                "{} age{} added, {} already present, {} skipped",
-                counts.added,
-                if counts.added == 1 { "" } else { "s" },
+        output.json_or_line(
+            &counts,
+            &format!(
+                "{} added, {} already present, {} skipped",
+                format_count(counts.added as u64, "age"),
                 counts.present,
                 counts.skipped
-            )),
-        }
+            ),
+        )
     }
 
     async fn import(

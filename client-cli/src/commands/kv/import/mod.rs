@@ -50,12 +50,10 @@ pub struct Import {
     /// Do not overwrite existing keys
     #[arg(long)]
     pub skip_existing: bool,
-    /// Options for checking the input.
     #[command(flatten)]
-    pub input_args: InputArgs,
-    /// Fencing options.
+    input_args: InputArgs,
     #[command(flatten)]
-    pub fencing: FenceArgs,
+    fencing: FenceArgs,
 }
 
 /// Number of keys that were written, and that were skipped for each reason.
