@@ -4,7 +4,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 /// Returns the command `hearth ARGS` without any of the environment variables that it reads.
 fn hearth(args: &[&str]) -> Command {
@@ -30,15 +30,12 @@ fn hearth(args: &[&str]) -> Command {
 }
 
 fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = hearth(args).output().unwrap();
+    let output = hearth(args).output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
     (
-        status.code(),
-        String::from_utf8(stdout).unwrap(),
-        String::from_utf8(stderr).unwrap(),
+        output.status.code(),
+        text(output.stdout),
+        text(output.stderr),
     )
 }
 

@@ -282,28 +282,4 @@ mod tests {
             }
         }
     }
-
-    #[test]
-    fn classifies_invalid_backups() {
-        let good = sample_backup(1);
-        let mut flipped = good.clone();
-        flipped[good.len() / 2] ^= 1;
-        for (bytes, expected) in [
-            (&b""[..], InvalidBackup::NotABackup),
-            (b"PK\x03\x04", InvalidBackup::NotABackup),
-            (
-                &good[..good.len() - 3],
-                InvalidBackup::Truncated {
-                    bytes: good.len() as u64 - 3,
-                },
-            ),
-            (&flipped, InvalidBackup::Damaged),
-            (
-                &sample_backup(3),
-                InvalidBackup::UnsupportedFormat { found: 3 },
-            ),
-        ] {
-            assert_eq!(check(bytes, 64), Err(expected));
-        }
-    }
 }

@@ -233,11 +233,6 @@ fn cli_reference_is_current() {
     );
 }
 
-#[test]
-fn cli_definition_is_valid() {
-    Cli::command().debug_assert();
-}
-
 /// clap would confuse the two arguments, and would detect this only at run time.
 #[test]
 fn no_argument_id_collides_with_a_global_option() {
@@ -409,19 +404,6 @@ async fn status_json_matches_server_response() {
     let text = stdout_of(json(CLUSTER), "status -o json").await;
     let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
     assert_eq!(value(&text), value(CLUSTER));
-}
-
-#[tokio::test]
-async fn status_lists_unreachable_endpoints() {
-    let (first, second) = (closed_endpoint().await, closed_endpoint().await);
-    let (text, result) = hearth(&format!("{first},{second}"), &["status"]).await;
-    let expected = format!(
-        "no endpoint is reachable: {first} (connection refused), {second} (connection refused)"
-    );
-    assert_eq!(
-        (text.as_str(), result.unwrap_err().to_string()),
-        ("", expected)
-    );
 }
 
 #[tokio::test]

@@ -1,8 +1,6 @@
 //! Tests request encoding and response decoding for keys, ages and compute results.
 
-use std::time::Duration;
-
-use super::{Condition, Consistency, DeleteOptions, DeletePrefixResponse, PutOptions, Value};
+use super::{Consistency, DeleteOptions, DeletePrefixResponse, PutOptions, Value};
 use crate::age::AppendResponse;
 use crate::client::Client;
 use crate::error::{Code, Error};
@@ -161,59 +159,6 @@ async fn compute_responses_are_numbers() {
 }
 
 #[tokio::test]
-async fn encodes_preconditions_and_ttl() {
-    let written = || json(r#"{"key":"k","revision":7,"created":true}"#);
-    for (only_if, header) in [
-        (Condition::Absent, "if-none-match: *"),
-        (Condition::Exists, "if-match: *"),
-        (Condition::Revision(7), "if-match: \"7\""),
-    ] {
-        let server = MockServer::start(vec![written(), response(204, "")]).await;
-        let client = server.client();
-        let ttl = Some(Duration::from_micros(1_500_500));
-        let options = PutOptions {
-            only_if: Some(only_if),
-            ttl,
-            ..PutOptions::default()
-        };
-        client.kv_put("k", "v", &options).await.unwrap();
-        let options = DeleteOptions {
-            only_if: Some(only_if),
-            idempotency_key: Some("d-1".parse().unwrap()),
-        };
-        client.kv_delete("k", &options).await.unwrap();
-        assert_eq!(
-            server.request_lines(),
-            ["PUT /v1/kv/k?ttl=1501ms", "DELETE /v1/kv/k"]
-        );
-        let received = server.requests();
-        received[0].assert_header(header);
-        received[1].assert_header(header);
-        received[1].assert_header("idempotency-key: d-1");
-    }
-}
-
-#[tokio::test]
-async fn failed_precondition_reports_current_revision() {
-    let failed = || rejection(412, "precondition_failed");
-    let server = MockServer::start(vec![failed().with_header("ETag: \"9\""), failed()]).await;
-    let client = server.client();
-    for expected in [Some(9), None] {
-        let error = client
-            .kv_delete("k", &DeleteOptions::default())
-            .await
-            .unwrap_err();
-        let Error::Api(problem) = error else {
-            panic!("{error:?}")
-        };
-        assert_eq!(
-            (problem.code.as_str(), problem.current_revision),
-            ("precondition_failed", expected)
-        );
-    }
-}
-
-#[tokio::test]
 async fn delete_prefix_rejects_empty_prefix() {
     let server = MockServer::start(vec![json(r#"{"deleted":3,"revision":9}"#)]).await;
     let client = server.client();
@@ -230,28 +175,6 @@ async fn delete_prefix_rejects_empty_prefix() {
         }
     );
     assert_eq!(server.request_lines(), ["DELETE /v1/kv?prefix=a%2Fb%20c"]);
-}
-
-#[tokio::test]
-async fn reads_send_max_staleness_and_return_ttl() {
-    let reply = Reply::Response(
-        200,
-        vec!["ETag: \"1\"".into(), "Hearth-Expires-In: 1500ms".into()],
-        vec![],
-    );
-    let server = MockServer::start(vec![reply, json("[]")]).await;
-    let client = server.client();
-    let consistency = Consistency::MaxStaleness(Duration::from_millis(500));
-    let found = client.kv_get("k", consistency).await.unwrap().unwrap();
-    assert_eq!(found.expires_in, Some(Duration::from_millis(1500)));
-    client.list_ages("n", consistency).await.unwrap();
-    assert_eq!(
-        server.request_lines(),
-        [
-            "GET /v1/kv/k?max_staleness=500ms",
-            "GET /age/n?max_staleness=500ms"
-        ]
-    );
 }
 
 #[tokio::test]

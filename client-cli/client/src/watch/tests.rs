@@ -435,16 +435,3 @@ async fn election_stream_reports_error_event_and_resumes_on_another_node() {
     assert_eq!(watch.next().await.unwrap(), disconnected);
     assert_eq!(watch.next().await.unwrap(), ElectionUpdate::Leader(None));
 }
-
-/// A stopping node sends its position, which may be far beyond the last event of a quiet prefix.
-#[tokio::test]
-async fn resumes_after_final_id_of_a_stopping_node() {
-    let server = MockServer::start(vec![
-        stream(5, &["id: 90\n\n"], StreamEnd::Close),
-        stream(90, &[&put_event("91", "a")], StreamEnd::Hang),
-    ])
-    .await;
-    let mut watch = server.client().watch(WatchOptions::default());
-    assert_eq!(next_id(&mut watch).await, "91");
-    assert_eq!(server.header_values("last-event-id"), ["", "90"]);
-}

@@ -28,6 +28,23 @@ fn put(value: i64) -> Request {
     }
 }
 
+fn put_if(value: i64, expected: ObservedValue) -> Request {
+    Request::Put {
+        key: K,
+        value,
+        only_if: Some(expected),
+        ttl: None,
+    }
+}
+
+fn applied(revision: u64) -> Response {
+    Response::Applied { revision }
+}
+
+fn failed(revision: u64, current: Option<u64>) -> Response {
+    Response::ConditionFailed { revision, current }
+}
+
 fn change(revision: u64, key: Key, value: Option<i64>) -> Change {
     Change {
         revision,
@@ -53,64 +70,18 @@ fn run_checkers(operations: &[Operation], changes: &[Change]) -> (Vec<Violation>
 #[test]
 fn both_checkers_accept_valid_history() {
     let operations = [
-        op(0, 5, put(1), Response::Applied { revision: 10 }),
+        op(0, 5, put(1), applied(10)),
         // Concurrent with the put, so either order is valid.
         op(0, 5, Request::Get(K), found(9, None)),
         op(1, 90, put(2), Response::Unknown),
         op(6, 7, Request::Get(K), found(10, Some((10, 1)))),
         op(8, 9, Request::Get(K), found(12, Some((12, 2)))),
-        op(
-            8,
-            9,
-            Request::Put {
-                key: K,
-                value: 3,
-                only_if: Some(Some((10, 1))),
-                ttl: None,
-            },
-            Response::ConditionFailed {
-                revision: 12,
-                current: Some(12),
-            },
-        ),
-        op(
-            10,
-            11,
-            Request::Put {
-                key: K,
-                value: 4,
-                only_if: Some(Some((12, 2))),
-                ttl: None,
-            },
-            Response::Applied { revision: 14 },
-        ),
-        op(
-            12,
-            13,
-            Request::Delete(K),
-            Response::Applied { revision: 15 },
-        ),
-        op(
-            14,
-            15,
-            Request::Delete(K),
-            Response::ConditionFailed {
-                revision: 15,
-                current: None,
-            },
-        ),
+        op(8, 9, put_if(3, Some((10, 1))), failed(12, Some(12))),
+        op(10, 11, put_if(4, Some((12, 2))), applied(14)),
+        op(12, 13, Request::Delete(K), applied(15)),
+        op(14, 15, Request::Delete(K), failed(15, None)),
         op(14, 15, put(5), Response::Rejected),
-        op(
-            16,
-            17,
-            Request::Put {
-                key: K,
-                value: 6,
-                only_if: Some(None),
-                ttl: None,
-            },
-            Response::Applied { revision: 17 },
-        ),
+        op(16, 17, put_if(6, None), applied(17)),
     ];
     let changes = [
         (10, Some(1)),
@@ -129,8 +100,8 @@ fn both_checkers_accept_valid_history() {
 #[test]
 fn both_checkers_detect_stale_read() {
     let operations = [
-        op(0, 1, put(1), Response::Applied { revision: 10 }),
-        op(2, 3, put(2), Response::Applied { revision: 11 }),
+        op(0, 1, put(1), applied(10)),
+        op(2, 3, put(2), applied(11)),
         op(2, 9, Request::Get(K), found(10, Some((10, 1)))),
         op(4, 5, Request::Get(K), found(10, Some((10, 1)))),
     ];
@@ -158,11 +129,7 @@ fn both_checkers_detect_stale_read() {
 #[test]
 fn reports_each_kind_of_violation() {
     let single_put = |response| vec![op(0, 1, put(1), response)];
-    let applied = |revision| Response::Applied { revision };
-    let failed = Response::ConditionFailed {
-        revision: 10,
-        current: Some(9),
-    };
+
     let changes_at = |revisions: &[u64]| {
         revisions
             .iter()
@@ -175,12 +142,7 @@ fn reports_each_kind_of_violation() {
         client: 3,
         value: 7,
     };
-    let if_absent = Request::Put {
-        key: K,
-        value: 2,
-        only_if: Some(None),
-        ttl: None,
-    };
+    let if_absent = put_if(2, None);
     let expiring = Request::Put {
         key: K,
         value: 1,
@@ -239,7 +201,7 @@ fn reports_each_kind_of_violation() {
             "its condition did not hold",
         ),
         (
-            vec![op(0, 1, if_absent, failed)],
+            vec![op(0, 1, if_absent, failed(10, Some(9)))],
             vec![],
             "rejected with current revision Some(9)",
         ),
@@ -275,14 +237,7 @@ fn reports_each_kind_of_violation() {
 
 #[test]
 fn unapplied_write_is_checked_like_a_read() {
-    let applied = |revision| Response::Applied { revision };
-    let failed = |revision, current| Response::ConditionFailed { revision, current };
-    let if_absent = Request::Put {
-        key: K,
-        value: 2,
-        only_if: Some(None),
-        ttl: None,
-    };
+    let if_absent = put_if(2, None);
     let first = change(10, K, Some(1));
     for (request, response, later_change, expected) in [
         (if_absent, failed(10, Some(10)), None, ""),
@@ -346,7 +301,7 @@ async fn historical_reads_skip_compacted_revisions_and_must_match_the_changes() 
 #[test]
 fn detects_age_list_violations() {
     let append = |age, response| op(0, 1, Request::Append { list: 0, age }, response);
-    let applied = |revision| Response::Applied { revision };
+
     let listed = |revision, ages: &[u8]| {
         op(
             0,
@@ -515,17 +470,14 @@ fn search_classifies_random_histories() {
                     let response = if rng.random_range(0..5) == 0 {
                         Response::Unknown
                     } else {
-                        Response::Applied { revision }
+                        applied(revision)
                     };
                     op(begin, end, put(number.into()), response)
                 }
                 1 => {
                     let response = match value.take() {
-                        Some(_) => Response::Applied { revision },
-                        None => Response::ConditionFailed {
-                            revision,
-                            current: None,
-                        },
+                        Some(_) => applied(revision),
+                        None => failed(revision, None),
                     };
                     op(begin, end, Request::Delete(K), response)
                 }
@@ -537,9 +489,9 @@ fn search_classifies_random_histories() {
             search::Outcome::Linearizable,
             "seed {seed}"
         );
-        let first = op(0, 1, put(-1), Response::Applied { revision: 1 });
+        let first = op(0, 1, put(-1), applied(1));
         let (second, stale) = (
-            op(2, 3, put(-2), Response::Applied { revision: 2 }),
+            op(2, 3, put(-2), applied(2)),
             op(900, 901, Request::Get(K), found(1, Some((1, -1)))),
         );
         let invalid = [&first, &second]
@@ -561,8 +513,8 @@ fn search_is_undecided_when_its_budget_runs_out() {
         let writes = (0..40).map(|value| op(0, 1, put(value), response.clone()));
         writes.chain([never_written.clone()]).collect()
     };
-    let applied = history(Response::Applied { revision: 1 });
-    assert_eq!(search::check(applied.iter()), search::Outcome::Undecided);
+    let observed = history(applied(1));
+    assert_eq!(search::check(observed.iter()), search::Outcome::Undecided);
     // Unobserved writes with unknown outcomes do not enlarge the search.
     let unknown = history(Response::Unknown);
     assert_eq!(
