@@ -81,6 +81,7 @@ impl EventStream {
         }
     }
 
+    /// Fails if `outcome` is an event with a lower revision than the previous one.
     fn check_order(&mut self, outcome: ReadOutcome) -> Result<ReadOutcome, String> {
         if let ReadOutcome::Event(Event { revision, .. }) = outcome
             && let Some(previous) = self.last_revision.replace(revision)

@@ -76,7 +76,6 @@ impl Client {
         let issued = CertificateAuthority::load(&dir, "ca")?
             .issue(subject, Validity::from_now(self.valid_for))?;
         issued.write(&dir, &name)?;
-
         let (cert, key) = (
             dir.join(format!("{name}.crt")),
             dir.join(format!("{name}.key")),

@@ -110,7 +110,6 @@ impl Issue {
                 dir: dir.join(&node.name),
                 config: location.config_path(),
             };
-
             issued.push(IssueOutput {
                 node,
                 is_new,

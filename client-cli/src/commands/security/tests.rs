@@ -456,7 +456,6 @@ async fn revocation_applies_to_all_nodes() {
 #[tokio::test]
 async fn show_marks_expiring_certificates_and_fails_on_expired() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1,node1.example").await;
-
     let (text, result) = show(&dir, "table").await;
     result.unwrap();
     let words = |line: &str| {

@@ -129,7 +129,6 @@ fn both_checkers_detect_stale_read() {
 #[test]
 fn reports_each_kind_of_violation() {
     let single_put = |response| vec![op(0, 1, put(1), response)];
-
     let changes_at = |revisions: &[u64]| {
         revisions
             .iter()
@@ -301,7 +300,6 @@ async fn historical_reads_skip_compacted_revisions_and_must_match_the_changes() 
 #[test]
 fn detects_age_list_violations() {
     let append = |age, response| op(0, 1, Request::Append { list: 0, age }, response);
-
     let listed = |revision, ages: &[u8]| {
         op(
             0,
