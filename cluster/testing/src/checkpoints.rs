@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use tokio::task::JoinSet;
 
 use crate::http::{Client, metric_sum};
@@ -55,17 +55,14 @@ impl CheckpointMonitor {
             "all applied entries are checkpointed",
             async || {
                 for client in &self.clients {
-                    let text = client
-                        .metrics()
-                        .await
-                        .map_err(|error| format!("{error:#}"))?;
+                    let text = client.metrics().await?;
                     let index = |name| metric_sum::<u64>(&text, name).unwrap_or(0);
                     let (applied, written) = (
                         index("hearth_raft_applied_index"),
                         index("hearth_raft_snapshot_index"),
                     );
                     if written < applied {
-                        return Err(format!("applied {applied}, written {written}"));
+                        bail!("applied {applied}, written {written}");
                     }
                 }
                 Ok(())

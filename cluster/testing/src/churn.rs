@@ -18,7 +18,6 @@ use rand::rngs::StdRng;
 use rustix::process::Signal;
 
 use crate::cluster::READY_TIMEOUT;
-use crate::cluster::options::NetworkMode;
 use crate::http::Outcome;
 use crate::membership::{
     change_membership, leaders_by_term, status_from, status_from_leader, voters,
@@ -87,10 +86,7 @@ impl Churn {
     /// # Errors
     /// Fails if the nodes do not start.
     pub async fn start(rng: StdRng) -> Result<Self> {
-        let options = Options {
-            network: NetworkMode::Simulated,
-            ..Options::default()
-        };
+        let options = Options::default().simulated_network();
         let cluster = Cluster::start(options).await?;
         let mut churn = Self {
             cluster,

@@ -161,11 +161,6 @@ pub async fn call(client: &Client, method: &str, body: &Value) -> Result<Value> 
     let reply = client
         .request(Method::POST, &format!("v3/{method}"), &[], body.to_string())
         .await?;
-    ensure!(
-        reply.status == 200,
-        "etcd {method}: {} {}",
-        reply.status,
-        reply.text()
-    );
+    ensure!(reply.status == 200, "etcd {method}: {reply}");
     reply.json()
 }

@@ -172,7 +172,7 @@ impl Trial {
         let writes = match writes {
             Some(writes) => {
                 writes
-                    .wait_acknowledged(&[0, 1, 2], 3, WAIT_TIMEOUT)
+                    .wait_acknowledged(&[0, 1, 2], 3)
                     .await
                     .context("write after the restart")?;
                 writes.stop().await?
@@ -220,9 +220,7 @@ impl Trial {
         let node = self.rng.random_range(0..self.clients.len());
         let min_writes = self.rng.random_range(1..30);
         if injection.phase != Phase::Bootstrap {
-            writes
-                .wait_acknowledged(&[0, 1, 2], min_writes, WAIT_TIMEOUT)
-                .await?;
+            writes.wait_acknowledged(&[0, 1, 2], min_writes).await?;
         }
         match injection.phase {
             Phase::Bootstrap => {

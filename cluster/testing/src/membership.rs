@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Role};
 use hearth_client::endpoint::Endpoint;
@@ -73,13 +73,7 @@ pub async fn remove_member(
 /// The node does not respond.
 pub async fn status_from(node: &Node) -> Result<ClusterStatus> {
     let reply = node.client.get("v1/cluster").await?;
-    ensure!(
-        reply.status == 200,
-        "{}: {} {}",
-        node.name,
-        reply.status,
-        reply.text()
-    );
+    ensure!(reply.status == 200, "{}: {reply}", node.name);
     serde_json::from_slice(&reply.body).with_context(|| format!("status of {}", node.name))
 }
 
@@ -116,13 +110,8 @@ pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
 /// replacement or joint configuration.
 ///
 /// # Errors
-/// The membership still differs after `timeout`. The error lists the actual members.
-pub async fn wait_for_members(
-    cluster: &Cluster,
-    voters: &[&str],
-    learners: &[&str],
-    timeout: Duration,
-) -> Result<()> {
+/// The membership still differs after [`READY_TIMEOUT`]. The error lists the actual members.
+pub async fn wait_for_members(cluster: &Cluster, voters: &[&str], learners: &[&str]) -> Result<()> {
     let names = |names: &[&str]| {
         names
             .iter()
@@ -130,10 +119,8 @@ pub async fn wait_for_members(
             .collect::<BTreeSet<_>>()
     };
     let (expected_voters, expected_learners) = (names(voters), names(learners));
-    wait::until(timeout, "the expected membership", async || {
-        let status = status_from_leader(cluster)
-            .await
-            .map_err(|error| format!("{error:#}"))?;
+    wait::until(READY_TIMEOUT, "the expected membership", async || {
+        let status = status_from_leader(cluster).await?;
         let actual_voters = self::voters(&status);
         let non_voters = status
             .members
@@ -146,18 +133,17 @@ pub async fn wait_for_members(
             .iter()
             .find(|member| member.awaited || member.replaces.is_some());
         if let Some(pending) = pending {
-            return Err(format!("{} has not finished joining", pending.name));
+            bail!("{} has not finished joining", pending.name);
         }
         if status.changing {
-            return Err("the membership is in a joint configuration".to_owned());
+            bail!("the membership is in a joint configuration");
         }
-        if actual_voters == expected_voters && non_voters == expected_learners {
-            return Ok(());
-        }
-        Err(format!(
+        ensure!(
+            actual_voters == expected_voters && non_voters == expected_learners,
             "voters {actual_voters:?}, non-voters {non_voters:?}; expected {expected_voters:?} \
              and {expected_learners:?}"
-        ))
+        );
+        Ok(())
     })
     .await
 }
@@ -166,10 +152,10 @@ pub async fn wait_for_members(
 /// reason for the removal.
 ///
 /// # Errors
-/// The node does not reach this state within `timeout`.
-pub async fn wait_removed(node: &Node, timeout: Duration) -> Result<String> {
+/// The node does not reach this state within [`READY_TIMEOUT`].
+pub async fn wait_removed(node: &Node) -> Result<String> {
     wait::until(
-        timeout,
+        READY_TIMEOUT,
         "the node reports that it was removed",
         async || {
             let text = |error| format!("{error:#}");

@@ -126,7 +126,7 @@ async fn oldest_revision(client: &Client) -> Result<u64> {
         return Ok(1);
     }
     let oldest = reply.json()?["oldest_revision"].as_u64();
-    oldest.with_context(|| format!("read revision 1: {}", reply.text()))
+    oldest.with_context(|| format!("read revision 1: {reply}"))
 }
 
 /// Lists the keys at `revision`. Returns `false` if it has been compacted.
@@ -136,7 +136,7 @@ async fn verify_list(client: &Client, changes: &[&Change], revision: u64) -> Res
     if reply.has_code("compacted") {
         return Ok(false);
     }
-    ensure!(reply.status == 200, "GET {path}: {}", reply.text());
+    ensure!(reply.status == 200, "GET {path}: {reply}");
     let page = reply.json()?;
     let items = page["items"].as_array().context("no items in the page")?;
     let mut expected = keys_at(changes, revision);
@@ -282,9 +282,7 @@ impl Writer {
         };
         ensure!(
             reply.status == expected,
-            "{method} {path}: expected {expected}, got {} {}",
-            reply.status,
-            reply.text()
+            "{method} {path}: expected {expected}, got {reply}"
         );
         change.revision = reply.header("hearth-revision").parse()?;
         self.exists[index] = is_put;

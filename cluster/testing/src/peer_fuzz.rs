@@ -27,6 +27,7 @@ use crate::peer::{
     CHANNELS, Channel, Handshake, VERSION, cluster_id, encode_frame, encode_node_info,
     encode_write_request, golden_records, read_frame,
 };
+use crate::workload::put_until_acknowledged;
 use crate::{Cluster, Options, wait};
 
 /// Encoded operations to propose, without the command header: a put, a delete, an age append, a
@@ -132,16 +133,7 @@ async fn verify_healthy(cluster: &mut Cluster) -> Result<()> {
     cluster.wait_ready().await?;
     for node in cluster.nodes() {
         let client = &node.client;
-        wait::until(
-            READY_TIMEOUT,
-            "a successful write through each node",
-            async || match client.put_key_reply("after", "x").await {
-                Ok(reply) if reply.status < 300 => Ok(()),
-                Ok(reply) => Err(format!("{} {}", reply.status, reply.text())),
-                Err(error) => Err(error.to_string()),
-            },
-        )
-        .await?;
+        put_until_acknowledged(client, "after", "x", READY_TIMEOUT).await?;
     }
     cluster.wait_converged().await?;
     let client = cluster.node(0).client.clone();

@@ -1,5 +1,6 @@
 //! Bounded polling and retries.
 
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
@@ -11,17 +12,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// `timeout` elapses. The error includes `description` and the last error from `check`.
-pub async fn until<T>(
+pub async fn until<T, E: Display>(
     timeout: Duration,
     description: &str,
-    mut check: impl AsyncFnMut() -> Result<T, String>,
+    mut check: impl AsyncFnMut() -> Result<T, E>,
 ) -> Result<T> {
     let started = Instant::now();
     loop {
         match check().await {
             Ok(value) => return Ok(value),
             Err(reason) if started.elapsed() >= timeout => {
-                bail!("timed out after {timeout:?} waiting for \"{description}\": {reason}")
+                bail!("timed out after {timeout:?} waiting for \"{description}\": {reason:#}")
             }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }

@@ -39,6 +39,7 @@ pub const VALUE_BYTES_MAX: usize = 3 << 19;
 const KEY_BYTES_MAX: usize = 1024;
 /// Number of concurrent reads during verification.
 const READERS: usize = 16;
+const WRITES_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The mix of writes in a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,27 +130,26 @@ impl Workload {
     /// the clients passed at the start.
     ///
     /// # Errors
-    /// `timeout` elapses first.
-    pub async fn wait_acknowledged(
-        &self,
-        nodes: &[usize],
-        count: u64,
-        timeout: Duration,
-    ) -> Result<()> {
+    /// Two minutes elapse first.
+    pub async fn wait_acknowledged(&self, nodes: &[usize], count: u64) -> Result<()> {
         let current = |node: usize| self.acknowledged[node].load(Ordering::Relaxed);
         let before: Vec<u64> = nodes.iter().map(|node| current(*node)).collect();
-        wait::until(timeout, "writes acknowledged by each node", async || {
-            let more: Vec<u64> = nodes
-                .iter()
-                .zip(&before)
-                .map(|(node, before)| current(*node) - before)
-                .collect();
-            if more.iter().all(|more| *more >= count) {
+        wait::until(
+            WRITES_TIMEOUT,
+            "writes acknowledged by each node",
+            async || {
+                let more: Vec<u64> = nodes
+                    .iter()
+                    .zip(&before)
+                    .map(|(node, before)| current(*node) - before)
+                    .collect();
+                ensure!(
+                    more.iter().all(|more| *more >= count),
+                    "{more:?} of {count}"
+                );
                 Ok(())
-            } else {
-                Err(format!("{more:?} of {count}"))
-            }
-        })
+            },
+        )
         .await
     }
 

@@ -127,7 +127,7 @@ impl Node {
     pub(super) async fn probe(&self, path: &str) -> Result<(), String> {
         match self.client.get(path).await {
             Ok(reply) if reply.status == 200 => Ok(()),
-            Ok(reply) => Err(format!("{}: {} {}", self.name, reply.status, reply.text())),
+            Ok(reply) => Err(format!("{}: {reply}", self.name)),
             Err(error) => Err(format!("{}: {error:#}", self.name)),
         }
     }

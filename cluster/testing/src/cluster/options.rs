@@ -51,13 +51,34 @@ pub const STABLE_LEADER_FLAGS: [&str; 3] = [
 ];
 
 impl Options {
+    /// Returns the options for `nodes` nodes with default settings.
+    #[must_use]
+    pub fn new(nodes: usize) -> Self {
+        Self {
+            nodes,
+            ..Self::default()
+        }
+    }
+
+    /// Adds flags for every node.
+    #[must_use]
+    pub fn flags(mut self, flags: impl IntoIterator<Item = impl ToString>) -> Self {
+        self.flags
+            .extend(flags.into_iter().map(|flag| flag.to_string()));
+        self
+    }
+
+    /// Selects [`NetworkMode::Simulated`].
+    #[must_use]
+    pub fn simulated_network(mut self) -> Self {
+        self.network = NetworkMode::Simulated;
+        self
+    }
+
     /// Returns the options for three nodes with [`STABLE_LEADER_FLAGS`].
     #[must_use]
     pub fn stable_leader() -> Self {
-        Self {
-            flags: STABLE_LEADER_FLAGS.map(str::to_owned).to_vec(),
-            ..Self::default()
-        }
+        Self::default().flags(STABLE_LEADER_FLAGS)
     }
 }
 

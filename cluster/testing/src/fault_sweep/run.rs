@@ -58,11 +58,7 @@ pub(super) struct Run {
 impl Run {
     /// Prepares a stopped node without data.
     pub(super) fn new(fault: Option<&Fault>) -> Result<Self> {
-        let mut cluster = Cluster::prepare(Options {
-            nodes: 1,
-            flags: STABLE_LEADER_FLAGS.map(str::to_owned).to_vec(),
-            ..Options::default()
-        })?;
+        let mut cluster = Cluster::prepare(Options::new(1).flags(STABLE_LEADER_FLAGS))?;
         for flag in FLAGS {
             cluster.add_flag(LEADER, flag);
         }
@@ -171,7 +167,7 @@ impl Run {
         let step = async |client: &Client| {
             let request = client.request(method.clone(), path, &[], body.to_owned());
             let reply = request.await?;
-            ensure!(reply.status < 300, "{} {}", reply.status, reply.text());
+            ensure!(reply.status < 300, "{reply}");
             Ok(reply.body)
         };
         self.retry(node, &format!("{method} {path}"), step).await

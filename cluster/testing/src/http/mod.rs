@@ -3,6 +3,7 @@
 
 pub mod raw;
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::ops::Add;
 use std::str::FromStr;
@@ -88,6 +89,12 @@ impl Reply {
             .get(name)
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default()
+    }
+}
+
+impl fmt::Display for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.status, self.text())
     }
 }
 
@@ -264,12 +271,7 @@ impl Client {
     /// The response is not a 200 with a JSON body.
     pub async fn get_json(&self, path: &str) -> Result<Value> {
         let reply = self.get(path).await?;
-        ensure!(
-            reply.status == 200,
-            "GET {path}: {} {}",
-            reply.status,
-            reply.text()
-        );
+        ensure!(reply.status == 200, "GET {path}: {reply}");
         reply.json()
     }
 
@@ -340,12 +342,7 @@ impl Client {
     /// The response is not a 200 with a list of `[name, age]` pairs for this name.
     pub async fn get_ages(&self, name: &str) -> Result<Vec<u8>> {
         let reply = self.send(Method::GET, self.url(&["age", name])).await?;
-        ensure!(
-            reply.status == 200,
-            "GET /age/{name}: {} {}",
-            reply.status,
-            reply.text()
-        );
+        ensure!(reply.status == 200, "GET /age/{name}: {reply}");
         let pairs: Vec<(String, u8)> =
             serde_json::from_slice(&reply.body).context("parse the list of pairs")?;
         ensure!(
@@ -361,6 +358,24 @@ impl Client {
             self.request(Method::PUT, &self.key_url(key), &[TEXT], value.to_owned())
                 .await,
         )
+    }
+
+    /// Sets the value of a key, and panics unless the write is acknowledged.
+    pub async fn assert_put(&self, key: &str, value: &str) {
+        assert_eq!(
+            self.put_key(key, value).await,
+            Outcome::Acknowledged,
+            "{key}"
+        );
+    }
+
+    /// Panics unless a linearizable read of `key` returns `value`.
+    pub async fn assert_value(&self, key: &str, value: &str) {
+        let found = self.get_key(key).await;
+        assert!(
+            matches!(&found,Ok(Some(found)) if found==value),
+            "{key}: {found:?}"
+        );
     }
 
     /// Sets the value of a key. Retries with the same idempotency key are applied only once.
@@ -422,7 +437,7 @@ impl Client {
         match reply.status {
             200 => Ok(Some(reply.text())),
             404 => Ok(None),
-            status => anyhow::bail!("GET {url}: {status} {}", reply.text()),
+            status => anyhow::bail!("GET {url}: {status} {reply}"),
         }
     }
 
@@ -445,12 +460,7 @@ impl Client {
         let reply = self
             .request(Method::POST, "v1/compact", &[JSON], body)
             .await?;
-        ensure!(
-            reply.status == 200,
-            "POST /v1/compact: {} {}",
-            reply.status,
-            reply.text()
-        );
+        ensure!(reply.status == 200, "POST /v1/compact: {reply}");
         Ok(revision)
     }
 

@@ -107,11 +107,8 @@ impl BalancedLoad {
         let target = self.successes() + count;
         wait::until(RESPONSES_TIMEOUT, "successful requests", async || {
             let successes = self.successes();
-            if successes >= target {
-                Ok(())
-            } else {
-                Err(format!("{successes} of {target}"))
-            }
+            ensure!(successes >= target, "{successes} of {target}");
+            Ok(())
         })
         .await
     }

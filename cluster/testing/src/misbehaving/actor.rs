@@ -126,12 +126,7 @@ impl Actor {
             if let Ok(Ok(reply)) = timeout(Duration::from_secs(attempt as u64), request).await
                 && !matches!(reply.status, 408 | 429 | 503 | 504)
             {
-                ensure!(
-                    expected.contains(&reply.status),
-                    "{method} {path}: {} {}",
-                    reply.status,
-                    reply.text()
-                );
+                ensure!(expected.contains(&reply.status), "{method} {path}: {reply}");
                 return Ok(reply);
             }
             sleep(RETRY_DELAY).await;

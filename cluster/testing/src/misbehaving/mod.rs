@@ -42,11 +42,7 @@ impl MisbehavingClients {
     /// The cluster needs authentication, [`HEARTBEAT_FLAG`] and the default election timeouts.
     pub fn start(cluster: &Cluster, prefix: &str, random: &mut StdRng) -> Self {
         let (shared, mut tasks) = (Arc::new(SharedState::default()), JoinSet::new());
-        let mut nodes: Vec<_> = cluster
-            .nodes()
-            .iter()
-            .map(|node| node.client.clone())
-            .collect();
+        let mut nodes: Vec<_> = cluster.clients();
         let mut number = 0;
         for _ in 0..nodes.len() {
             let mut actor = || {

@@ -41,7 +41,6 @@ use tokio::time::{sleep, sleep_until, timeout};
 use self::bit_rot::FlippedBit;
 pub use self::kind::FaultKind;
 use crate::cluster::READY_TIMEOUT;
-use crate::cluster::options::NetworkMode;
 use crate::contention::{check_holds, contend};
 use crate::data_files::FileType;
 use crate::membership::{change_membership, wait_for_members};
@@ -157,13 +156,10 @@ impl Nemesis {
     pub async fn start(nodes: usize, contenders: usize, random: StdRng) -> Result<Self> {
         let flags = FLAGS.map(str::to_owned).to_vec();
         let options = Options {
-            nodes,
-            flags,
             power_loss: Some(DirectorySemantics::Ext4),
-            network: NetworkMode::Simulated,
             authentication: true,
             etcd_api: true,
-            ..Options::default()
+            ..Options::new(nodes).flags(flags).simulated_network()
         };
         let cluster = Cluster::start(options).await?;
         let token = cluster.node(0).client.token().map(Token::new);
@@ -573,7 +569,7 @@ impl Nemesis {
                     .iter()
                     .map(|node| node.name.as_str())
                     .collect();
-                return wait_for_members(&self.cluster, &names, &[], READY_TIMEOUT).await;
+                return wait_for_members(&self.cluster, &names, &[]).await;
             }
             sleep(Duration::from_millis(50)).await;
         }

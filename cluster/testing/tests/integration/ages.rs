@@ -2,20 +2,15 @@
 //! rejected.
 
 use anyhow::{Result, ensure};
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearth_testing::Options;
 use hearth_testing::http::Client;
-use hearth_testing::{Cluster, Options};
 use serde_json::json;
+
+use crate::fixture::start_cluster;
 
 #[tokio::test]
 async fn names_are_plain_data_on_every_node() {
-    let flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
-    let cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let cluster = start_cluster(Options::stable_leader()).await;
     let longest = "n".repeat(256);
     let longest_multibyte = "🦀".repeat(64);
     let names = [
@@ -40,7 +35,7 @@ async fn names_are_plain_data_on_every_node() {
         for age in [json!(36), json!("37"), json!(0), json!(150)] {
             let body = json!({ "name": name, "age": age }).to_string();
             let reply = writer.put_age_body(body.into_bytes()).await.unwrap();
-            assert_eq!(reply.status, 200, "{name:?}: {}", reply.text());
+            assert_eq!(reply.status, 200, "{name:?}: {reply}");
             let response = reply.json().unwrap();
             assert_eq!(response["name"], name);
             assert!(response["revision"].as_u64().is_some(), "{response}");
@@ -68,12 +63,7 @@ async fn names_are_plain_data_on_every_node() {
 /// Checks that `body` is rejected with a 400 problem response whose detail contains `word`.
 async fn expect_bad_request(client: &Client, body: &str, word: &str) -> Result<()> {
     let reply = client.put_age_body(body.as_bytes().to_vec()).await?;
-    ensure!(
-        reply.status == 400,
-        "{body}: {} {}",
-        reply.status,
-        reply.text()
-    );
+    ensure!(reply.status == 400, "{body}: {reply}");
     ensure!(
         reply
             .header("content-type")
@@ -97,12 +87,7 @@ async fn expect_bad_request(client: &Client, body: &str, word: &str) -> Result<(
 
 #[tokio::test]
 async fn rejects_invalid_bodies_and_names_the_field() {
-    let cluster = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let cluster = start_cluster(Options::new(1)).await;
     let client = &cluster.node(0).client;
     let too_long = json!({ "name": "n".repeat(257), "age": 1 }).to_string();
     for (body, word) in [
@@ -136,14 +121,14 @@ async fn rejects_invalid_bodies_and_names_the_field() {
         .put_age_body(b"{\"name\": \"\xff\xfe\", \"age\": 36}".to_vec())
         .await
         .unwrap();
-    assert_eq!(invalid_utf8.status, 400, "{}", invalid_utf8.text());
+    assert_eq!(invalid_utf8.status, 400, "{invalid_utf8}");
     assert!(client.get_ages("Eve").await.unwrap().is_empty());
 
     let long_path = client
         .get(&format!("age/{}", "n".repeat(257)))
         .await
         .unwrap();
-    assert_eq!(long_path.status, 400, "{}", long_path.text());
+    assert_eq!(long_path.status, 400, "{long_path}");
     let bad_escape = client.get("age/%ff%fe").await.unwrap();
-    assert_eq!(bad_escape.status, 400, "{}", bad_escape.text());
+    assert_eq!(bad_escape.status, 400, "{bad_escape}");
 }

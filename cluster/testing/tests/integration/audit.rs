@@ -1,10 +1,9 @@
 //! The audit log of a real node.
 
-use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::wait;
+use anyhow::ensure;
 use serde_json::{Value, json};
 
-use crate::fixture::start_single_node;
+use crate::fixture::{read_log, start_single_node, wait_for};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn administration_and_denials_are_logged_without_secrets_or_values() {
@@ -15,13 +14,10 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
     let secret = app.client.token().unwrap();
     app.send_ok("PUT /v1/kv/a/1", "confidential").await;
     app.send_ok("DELETE /v1/kv?prefix=a/", "").await;
-    assert_eq!(app.send("GET /v1/backup", &[], "").await.status, 403);
-    assert_eq!(admin.send("GET /v1/backup", &[], "").await.status, 200);
+    assert_eq!(app.status("GET /v1/backup").await, 403);
+    assert_eq!(admin.status("GET /v1/backup").await, 200);
     assert_eq!(
-        admin
-            .send(&format!("DELETE /v1/tokens/{secret}"), &[], "")
-            .await
-            .status,
+        admin.status(&format!("DELETE /v1/tokens/{secret}")).await,
         404
     );
     admin.send_ok("DELETE /v1/tokens/app", "").await;
@@ -44,8 +40,8 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
         "admin DELETE /v1/tokens/{token}: /v1/tokens/app: success",
         "(anonymous) PUT /v1/kv/{*key}: : denied",
     ];
-    let log = wait::until(READY_TIMEOUT, "the audit lines", async || {
-        let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
+    let log = wait_for("the audit lines", async || {
+        let log = read_log(cluster.node(0));
         let lines = log
             .lines()
             .filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -67,13 +63,10 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
                 )
             })
             .collect();
-        if found == expected {
-            Ok(log)
-        } else {
-            Err(format!("{found:#?}"))
-        }
-    });
-    let log = log.await.unwrap();
+        ensure!(found == expected, "{found:#?}");
+        Ok(log)
+    })
+    .await;
     assert!(
         !log.contains(&secret[24..]) && !log.contains("confidential"),
         "{log}"

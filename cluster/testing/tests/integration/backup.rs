@@ -5,12 +5,14 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use anyhow::bail;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use anyhow::{bail, ensure};
 use hearth_testing::http::Outcome;
+use hearth_testing::membership::wait_for_members;
 use hearth_testing::workload::{Workload, WriteMix};
 use hearth_testing::{Cluster, Options, binary, cli, wait};
 use serde_json::Value;
+
+use crate::fixture::{assert_contains, read_log, start_cluster};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -62,22 +64,15 @@ fn restore(cluster: &Cluster, file: &Path) -> Output {
 }
 
 fn prepare_single_node() -> Cluster {
-    Cluster::prepare(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .unwrap()
+    Cluster::prepare(Options::new(1)).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
-    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let cluster = start_cluster(Options::stable_leader()).await;
     let clients = cluster.clients();
     let before = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "before");
-    before
-        .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    before.wait_acknowledged(&[0, 1, 2], 40).await.unwrap();
     let before = before.stop().await.unwrap();
     assert_eq!(
         clients[0]
@@ -88,14 +83,14 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
 
     let workload_during = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "during");
     workload_during
-        .wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT)
+        .wait_acknowledged(&[0, 1, 2], 10)
         .await
         .unwrap();
     let dir = cluster.directory().to_owned();
     let saved = hearth(&cluster, &dir, &["backup", "save", "b", "-o", "json"]);
     let header: Value = serde_json::from_str(&expect_success(&saved)).unwrap();
     workload_during
-        .wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT)
+        .wait_acknowledged(&[0, 1, 2], 10)
         .await
         .unwrap();
     workload_during.stop().await.unwrap();
@@ -133,24 +128,12 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
         hash,
         "applied twice"
     );
-    assert_eq!(
-        client.put_key("after", "value").await,
-        Outcome::Acknowledged
-    );
+    client.assert_put("after", "value").await;
 
     // The restored node is durable and restarts normally.
     restored.kill(0).unwrap();
     restored.restart(0).await.unwrap();
-    assert_eq!(
-        restored
-            .node(0)
-            .client
-            .get_key("after")
-            .await
-            .unwrap()
-            .as_deref(),
-        Some("value")
-    );
+    restored.node(0).client.assert_value("after", "value").await;
     let (id, old_id) = (cluster_id(&restored).await, cluster_id(&cluster).await);
     assert!(
         id != old_id && header["cluster_id"] == old_id,
@@ -160,46 +143,21 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restores_backup_into_five_node_cluster() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let cluster = start_cluster(Options::default()).await;
     let clients = cluster.clients();
     let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "w");
-    writes
-        .wait_acknowledged(&[0, 1, 2], 30, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1, 2], 30).await.unwrap();
     let dir = cluster.directory().to_owned();
     let saved = hearth(&cluster, &dir, &["backup", "save", "b", "-o", "json"]);
     writes.stop().await.unwrap();
     let header: Value = serde_json::from_str(&expect_success(&saved)).unwrap();
 
-    let mut restored = Cluster::prepare(Options {
-        nodes: 5,
-        ..Options::default()
-    })
-    .unwrap();
+    let mut restored = Cluster::prepare(Options::new(5)).unwrap();
     expect_success(&restore(&restored, &dir.join("b")));
     let first = restored.node(0).peer;
     (1..5).for_each(|i| restored.add_flag(i, format!("--join={first}")));
     restored.restart_all().await.unwrap();
-    let voters = async || {
-        let status = restored
-            .node(0)
-            .client
-            .get_json("v1/cluster")
-            .await
-            .map_err(|error| error.to_string())?;
-        let members = status["members"].as_array().cloned().unwrap_or_default();
-        let voters = members
-            .iter()
-            .filter(|member| member["role"] == "voter")
-            .count();
-        if voters == 5 {
-            Ok(())
-        } else {
-            Err(format!("{voters} voters"))
-        }
-    };
-    wait::until(WAIT_TIMEOUT, "five voters", voters)
+    wait_for_members(&restored, &["n1", "n2", "n3", "n4", "n5"], &[])
         .await
         .unwrap();
     let (index, hash) = restored.wait_replicas_equal().await.unwrap();
@@ -216,19 +174,13 @@ async fn cluster_id(cluster: &Cluster) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_invalid_backup_without_side_effects() {
-    let cluster = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let cluster = start_cluster(Options::new(1)).await;
     for number in 0..50 {
-        let outcome = cluster
+        cluster
             .node(0)
             .client
-            .put_key(&format!("k{number}"), "value")
+            .assert_put(&format!("k{number}"), "value")
             .await;
-        assert_eq!(outcome, Outcome::Acknowledged);
     }
     let dir = cluster.directory();
     expect_success(&hearth(&cluster, dir, &["backup", "save", "good"]));
@@ -247,15 +199,9 @@ async fn rejects_invalid_backup_without_side_effects() {
         let file = dir.join(name);
         std::fs::write(&file, bytes).unwrap();
         let inspected = expect_failure(&hearth(&cluster, dir, &["backup", "inspect", name]));
-        assert!(
-            inspected.contains(name) && inspected.contains(expected),
-            "{inspected}"
-        );
+        assert_contains(&inspected, [name, expected]);
         let restore_error = expect_failure(&restore(&restored, &file));
-        assert!(
-            restore_error.contains(name) && restore_error.contains(expected),
-            "{restore_error}"
-        );
+        assert_contains(&restore_error, [name, expected]);
         assert!(!restored.node(0).data_dir.exists());
     }
 
@@ -264,32 +210,23 @@ async fn rejects_invalid_backup_without_side_effects() {
     std::fs::create_dir(data_dir).unwrap();
     std::fs::write(data_dir.join("mine"), "text").unwrap();
     let message = expect_failure(&restore(&restored, &dir.join("good")));
-    assert!(
-        message.contains("is not empty: it contains \"mine\""),
-        "{message}"
-    );
+    assert_contains(&message, ["is not empty: it contains \"mine\""]);
     std::fs::remove_file(data_dir.join("mine")).unwrap();
     expect_success(&restore(&restored, &dir.join("good")));
     let message = expect_failure(&restore(&restored, &dir.join("good")));
-    assert!(message.contains("is not empty"), "{message}");
+    assert_contains(&message, ["is not empty"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_restore_does_not_leave_partial_node() {
-    let cluster = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let cluster = start_cluster(Options::new(1)).await;
     let value = "v".repeat(500_000);
     for number in 0..40 {
-        let outcome = cluster
+        cluster
             .node(0)
             .client
-            .put_key(&format!("k{number}"), &value)
+            .assert_put(&format!("k{number}"), &value)
             .await;
-        assert_eq!(outcome, Outcome::Acknowledged);
     }
     expect_success(&hearth(
         &cluster,
@@ -313,11 +250,8 @@ async fn killed_restore_does_not_leave_partial_node() {
             let has_files = ["new.part/state", "identity.json"]
                 .iter()
                 .any(|name| data_dir.join(name).exists());
-            if has_files {
-                Ok(())
-            } else {
-                Err("no files yet".to_owned())
-            }
+            ensure!(has_files, "no files yet");
+            Ok(())
         });
         started_writing.await.unwrap();
         restoring.kill().unwrap();
@@ -334,11 +268,8 @@ async fn killed_restore_does_not_leave_partial_node() {
     // The node must refuse to start, rather than start with an empty state.
     restored.spawn(0).unwrap();
     assert_eq!(restored.wait_stopped(0).await.unwrap().code(), Some(1));
-    let log = std::fs::read_to_string(&restored.node(0).log).unwrap();
-    assert!(
-        log.contains("was not completed. Run the restore again"),
-        "{log}"
-    );
+    let log = read_log(restored.node(0));
+    assert_contains(&log, ["was not completed. Run the restore again"]);
     expect_success(&restore(&restored, &file));
     restored.restart_all().await.unwrap();
     assert_eq!(
@@ -364,32 +295,19 @@ fn backup_names(dir: &Path) -> BTreeSet<String> {
 /// Starts three nodes that write a backup to `dir` every second and retain two backups.
 async fn start_scheduled(dir: &Path) -> Cluster {
     let directory = format!("--backup-directory={}", dir.display());
-    let schedule = [
+    start_cluster(Options::stable_leader().flags([
         "--backup-interval=1s",
         directory.as_str(),
         "--backup-keep=2",
-    ];
-    let flags = schedule
-        .into_iter()
-        .chain(STABLE_LEADER_FLAGS)
-        .map(str::to_owned)
-        .collect();
-    Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
+    ]))
     .await
-    .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scheduled_backups_are_written_by_one_node_and_rotate() {
     let shared = tempfile::tempdir().unwrap();
     let mut cluster = start_scheduled(shared.path()).await;
-    assert_eq!(
-        cluster.node(0).client.put_key("k", "v").await,
-        Outcome::Acknowledged
-    );
+    cluster.node(0).client.assert_put("k", "v").await;
     // A backup from another cluster, and an unrelated file.
     let foreign = ["hearth-00000000-20200101T000000Z-n1.backup", "notes"];
     foreign
@@ -409,24 +327,18 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
         WAIT_TIMEOUT,
         "a complete backup from the first follower",
         async || {
-            let leader = cluster
-                .leader()
-                .await
-                .map_err(|error| format!("{error:#}"))?;
+            let leader = cluster.leader().await?;
             let writer = if leader == 0 { 1 } else { 0 };
             let newest = backup_names(shared.path()).pop_last().unwrap_or_default();
             if !newest.ends_with(&format!("-n{}.backup", writer + 1)) {
-                return Err(format!(
-                    "the newest backup is {newest:?}, and the leader has index {leader}"
-                ));
+                bail!("the newest backup is {newest:?}, and the leader has index {leader}");
             }
             let inspected = hearth(&cluster, shared.path(), &["backup", "inspect", &newest]);
-            let is_complete = inspected.status.success();
-            if is_complete {
-                Ok(writer)
-            } else {
-                Err(String::from_utf8_lossy(&inspected.stderr).into_owned())
-            }
+            ensure!(
+                inspected.status.success(),
+                String::from_utf8_lossy(&inspected.stderr).into_owned()
+            );
+            Ok(writer)
         },
     );
     let writer = written.await.unwrap();
@@ -462,10 +374,7 @@ async fn scheduled_backups_skip_quarantined_follower() {
     const VALUE: &str = "a value of which a single bit will change in the memory of one node";
     let shared = tempfile::tempdir().unwrap();
     let mut cluster = start_scheduled(shared.path()).await;
-    assert_eq!(
-        cluster.node(0).client.put_key("damaged", VALUE).await,
-        Outcome::Acknowledged
-    );
+    cluster.node(0).client.assert_put("damaged", VALUE).await;
     cluster.wait_converged().await.unwrap();
     let writer = if cluster.leader().await.unwrap() == 0 {
         1
@@ -510,13 +419,12 @@ async fn wait_for_new_backups(dir: &Path, seen: &mut BTreeSet<String>, count: us
         let current_files = backup_names(dir);
         let is_rotated = current_files.len() <= 3;
         seen.extend(current_files.iter().cloned());
-        if seen.len() >= expected && is_rotated {
-            return Ok(());
-        }
-        Err(format!(
+        ensure!(
+            seen.len() >= expected && is_rotated,
             "saw {} of {expected} backups; current files: {current_files:?}",
             seen.len()
-        ))
+        );
+        Ok(())
     })
     .await
     .unwrap();
@@ -533,12 +441,7 @@ async fn requests_of_failed_s3_backup(respond: impl Fn(&str) -> (u16, &str)) -> 
         "--backup-interval=1s",
         "--backup-directory=s3://backups/prod",
     ];
-    let mut cluster = Cluster::prepare(Options {
-        nodes: 1,
-        flags: flags.map(str::to_owned).to_vec(),
-        ..Options::default()
-    })
-    .unwrap();
+    let mut cluster = Cluster::prepare(Options::new(1).flags(flags)).unwrap();
     let environment = [
         ("AWS_ENDPOINT_URL", endpoint.as_str()),
         ("AWS_ALLOW_HTTP", "true"),

@@ -21,7 +21,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::json;
 
-use crate::fixture::{WAIT_TIMEOUT, wait_until};
+use crate::fixture::{WAIT_TIMEOUT, start_cluster, wait_until};
 
 const NODES: usize = 3;
 /// Bytes are flipped in several rounds, so that some flips meet a repair in progress.
@@ -159,12 +159,12 @@ async fn put(client: &Client, key: &str, value: &Bytes) {
     let path = format!("v1/kv/{key}");
     let reply = client.request(Method::PUT, &path, &[], value.clone());
     let reply = reply.await.unwrap();
-    assert!(reply.status < 300, "PUT {key}: {}", reply.text());
+    assert!(reply.status < 300, "PUT {key}: {reply}");
 }
 
 async fn assert_value(client: &Client, key: &str, value: &[u8]) {
     let reply = client.get(&format!("v1/kv/{key}")).await.unwrap();
-    assert!(reply.status == 200, "GET {key}: {}", reply.text());
+    assert!(reply.status == 200, "GET {key}: {reply}");
     assert!(reply.body == value, "{key} has changed");
 }
 
@@ -174,7 +174,7 @@ async fn assert_value_in_transaction(client: &Client, key: &str, value: &[u8]) {
     let body = json!({ "then": operations }).to_string();
     let reply = client.request(Method::POST, "v1/txn", &[], body);
     let reply = reply.await.unwrap();
-    assert!(reply.status == 200, "txn on {key}: {}", reply.text());
+    assert!(reply.status == 200, "txn on {key}: {reply}");
     let expected = BASE64_STANDARD.encode(value);
     assert!(reply.text().contains(&expected), "{key} has changed");
 }
@@ -215,14 +215,12 @@ impl Load {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flipped_bytes_on_every_node_cause_no_error() {
     let mut random = seed::rng(0);
-    let mut options = Options::stable_leader();
-    let flags = [
+    let mut cluster = start_cluster(Options::stable_leader().flags([
         "--storage-cache-bytes=8MiB",
         "--storage-checkpoint-interval=1s",
         "--request-timeout=50s",
-    ];
-    options.flags.extend(flags.map(str::to_owned));
-    let mut cluster = Cluster::start(options).await.unwrap();
+    ]))
+    .await;
     let patient = |node: &hearth_testing::Node| Client::with_timeout(node.http, WAIT_TIMEOUT);
     let clients = cluster.nodes().iter().map(|node| patient(node).unwrap());
     let load = Arc::new(Load {

@@ -58,8 +58,7 @@ async fn failed_adds_do_not_copy_values_into_the_idempotency_table() {
     assert_eq!(
         reply.json().unwrap()["results"][9]["status"],
         412,
-        "{}",
-        reply.text()
+        "{reply}"
     );
     wait_until("the responses are cached", async || {
         admin.metric("hearth_store_idempotency_keys").await >= 10
@@ -233,7 +232,7 @@ async fn one_principal_cannot_fill_the_idempotency_table() {
                     "",
                 )
                 .await;
-            assert_eq!(reply.status, 201, "{limit}: {}", reply.text());
+            assert_eq!(reply.status, 201, "{limit}: {reply}");
         }
     }
 }

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::data_files::incoming_directory;
 use hearth_testing::http::Client;
 use hearth_testing::workload::put_until_acknowledged;
@@ -12,9 +11,8 @@ use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use crate::fixture::wait_until;
+use crate::fixture::{WAIT_TIMEOUT, start_cluster, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum duration of a pause. A node that is unresponsive for 5 s is considered down and no log
 /// is retained for it, so a longer pause makes the test inconclusive.
 const PAUSE_DURATION_MAX: Duration = Duration::from_secs(4);
@@ -38,17 +36,12 @@ struct PauseObservation {
 }
 
 async fn start(catch_up_bytes: &str) -> Result<Cluster> {
-    let flags = vec![
+    let flags = [
         "--storage-checkpoint-commands=50".to_owned(),
         "--raft-log-keep-bytes=0".to_owned(),
         format!("--raft-log-catch-up-bytes={catch_up_bytes}"),
     ];
-    Cluster::start(Options {
-        flags,
-        network: NetworkMode::Simulated,
-        ..Options::default()
-    })
-    .await
+    Cluster::start(Options::default().flags(flags).simulated_network()).await
 }
 
 async fn put(client: &Client, keys: std::ops::Range<usize>, value_bytes: usize) -> Result<()> {
@@ -239,7 +232,7 @@ async fn retained_log_respects_catch_up_limit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_follower_becomes_ready_under_continuous_writes() {
     let _serial = SERIAL.lock().await;
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let leader = cluster.leader().await.unwrap();
     let follower = (leader + 1) % 3;
     let mut load = JoinSet::new();

@@ -3,8 +3,10 @@
 
 use anyhow::{Context, Result, ensure};
 use hearth_client::endpoint::Endpoint;
-use hearth_testing::{Cluster, Options, cli, seed, wait};
+use hearth_testing::{Options, cli, seed};
 use serde_json::Value;
+
+use crate::fixture::{retry, start_cluster};
 
 /// Runs `hearth ARGS -o json` and returns its exit code and parsed output.
 fn hearth(endpoints: &[Endpoint], args: &str) -> Result<(Option<i32>, Value)> {
@@ -63,7 +65,7 @@ fn fault_check_fails_if_no_fault_was_injected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn detects_stale_reads_and_cleans_up_keys() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let cluster = start_cluster(Options::default()).await;
     let endpoints = cluster.endpoints();
 
     let (code, verdict) = hearth(&endpoints, "check --consistency local --duration 10s").unwrap();
@@ -77,7 +79,7 @@ async fn detects_stale_reads_and_cleans_up_keys() {
 
     for workload in ["put", "mixed --reads 50", "txn", "age", "ping --rate 100"] {
         // An election, or a disk that stalls, can take most of a second.
-        let measured = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
+        retry(async |_| {
             let (code, report) = hearth(&endpoints, &format!("bench {workload} --duration 1s"))?;
             let requests = report["requests"].as_array().context("requests")?;
             let successes: u64 = requests
@@ -86,8 +88,8 @@ async fn detects_stale_reads_and_cleans_up_keys() {
                 .sum();
             ensure!(code == Some(0) && successes >= 50, "{report:#}");
             Ok(())
-        });
-        measured.await.unwrap();
+        })
+        .await;
     }
     let remaining = cluster.node(0).client.get("v1/kv").await.unwrap();
     let remaining: Value = serde_json::from_slice(&remaining.body).unwrap();

@@ -4,16 +4,16 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::Result;
 use clap::Parser;
 use hearth_cli::commands::{self, Cli};
 use hearth_cli::support::failure::Failure;
 use hearth_cli::support::output::Output;
 use hearth_client::endpoint::Endpoint;
-use hearth_testing::{Cluster, Options, wait};
+use hearth_testing::Options;
 use serde_json::{Value, json};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::fixture::{WAIT_TIMEOUT, assert_contains, start_cluster, wait_for};
 
 /// Runs `hearth` commands in-process against a fixed set of endpoints.
 struct CliRunner {
@@ -55,46 +55,45 @@ impl CliRunner {
     }
 
     /// Runs a command that must succeed, and returns its stdout.
-    async fn expect_success(&self, args: &str) -> Result<String> {
+    async fn expect_success(&self, args: &str) -> String {
         let (output, result) = self.run(args).await;
-        result.with_context(|| format!("hearth {args}"))?;
+        result.expect(args);
         let is_revision = |line: &str| line.starts_with("hearth: revision ");
-        ensure!(
+        assert!(
             output.stderr.lines().all(is_revision),
             "hearth {args}: {}",
             output.stderr
         );
-        Ok(output.stdout)
+        output.stdout
     }
 
     /// Runs a command that must succeed with `-o json`, and parses its output.
-    async fn run_json(&self, args: &str) -> Result<Value> {
-        let text = self.expect_success(&format!("{args} -o json")).await?;
-        serde_json::from_str(&text).with_context(|| format!("hearth {args}: {text}"))
+    async fn run_json(&self, args: &str) -> Value {
+        let text = self.expect_success(&format!("{args} -o json")).await;
+        serde_json::from_str(&text).expect(&text)
     }
 
     /// Runs a command that must fail without writing to stdout, and returns its error message.
-    async fn expect_failure(&self, args: &str) -> Result<String> {
-        match self.run(args).await {
-            (printed, Err(failure)) if printed.stdout.is_empty() => Ok(failure.to_string()),
-            (printed, result) => bail!("hearth {args}: {result:?} after {:?}", printed.stdout),
-        }
+    async fn expect_failure(&self, args: &str) -> String {
+        let (printed, result) = self.run(args).await;
+        assert_eq!(printed.stdout, "", "hearth {args}");
+        result.expect_err(args).to_string()
     }
 }
 
 #[tokio::test]
 async fn kv_commands_honor_preconditions_and_idempotency_keys() {
-    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let cluster = start_cluster(Options::stable_leader()).await;
     let [first, second, third] = &cluster.endpoints()[..] else {
         panic!()
     };
     let [a, b, c] =
         [first, second, third].map(|endpoint| CliRunner::new(std::slice::from_ref(endpoint)));
 
-    let created = a.run_json("kv put k one --if-absent").await.unwrap();
+    let created = a.run_json("kv put k one --if-absent").await;
     assert_eq!(created["created"], true);
-    assert_eq!(b.expect_success("kv get k").await.unwrap(), "one");
-    let already_exists = b.expect_failure("kv put k two --if-absent").await.unwrap();
+    assert_eq!(b.expect_success("kv get k").await, "one");
+    let already_exists = b.expect_failure("kv put k two --if-absent").await;
     assert_eq!(
         already_exists,
         format!(
@@ -104,28 +103,24 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
     );
     let mismatch = c
         .expect_failure(&format!("kv put k two --if-match {}", 999_999))
-        .await
-        .unwrap();
-    assert!(mismatch.contains("precondition_failed"), "{mismatch}");
+        .await;
+    assert_contains(&mismatch, ["precondition_failed"]);
     let matching_put = format!("kv put k two --if-match {}", created["revision"]);
     assert!(
         c.expect_success(&matching_put)
             .await
-            .unwrap()
             .starts_with("updated, revision ")
     );
     assert!(
         a.expect_failure("kv delete none --if-match *")
             .await
-            .unwrap()
             .contains("precondition_failed")
     );
 
-    a.expect_success("kv put t old --ttl 1h").await.unwrap();
+    a.expect_success("kv put t old --ttl 1h").await;
     a.expect_success("kv put t x --keep-expiry --content-type x/y")
-        .await
-        .unwrap();
-    let found = b.run_json("kv get t").await.unwrap();
+        .await;
+    let found = b.run_json("kv get t").await;
     assert_eq!(
         (&found["content_type"], &found["value"]),
         (&"x/y".into(), &"x".into())
@@ -140,9 +135,7 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
         "--consistency linearizable",
     ] {
         assert_eq!(
-            a.expect_success(&format!("kv get t {freshness}"))
-                .await
-                .unwrap(),
+            a.expect_success(&format!("kv get t {freshness}")).await,
             "x"
         );
     }
@@ -150,44 +143,35 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
     // A retry with the same idempotency key returns the same result through any node.
     let first = a
         .expect_success("kv put once v --idempotency-key p-1")
-        .await
-        .unwrap();
+        .await;
     for hearth in [&a, &b, &c] {
         assert_eq!(
             hearth
                 .expect_success("kv put once v --idempotency-key p-1")
-                .await
-                .unwrap(),
+                .await,
             first
         );
     }
     let reused = b
         .expect_failure("kv put once w --idempotency-key p-1")
-        .await
-        .unwrap();
-    assert!(reused.contains("idempotency_key_reused"), "{reused}");
+        .await;
+    assert_contains(&reused, ["idempotency_key_reused"]);
 
-    let last_put = a.run_json("kv put k last").await.unwrap();
+    let last_put = a.run_json("kv put k last").await;
     assert_eq!(
-        a.expect_success("kv delete k").await.unwrap(),
+        a.expect_success("kv delete k").await,
         format!(
             "deleted, revision {}\n",
             last_put["revision"].as_u64().unwrap() + 1
         )
     );
-    assert_eq!(
-        b.expect_failure("kv delete k").await.unwrap(),
-        "key \"k\" not found"
-    );
-    assert_eq!(
-        c.expect_failure("kv get k").await.unwrap(),
-        "key \"k\" not found"
-    );
+    assert_eq!(b.expect_failure("kv delete k").await, "key \"k\" not found");
+    assert_eq!(c.expect_failure("kv get k").await, "key \"k\" not found");
 }
 
 #[tokio::test]
 async fn list_txn_age_and_compute_commands_work() {
-    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let cluster = start_cluster(Options::stable_leader()).await;
     let hearth = CliRunner::new(&cluster.endpoints());
     check_lists(&hearth).await;
     check_transactions(&hearth).await;
@@ -198,8 +182,7 @@ async fn check_lists(hearth: &CliRunner) {
     for n in 0..5 {
         hearth
             .expect_success(&format!("kv put list/{n} v{n}"))
-            .await
-            .unwrap();
+            .await;
     }
     let keys = |text: &str| -> Vec<String> {
         let key = |line| {
@@ -210,23 +193,17 @@ async fn check_lists(hearth: &CliRunner) {
         };
         text.lines().map(key).collect()
     };
-    let listed = keys(
-        &hearth
-            .expect_success("kv list list/ --all -o json")
-            .await
-            .unwrap(),
-    );
+    let listed = keys(&hearth.expect_success("kv list list/ --all -o json").await);
     assert_eq!(listed, ["list/0", "list/1", "list/2", "list/3", "list/4"]);
     let backwards = hearth
         .expect_success("kv list list/ --reverse --after list/3 --values -o json")
-        .await
-        .unwrap();
+        .await;
     assert_eq!(keys(&backwards), ["list/2", "list/1", "list/0"]);
-    assert!(backwards.contains(r#""value":"v2""#), "{backwards}");
+    assert_contains(&backwards, [r#""value":"v2""#]);
     let (page, result) = hearth.run("kv list list/ --limit 2").await;
     result.unwrap();
     assert_eq!(page.stdout.lines().count(), 3, "{}", page.stdout);
-    let counted = hearth.run_json("kv list list/ --count").await.unwrap();
+    let counted = hearth.run_json("kv list list/ --count").await;
     let revision = counted["revision"].as_u64().unwrap();
     assert_eq!(
         page.stderr,
@@ -236,26 +213,16 @@ async fn check_lists(hearth: &CliRunner) {
         )
     );
     assert_eq!(
-        hearth
-            .run_json("kv list --delimiter / --count")
-            .await
-            .unwrap(),
+        hearth.run_json("kv list --delimiter / --count").await,
         json!({"prefix": "list/", "count": 5})
     );
     assert_eq!(
         hearth
             .expect_success("kv delete --prefix list/ --yes")
-            .await
-            .unwrap(),
+            .await,
         format!("deleted 5 keys, revision {}\n", revision + 1)
     );
-    assert_eq!(
-        hearth
-            .expect_success("kv list list/ -o json")
-            .await
-            .unwrap(),
-        ""
-    );
+    assert_eq!(hearth.expect_success("kv list list/ -o json").await, "");
 }
 
 async fn check_transactions(hearth: &CliRunner) {
@@ -266,22 +233,22 @@ async fn check_transactions(hearth: &CliRunner) {
         "else":[{"op":"get","key":"lock"}]}"#;
     std::fs::write(&file, txn).unwrap();
     let command = format!("kv txn {}", file.display());
-    let taken = hearth.run_json(&command).await.unwrap();
+    let taken = hearth.run_json(&command).await;
     assert_eq!(
         (&taken["succeeded"], &taken["results"][1]["result"]),
         (&true.into(), &1.into())
     );
-    let text = hearth.expect_success(&command).await.unwrap();
+    let text = hearth.expect_success(&command).await;
     assert!(
         text.starts_with("conditions not met: applied `else`, revision "),
         "{text}"
     );
-    assert!(text.contains("get  lock  revision "), "{text}");
+    assert_contains(&text, ["get  lock  revision "]);
     std::fs::write(&file, r#"{"then":[{"op":"add","key":"lock"}]}"#).unwrap();
-    let error = hearth.expect_failure(&command).await.unwrap();
-    assert!(
-        error.contains("then[0]: add: the value is not a decimal 64-bit integer"),
-        "{error}"
+    let error = hearth.expect_failure(&command).await;
+    assert_contains(
+        &error,
+        ["then[0]: add: the value is not a decimal 64-bit integer"],
     );
 }
 
@@ -289,53 +256,35 @@ async fn check_ages_compute_and_status(hearth: &CliRunner) {
     for _ in 0..2 {
         let added = hearth
             .run_json("age put Ann 41 --idempotency-key a-1")
-            .await
-            .unwrap();
+            .await;
         assert_eq!(added["age"], 41);
     }
-    hearth.expect_success("age put Ann 42").await.unwrap();
+    hearth.expect_success("age put Ann 42").await;
     assert_eq!(
-        hearth.expect_success("age get Ann").await.unwrap(),
+        hearth.expect_success("age get Ann").await,
         "NAME  AGE\nAnn   41\nAnn   42\n"
     );
-    assert_eq!(
-        hearth.expect_success("age delete Ann").await.unwrap(),
-        "deleted\n"
-    );
-    assert_eq!(
-        hearth.expect_success("age get Ann -o json").await.unwrap(),
-        "[]\n"
-    );
+    assert_eq!(hearth.expect_success("age delete Ann").await, "deleted\n");
+    assert_eq!(hearth.expect_success("age get Ann -o json").await, "[]\n");
 
-    let sums = hearth.expect_success("cpu --count 3").await.unwrap();
+    let sums = hearth.expect_success("cpu --count 3").await;
     let is_plausible_sum =
         |line: &str| (4_900_000..5_100_000).contains(&line.parse::<u32>().unwrap());
     assert!(
         sums.lines().count() == 3 && sums.lines().all(is_plausible_sum),
         "{sums}"
     );
-    assert!(is_plausible_sum(
-        hearth.expect_success("cpu").await.unwrap().trim()
-    ));
+    assert!(is_plausible_sum(hearth.expect_success("cpu").await.trim()));
     let status: u8 = hearth
         .expect_success("local-program")
         .await
-        .unwrap()
         .trim()
         .parse()
         .unwrap();
     assert!(status <= 99);
+    assert_eq!(hearth.expect_success("health").await.lines().count(), 3);
     assert_eq!(
-        hearth
-            .expect_success("health")
-            .await
-            .unwrap()
-            .lines()
-            .count(),
-        3
-    );
-    assert_eq!(
-        hearth.run_json("status").await.unwrap()["members"]
+        hearth.run_json("status").await["members"]
             .as_array()
             .unwrap()
             .len(),
@@ -345,7 +294,7 @@ async fn check_ages_compute_and_status(hearth: &CliRunner) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_succeed_while_leaders_are_killed_or_hung() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let mut expected = String::from("NAME  AGE\n");
     for round in 0..4u8 {
         let leader = cluster.leader().await.unwrap();
@@ -362,8 +311,7 @@ async fn commands_succeed_while_leaders_are_killed_or_hung() {
         let started = Instant::now();
         hearth
             .expect_success(&format!("age put n {round} --timeout 30s"))
-            .await
-            .unwrap();
+            .await;
         println!(
             "{}: {:?}",
             if hangs {
@@ -375,21 +323,16 @@ async fn commands_succeed_while_leaders_are_killed_or_hung() {
         );
         hearth
             .expect_success(&format!("kv put k {round} --timeout 30s"))
-            .await
-            .unwrap();
+            .await;
         expected.push_str(&format!("n     {round}\n"));
         assert_eq!(
-            hearth
-                .expect_success("age get n --timeout 30s")
-                .await
-                .unwrap(),
+            hearth.expect_success("age get n --timeout 30s").await,
             expected
         );
         assert_eq!(
             hearth
                 .expect_success("kv list k --values --timeout 30s")
                 .await
-                .unwrap()
                 .lines()
                 .count(),
             2
@@ -404,22 +347,19 @@ async fn commands_succeed_while_leaders_are_killed_or_hung() {
     // not be applied twice.
     cluster.wait_converged().await.unwrap();
     let hearth = CliRunner::new(&cluster.endpoints());
-    assert_eq!(hearth.expect_success("age get n").await.unwrap(), expected);
+    assert_eq!(hearth.expect_success("age get n").await, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_time_out_and_local_reads_succeed_without_quorum() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let hearth = CliRunner::new(&cluster.endpoints());
-    hearth.expect_success("kv put k v").await.unwrap();
+    hearth.expect_success("kv put k v").await;
     cluster.wait_converged().await.unwrap();
     cluster.kill(0).unwrap();
     cluster.kill(1).unwrap();
     let started = Instant::now();
-    let error = hearth
-        .expect_failure("kv put k w --timeout 3s")
-        .await
-        .unwrap();
+    let error = hearth.expect_failure("kv put k w --timeout 3s").await;
     // Without the flag it would take 10 s.
     assert!(
         started.elapsed() < Duration::from_secs(9),
@@ -428,10 +368,7 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     );
     println!("without a quorum: {error}");
     assert_eq!(
-        hearth
-            .expect_success("kv get k --consistency local")
-            .await
-            .unwrap(),
+        hearth.expect_success("kv get k --consistency local").await,
         "v"
     );
     let (status, result) = hearth.run("status").await;
@@ -446,17 +383,17 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
         "{}",
         health.stdout
     );
-    hearth.expect_success("cpu").await.unwrap();
+    hearth.expect_success("cpu").await;
 
     cluster.restart_all().await.unwrap();
-    let found = hearth.expect_success("kv get k").await.unwrap();
+    let found = hearth.expect_success("kv get k").await;
     assert!(found == "v" || found == "w", "{found}");
 }
 
 #[tokio::test]
 async fn watch_initial_has_no_gap_under_concurrent_writes() {
     const CHANGES: usize = 20;
-    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let cluster = start_cluster(Options::stable_leader()).await;
     let hearth = CliRunner::new(&cluster.endpoints());
     // The keys fill more than one page, and the concurrent writes change the last page.
     let (mut expected, file) = (BTreeMap::new(), tempfile::NamedTempFile::new().unwrap());
@@ -468,7 +405,7 @@ async fn watch_initial_has_no_gap_under_concurrent_writes() {
             .collect();
         std::fs::write(&file, json!({"then": ops}).to_string()).unwrap();
         let args = format!("kv txn {} --timeout 30s", file.path().display());
-        let written = hearth.run_json(&args).await.unwrap();
+        let written = hearth.run_json(&args).await;
         let revision = written["revision"].as_u64().unwrap();
         expected.extend(keys.into_iter().map(|key| (key, revision)));
     }
@@ -484,7 +421,7 @@ async fn watch_initial_has_no_gap_under_concurrent_writes() {
         while !is_done.get() {
             let key = format!("w/z{}", writes.len() % 3);
             let args = format!("kv put {key} x --timeout 30s");
-            let put = hearth.run_json(&args).await.unwrap();
+            let put = hearth.run_json(&args).await;
             writes.push((key, put["revision"].as_u64().unwrap()));
         }
         writes
@@ -516,45 +453,32 @@ async fn watch_initial_has_no_gap_under_concurrent_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumes_on_another_node() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let hearth = CliRunner::new(&cluster.endpoints());
-    let before = hearth.run_json("kv put before x").await.unwrap()["revision"].clone();
+    let before = hearth.run_json("kv put before x").await["revision"].clone();
     let args = format!("watch w/ --after {before} --limit 3 -o json");
     let watch = tokio::time::timeout(WAIT_TIMEOUT, hearth.run(&args));
     let (watch_result, put) = tokio::join!(watch, async {
-        let put = hearth.run_json("kv put w/1 one --ttl 1h").await.unwrap();
-        let serving_node = wait::until(
-            WAIT_TIMEOUT,
-            "exactly one node serves the stream",
-            async || {
-                let mut streams = Vec::new();
-                for node in cluster.nodes() {
-                    let open = node.client.metric("hearth_watch_streams").await;
-                    streams.push(open.map_err(|error| format!("{error:#}"))?);
-                }
-                let serving_nodes: Vec<usize> =
-                    (0..streams.len()).filter(|i| streams[*i] > 0).collect();
-                if let [node] = serving_nodes[..] {
-                    Ok(node)
-                } else {
-                    Err(format!("{streams:?} streams"))
-                }
-            },
-        );
-        let serving_node = serving_node.await.unwrap();
+        let put = hearth.run_json("kv put w/1 one --ttl 1h").await;
+        let serving_node = wait_for("exactly one node serves the stream", async || {
+            let mut streams = Vec::new();
+            for node in cluster.nodes() {
+                let open = node.client.metric("hearth_watch_streams").await;
+                streams.push(open.map_err(|error| format!("{error:#}"))?);
+            }
+            let serving_nodes: Vec<usize> =
+                (0..streams.len()).filter(|i| streams[*i] > 0).collect();
+            if let [node] = serving_nodes[..] {
+                Ok(node)
+            } else {
+                Err(format!("{streams:?} streams"))
+            }
+        })
+        .await;
         cluster.kill(serving_node).unwrap();
-        hearth
-            .expect_success("kv put w/2 two --timeout 30s")
-            .await
-            .unwrap();
-        hearth
-            .expect_success("kv put other x --timeout 30s")
-            .await
-            .unwrap();
-        hearth
-            .expect_success("kv delete w/1 --timeout 30s")
-            .await
-            .unwrap();
+        hearth.expect_success("kv put w/2 two --timeout 30s").await;
+        hearth.expect_success("kv put other x --timeout 30s").await;
+        hearth.expect_success("kv delete w/1 --timeout 30s").await;
         put
     });
     let (printed, result) = watch_result.unwrap();

@@ -5,15 +5,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hearth_testing::http::{Outcome, Reply};
-use hearth_testing::{Cluster, Options, wait};
+use hearth_testing::{Options, wait};
 use tokio::task::JoinSet;
+
+use crate::fixture::{assert_error, start_cluster, wait_unready};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of times to kill a node while it is spawning programs.
 const KILLS: usize = 20;
 
 fn response_source(reply: &Reply) -> &str {
-    assert_eq!(reply.status, 200, "{}", reply.text());
+    assert_eq!(reply.status, 200, "{reply}");
     reply.header("hearth-source")
 }
 
@@ -24,13 +26,8 @@ async fn compute_needs_no_quorum() {
         "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
         lock.path().display()
     );
-    let flags = vec![lock, "--compute-local-program-pool=0".to_owned()];
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let flags = [lock, "--compute-local-program-pool=0".to_owned()];
+    let mut cluster = start_cluster(Options::default().flags(flags)).await;
     let leader = cluster.leader().await.unwrap();
     let survivor = (leader + 1) % 3;
     cluster.kill(leader).unwrap();
@@ -38,16 +35,7 @@ async fn compute_needs_no_quorum() {
     let client = cluster.node(survivor).client.clone();
     // Quorum is lost, so writes are not acknowledged.
     assert_ne!(client.put_key("k", "v").await, Outcome::Acknowledged);
-    wait::until(
-        WAIT_TIMEOUT,
-        "a node without a majority is not ready",
-        async || match client.get("readyz").await {
-            Ok(reply) if reply.status == 503 && reply.text().contains("[-]leader failed") => Ok(()),
-            other => Err(format!("{other:?}")),
-        },
-    )
-    .await
-    .unwrap();
+    wait_unready(&client, "[-]leader failed").await.unwrap();
 
     let is_plausible_sum = |sum: u64| sum.abs_diff(5_000_000) < 92_200;
     let single = client.get("cpu").await.unwrap();
@@ -85,11 +73,7 @@ async fn compute_needs_no_quorum() {
         "local_program?count=2",
     ] {
         let reply = client.get(invalid_path).await.unwrap();
-        assert_eq!(
-            (reply.status, &reply.json().unwrap()["code"]),
-            (400, &"invalid_parameter".into()),
-            "{invalid_path}"
-        );
+        assert_error(&reply, 400, "invalid_parameter");
     }
     // Precomputed results are served once they are available.
     wait::until(
@@ -117,14 +101,8 @@ async fn restarts_after_kill_while_spawning_programs() {
         "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
         lock.path().display()
     );
-    let flags = vec![lock, "--compute-local-program-pool=0".to_owned()];
-    let mut cluster = Cluster::start(Options {
-        nodes: 1,
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let flags = [lock, "--compute-local-program-pool=0".to_owned()];
+    let mut cluster = start_cluster(Options::new(1).flags(flags)).await;
     for _ in 0..KILLS {
         let responses = Arc::new(AtomicUsize::new(0));
         let mut load = JoinSet::new();

@@ -12,13 +12,14 @@ use hearth_client::locks::{AcquiredLock, LockRequest};
 use hearth_client::options::Options as ClientOptions;
 use hearth_client::sessions::{NewSession, Session};
 use hearth_testing::contention::{TTL, check_holds, contend};
-use hearth_testing::{Cluster, Options, binary, cli, wait};
+use hearth_testing::{Cluster, Options, binary, cli};
 use hyper::Method;
 use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::fixture::{WAIT_TIMEOUT, assert_contains, assert_error, retry, start_cluster};
+
 /// Default number of lock contenders. Override it with `HEARTH_CONTENDERS`.
 const CONTENDERS: usize = 20;
 
@@ -95,14 +96,14 @@ async fn run_contention(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_is_exclusive_and_fair_under_leader_faults() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let (acquisitions, _) = run_contention(&mut cluster, "jobs", 1, 4).await;
     println!("{acquisitions} acquisitions");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn semaphore_respects_permit_limit_under_leader_faults() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let (acquisitions, max_holders) = run_contention(&mut cluster, "slots", 3, 2).await;
     println!("{acquisitions} acquisitions, at most {max_holders} concurrent holders");
     assert!(
@@ -113,7 +114,7 @@ async fn semaphore_respects_permit_limit_under_leader_faults() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn live_sessions_survive_leader_failure() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let client = client(&cluster);
     let mut sessions = Vec::new();
     for number in 0..20 {
@@ -141,13 +142,12 @@ async fn assert_all_live(client: &Client, sessions: &[Session]) {
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn live_sessions_survive_leader_disk_stall() {
     const DISK_BYTES: u64 = 128 << 20;
-    let flags = vec!["--storage-disk-free-min=8MiB".to_owned()];
+    let flags = ["--storage-disk-free-min=8MiB"];
     let options = Options {
-        flags,
         disk_bytes: Some(DISK_BYTES),
-        ..Options::default()
+        ..Options::default().flags(flags)
     };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(options).await;
     let client = client(&cluster);
     let mut sessions = Vec::new();
     for number in 0..20 {
@@ -171,7 +171,7 @@ async fn live_sessions_survive_leader_disk_stall() {
 /// Fencing rejects writes from a holder that resumes after another session has acquired the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_fenced_write_after_lock_is_lost() {
-    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let cluster = start_cluster(Options::stable_leader()).await;
     let (client, node) = (client(&cluster), &cluster.node(0).client);
     let (first, second) = (
         open_renewed_session(&client, "first".to_owned()).await,
@@ -203,10 +203,7 @@ async fn rejects_fenced_write_after_lock_is_lost() {
     println!("the next holder waited {waited:?} with a session TTL of {TTL:?}");
     assert!(new_lock.token > old_lock.token);
     let rejected = put("v1/kv/k", &old_lock).await;
-    assert_eq!(
-        (rejected.status, rejected.json().unwrap()["code"].as_str()),
-        (412, Some("lock_lost"))
-    );
+    assert_error(&rejected, 412, "lock_lost");
     assert_eq!(put("v1/kv/k", &new_lock).await.status, 200);
     assert!(
         !client
@@ -218,7 +215,7 @@ async fn rejects_fenced_write_after_lock_is_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closing_session_deletes_its_keys_in_one_revision() {
-    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let cluster = start_cluster(Options::stable_leader()).await;
     let (client, node) = (client(&cluster), &cluster.node(1).client);
     let session = open_renewed_session(&client, "instance".to_owned()).await;
     let mut events = node.watch("services/", "").await.unwrap();
@@ -251,9 +248,9 @@ async fn closing_session_deletes_its_keys_in_one_revision() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_waiter_acquires_lock_when_holder_expires() {
     const HANDOFF_DELAY_MAX: Duration = Duration::from_secs(1);
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let cluster = start_cluster(Options::default()).await;
     let client = client(&cluster);
-    let attempts = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+    retry(async |round| {
         let lock = format!("jobs{round}");
         let next = open_renewed_session(&client, "next".to_owned()).await;
         let holder_died_at = Instant::now();
@@ -281,8 +278,8 @@ async fn next_waiter_acquires_lock_when_holder_expires() {
         );
         ensure!(elapsed < TTL + HANDOFF_DELAY_MAX, "{elapsed:?}");
         Ok(())
-    });
-    attempts.await.unwrap();
+    })
+    .await;
 }
 
 /// A lock queue entry outlives the request that created it, so clients retry the request. This
@@ -290,7 +287,7 @@ async fn next_waiter_acquires_lock_when_holder_expires() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_waiters_survive_leader_crash() {
     const WAITERS: usize = 12;
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let client = client(&cluster);
     for round in 0..3 {
         let lock = format!("jobs{round}");
@@ -338,7 +335,7 @@ async fn lock_waiters_survive_leader_crash() {
 /// `hearth lock` returns the command's exit status, and terminates the command if the lock is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn command_runs_only_while_lock_is_held() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let endpoints = cluster.endpoints();
     let hearth = |args: &[&str]| {
         let mut command = tokio::process::Command::from(cli::command(&endpoints, args).unwrap());
@@ -401,10 +398,7 @@ async fn command_runs_only_while_lock_is_held() {
         .unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(75), "{stderr}");
-    assert!(
-        stderr.contains("lost lock 'jobs' and terminated the command"),
-        "{stderr}"
-    );
+    assert_contains(&stderr, ["lost lock 'jobs' and terminated the command"]);
     cluster.restart_all().await.unwrap();
 
     // The command's exit status is returned even if the cluster is down and the lock cannot be
@@ -425,8 +419,5 @@ async fn command_runs_only_while_lock_is_held() {
         .unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(7), "{stderr}");
-    assert!(
-        stderr.contains("'last', which expires within 30s"),
-        "{stderr}"
-    );
+    assert_contains(&stderr, ["'last', which expires within 30s"]);
 }

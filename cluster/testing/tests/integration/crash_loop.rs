@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use hearth_testing::http::Outcome;
 use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, seed};
+use hearth_testing::{Options, seed};
 use rand::RngExt;
 
+use crate::fixture::start_cluster;
+
 const ROUNDS_DEFAULT: usize = 12;
-const WRITES_TIMEOUT: Duration = Duration::from_secs(60);
 /// The failover guarantee: maximum time from the leader's death until a new leader responds.
 const FAILOVER_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -44,11 +45,7 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
         "--storage-checkpoint-commands=200",
         "--raft-log-keep-bytes=16KiB",
     ];
-    let options = Options {
-        flags: flags.map(String::from).to_vec(),
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(Options::default().flags(flags)).await;
     let clients = cluster.clients();
     let mut random = seed::rng(0);
     let mut write_histories = Vec::new();
@@ -64,10 +61,7 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
     for (round, fault) in (1..=rounds().unwrap()).zip(faults.into_iter().cycle()) {
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
         let acknowledged = async |nodes: &[usize], count| {
-            writes
-                .wait_acknowledged(nodes, count, WRITES_TIMEOUT)
-                .await
-                .unwrap();
+            writes.wait_acknowledged(nodes, count).await.unwrap();
         };
         acknowledged(&[0, 1, 2], random.random_range(1..60)).await;
         let leader = cluster.leader().await.unwrap();

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::process::run_to_exit;
-use hearth_testing::{Cluster, Options, cli, credentials, wait};
+use hearth_testing::{Cluster, Options, cli, credentials};
+
+use crate::fixture::{assert_contains, wait_for, wait_for_text};
 
 const FILES: [(&str, &str); 4] = [
     ("tls-cert", "server.crt"),
@@ -17,11 +19,7 @@ const FILES: [(&str, &str); 4] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
-    let mut cluster = Cluster::prepare(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .unwrap();
+    let mut cluster = Cluster::prepare(Options::new(1)).unwrap();
     let (dir, http) = (
         cluster.directory().join("hearth-security"),
         cluster.node(0).http,
@@ -53,15 +51,10 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
             }
             output => Err(format!("{output:?}")),
         };
-        wait::until(READY_TIMEOUT, command_line, attempt)
-            .await
-            .unwrap()
+        wait_for(command_line, attempt).await
     };
     let listed = wait_for_result(by_certificate, true).await;
-    assert!(
-        listed.contains("certificate") && listed.contains("configuration"),
-        "{listed}"
-    );
+    assert_contains(&listed, ["certificate", "configuration"]);
 
     // A certificate that has expired by the time it is installed, a client certificate, and an
     // empty token file.
@@ -102,17 +95,7 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
                 .for_each(|(name, content)| fs::write(dir.join("n1").join(name), content).unwrap());
         };
         install(&files);
-        let rejected = async || {
-            let log = fs::read_to_string(&cluster.node(0).log).unwrap();
-            if log.contains(expected) {
-                Ok(())
-            } else {
-                Err(log)
-            }
-        };
-        wait::until(READY_TIMEOUT, expected, rejected)
-            .await
-            .unwrap();
+        wait_for_text(&cluster.node(0).log, expected).await;
         assert!(hearth(by_token).status.success(), "{expected}");
         let check = run_to_exit(
             &[&flags[..], &["--check-config".to_owned()]].concat(),

@@ -1,7 +1,5 @@
 //! Fetching the logs and diagnostics of all members through a single node.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use hearth_client::client::Client;
 use hearth_client::logs::{LogEvent, LogLine, LogStream, LogsOptions};
@@ -10,7 +8,7 @@ use hearth_testing::{Cluster, Options, wait};
 use hyper::Method;
 use serde_json::Value;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::fixture::{WAIT_TIMEOUT, retry, wait_for};
 
 /// Starts a cluster that logs every request.
 async fn start() -> Result<Cluster> {
@@ -19,12 +17,8 @@ async fn start() -> Result<Cluster> {
         "--log-level=info,hearth_node::http=debug",
         "--log-slow-request=1h",
     ];
-    let flags = flags.map(str::to_owned).to_vec();
-    Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
+
+    Cluster::start(Options::default().flags(flags)).await
 }
 
 /// Makes node `i` log a line with the given request ID.
@@ -46,7 +40,7 @@ async fn fetch_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Valu
         .client
         .get(&format!("v1/logs?{query}"))
         .await?;
-    ensure!(reply.status == 200, "{} {}", reply.status, reply.text());
+    ensure!(reply.status == 200, "{reply}");
     reply
         .text()
         .lines()
@@ -58,15 +52,12 @@ async fn fetch_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Valu
 /// a member that stalls for a second.
 async fn fetch_complete_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
     wait::until(WAIT_TIMEOUT, "log lines from all members", async || {
-        let found = fetch_logs(cluster, i, query)
-            .await
-            .map_err(|error| format!("{error:#}"))?;
-        let is_complete = found.iter().all(|line| line["unreachable"].is_null());
-        if is_complete {
-            Ok(found)
-        } else {
-            Err(format!("{found:?}"))
-        }
+        let found = fetch_logs(cluster, i, query).await?;
+        ensure!(
+            found.iter().all(|line| line["unreachable"].is_null()),
+            "{found:?}"
+        );
+        Ok(found)
     })
     .await
 }
@@ -127,27 +118,21 @@ async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
 
     cluster.kill(2).unwrap();
     // Poll, because the first request may use a stale connection, and n2 may stall.
-    wait::until(
-        WAIT_TIMEOUT,
+    wait_for(
         "the newest line, with only n3 reported as unreachable",
         async || {
-            let found = fetch_logs(&cluster, 0, "request_id=r-1&limit=1").await;
-            let found = found.map_err(|error| format!("{error:#}"))?;
+            let found = fetch_logs(&cluster, 0, "request_id=r-1&limit=1").await?;
             let reason = found
                 .last()
                 .and_then(|notice| notice["unreachable"].as_str())
                 .unwrap_or_default();
             let is_expected =
                 field_values(&found, "node") == ["n1", "n3"] && reason.contains("refused");
-            if is_expected {
-                Ok(())
-            } else {
-                Err(format!("{found:?}"))
-            }
+            ensure!(is_expected, "{found:?}");
+            Ok(())
         },
     )
-    .await
-    .unwrap();
+    .await;
 }
 
 /// Returns whether `line` is a request log line rather than a notice.
@@ -183,7 +168,7 @@ async fn log_stream_resumes_on_another_node_without_gaps_or_duplicates() {
     let text = |line: &LogLine, name: &str| line.fields[name].as_str().unwrap().to_owned();
     // If a member stalls for a second, its lines arrive after newer ones, with a notice. Retry in
     // that case.
-    let followed = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+    retry(async |round| {
         cluster.restart_all().await?;
         let request_id = format!("r-{round}");
         // Use a new client in each round, so that it starts at the first endpoint.
@@ -238,8 +223,8 @@ async fn log_stream_resumes_on_another_node_without_gaps_or_duplicates() {
                 return Ok(());
             }
         }
-    });
-    followed.await.unwrap();
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -248,24 +233,21 @@ async fn any_node_diagnoses_every_member() {
     let client = Client::new(cluster.endpoints(), ClientOptions::default()).unwrap();
     for node in ["n1", "n2", "n3"] {
         // Poll, because the node may be slow to respond and the leader may change.
-        let diagnosis = wait::until(WAIT_TIMEOUT, "a diagnosis with a leader", async || {
-            let diagnosis = client
-                .diagnose(node)
-                .await
-                .map_err(|error| error.to_string())?;
+        let diagnosis = wait_for("a diagnosis with a leader", async || {
+            let diagnosis = client.diagnose(node).await?;
             let ready = diagnosis
                 .files
                 .get("ready.txt")
                 .cloned()
                 .unwrap_or_default();
-            let has_leader = ready.contains("[+]leader ok\n");
-            if has_leader {
-                Ok(diagnosis)
-            } else {
-                Err(format!("{:?} {ready}", diagnosis.error))
-            }
-        });
-        let diagnosis = diagnosis.await.unwrap();
+            ensure!(
+                ready.contains("[+]leader ok\n"),
+                "{:?} {ready}",
+                diagnosis.error
+            );
+            Ok(diagnosis)
+        })
+        .await;
         let file = |name: &str| diagnosis.files[name].as_str();
         assert_eq!((diagnosis.node.as_str(), &diagnosis.error), (node, &None));
         let node_info: Value = serde_json::from_str(file("node.json")).unwrap();
@@ -302,13 +284,7 @@ async fn any_node_diagnoses_every_member() {
         Ok(diagnosis) if diagnosis.error.is_some() => Ok(diagnosis),
         other => Err(format!("{other:?}")),
     };
-    let failed_diagnosis = wait::until(
-        WAIT_TIMEOUT,
-        "n3 is reported as unreachable",
-        failed_diagnosis,
-    )
-    .await
-    .unwrap();
+    let failed_diagnosis = wait_for("n3 is reported as unreachable", failed_diagnosis).await;
     assert!(failed_diagnosis.files.is_empty());
     println!("{}", failed_diagnosis.error.unwrap());
 }

@@ -6,13 +6,14 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::membership::wait_for_members;
-use hearth_testing::workload::put_until_acknowledged;
-use hearth_testing::{Cluster, Options, cli, wait};
+use hearth_testing::{Cluster, Options, cli};
 use serde_json::json;
 
-use crate::fixture::{assert_error, start_single_node};
+use crate::fixture::{
+    assert_contains, assert_error, put_eventually, start_cluster, start_single_node,
+    wait_for_failure, wait_for_text, wait_for_three_voters,
+};
 
 fn hearth(cluster: &Cluster, arguments: &[&str]) -> Output {
     let mut command = cli::command(&cluster.endpoints(), arguments).unwrap();
@@ -50,30 +51,12 @@ fn lose_disk(cluster: &mut Cluster, i: usize) {
     cluster.wipe_data_dir(i).unwrap();
 }
 
-/// Waits for node `i` to fail, and returns its log.
-async fn wait_for_failure(cluster: &mut Cluster, i: usize) -> String {
-    assert_eq!(cluster.wait_stopped(i).await.unwrap().code(), Some(1));
-    fs::read_to_string(&cluster.node(i).log).unwrap()
-}
-
-async fn wait_for_log(cluster: &Cluster, i: usize, text: &str) {
-    let contains = async || {
-        let log = fs::read_to_string(&cluster.node(i).log).unwrap();
-        if log.contains(text) { Ok(()) } else { Err(log) }
-    };
-    wait::until(READY_TIMEOUT, text, contains).await.unwrap();
-}
-
 async fn put(cluster: &Cluster, key: &str) {
-    put_until_acknowledged(&cluster.node(0).client, key, "v", READY_TIMEOUT)
-        .await
-        .unwrap();
+    put_eventually(&cluster.node(0).client, key, "v").await;
 }
 
 async fn assert_key_on_three_voters(cluster: &mut Cluster, key: &str) {
-    wait_for_members(cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
-        .await
-        .unwrap();
+    wait_for_three_voters(cluster).await;
     for node in cluster.running_nodes() {
         assert_eq!(
             node.client.get_key(key).await.unwrap().as_deref(),
@@ -86,19 +69,12 @@ async fn assert_key_on_three_voters(cluster: &mut Cluster, key: &str) {
 
 /// Starts a single-node cluster (n1), adds n2 and n3, and writes the key `old`.
 async fn start_cluster_grown_from_one_node() -> Cluster {
-    let mut cluster = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster = start_cluster(Options::new(1)).await;
     for name in ["n2", "n3"] {
         cluster.add_node(name, &[]).unwrap();
     }
     cluster.restart_all().await.unwrap();
-    wait_for_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
-        .await
-        .unwrap();
+    wait_for_three_voters(&cluster).await;
     // This write follows the promotion in the log, so n2 and n3 no longer need n1 for a quorum.
     put(&cluster, "old").await;
     assert_key_on_three_voters(&mut cluster, "old").await;
@@ -121,10 +97,7 @@ async fn first_node_does_not_bootstrap_while_members_connect_to_it() {
     cluster.add_flag(0, "--bootstrap=manual");
     cluster.spawn(0).unwrap();
     let log = wait_for_failure(&mut cluster, 0).await;
-    assert!(
-        log.contains("has a member at this address") && log.contains("--rejoin"),
-        "{log}"
-    );
+    assert_contains(&log, ["has a member at this address", "--rejoin"]);
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
     rejoin_first_node(&mut cluster).await;
 }
@@ -161,9 +134,7 @@ async fn assert_superseded(mut cluster: Cluster) {
     for i in [1, 2] {
         cluster.spawn(i).unwrap();
     }
-    put_until_acknowledged(&cluster.node(1).client, "new", "v", READY_TIMEOUT)
-        .await
-        .unwrap();
+    put_eventually(&cluster.node(1).client, "new", "v").await;
     cluster.resume(0).unwrap();
     assert!(
         wait_for_failure(&mut cluster, 0)
@@ -185,13 +156,9 @@ async fn assert_superseded(mut cluster: Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manual_bootstrap_happens_only_once() {
-    let mut cluster = Cluster::prepare(Options {
-        flags: vec!["--bootstrap=manual".into()],
-        ..Options::default()
-    })
-    .unwrap();
+    let mut cluster = Cluster::prepare(Options::default().flags(["--bootstrap=manual"])).unwrap();
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
-    wait_for_log(&cluster, 0, "hearth cluster bootstrap").await;
+    wait_for_text(&cluster.node(0).log, "hearth cluster bootstrap").await;
     expect_exit_code(
         0,
         hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"]),
@@ -212,13 +179,13 @@ async fn manual_bootstrap_happens_only_once() {
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
     // This message is logged after all three nodes have been running with empty data directories
     // for ten seconds.
-    wait_for_log(&cluster, 1, "hearth cluster bootstrap").await;
+    wait_for_text(&cluster.node(1).log, "hearth cluster bootstrap").await;
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_never_evicts_a_running_member() {
-    let mut cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let mut cluster = start_cluster(Options::stable_leader()).await;
     let impostor = cluster.add_node("n1", &["--rejoin"]).unwrap();
     cluster.spawn(impostor).unwrap();
     let log = wait_for_failure(&mut cluster, impostor).await;
@@ -233,7 +200,7 @@ async fn rejoin_never_evicts_a_running_member() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_never_evicts_a_paused_member() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     cluster.wait_addresses_committed().await.unwrap();
     // The impostor asks the first node first.
     let paused = if cluster.leader().await.unwrap() == 2 {
@@ -245,30 +212,27 @@ async fn rejoin_never_evicts_a_paused_member() {
     let impostor = cluster.add_node(&name, &["--rejoin"]).unwrap();
     cluster.pause(paused).unwrap();
     cluster.spawn(impostor).unwrap();
-    wait_for_log(&cluster, impostor, "requesting a new member ID").await;
+    wait_for_text(&cluster.node(impostor).log, "requesting a new member ID").await;
     tokio::time::sleep(std::time::Duration::from_secs(4)).await;
     cluster.resume(paused).unwrap();
     let log = wait_for_failure(&mut cluster, impostor).await;
-    assert!(
-        log.contains(&format!("member {name} is running at")),
-        "{log}"
-    );
+    assert_contains(&log, [&format!("member {name} is running at")]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_works_while_replace_is_still_configured() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     cluster.kill(2).unwrap();
     cluster.retire(2).unwrap();
     let n4 = cluster.add_node("n4", &["--replace=n3"]).unwrap();
     cluster.restart(n4).await.unwrap();
-    wait_for_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n2", "n4"], &[])
         .await
         .unwrap();
     lose_disk(&mut cluster, n4);
     cluster.add_flag(n4, "--rejoin");
     cluster.restart(n4).await.unwrap();
-    wait_for_members(&cluster, &["n1", "n2", "n4"], &[], READY_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n2", "n4"], &[])
         .await
         .unwrap();
 
@@ -282,15 +246,12 @@ async fn rejoin_works_while_replace_is_still_configured() {
             &["cluster", "replace", "n2", "n5", "--peer", &peer, "--yes"],
         ),
     );
-    assert!(
-        advice.contains("hearth cluster promote n5") && advice.contains("remove n2"),
-        "{advice}"
-    );
+    assert_contains(&advice, ["hearth cluster promote n5", "remove n2"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_and_status_report_two_clusters() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     cluster.wait_converged().await.unwrap();
     cluster.kill_all().unwrap();
     cluster.wait_data_dir_unlocked(2).unwrap();
@@ -302,14 +263,14 @@ async fn health_and_status_report_two_clusters() {
     cluster.restart_all().await.unwrap();
     for command in ["health", "status"] {
         let report = expect_exit_code(1, hearth(&cluster, &[command]));
-        assert!(report.contains("belong to different clusters"), "{report}");
+        assert_contains(&report, ["belong to different clusters"]);
     }
 }
 
 /// Returns a cluster whose nodes have all lost their disks, and a directory with a backup that has
 /// the key `old`.
 async fn lost_cluster_with_backup() -> (Cluster, PathBuf) {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let backups = cluster.directory().join("backups");
     fs::create_dir(&backups).unwrap();
     expect_exit_code(
@@ -330,7 +291,7 @@ async fn empty_nodes_join_a_restored_member_with_their_old_configuration() {
     let (mut cluster, backups) = lost_cluster_with_backup().await;
     // A service manager may have started the empty node before the operator restores it.
     cluster.spawn(1).unwrap();
-    wait_for_log(&cluster, 1, "data_dir is empty").await;
+    wait_for_text(&cluster.node(1).log, "data_dir is empty").await;
     cluster.kill(1).unwrap();
     cluster.wait_data_dir_unlocked(1).unwrap();
     let mut restore = cli::command(
@@ -395,10 +356,9 @@ async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
             0,
             hearth_on_data_dir(&cluster, 0, &arguments[..5 + usize::from(keeps_tokens)]),
         );
-        assert!(
-            report.contains("Kept: keys 1,")
-                && report.contains("sessions 1, locks 1, session keys 1"),
-            "{report}"
+        assert_contains(
+            &report,
+            ["Kept: keys 1,", "sessions 1, locks 1, session keys 1"],
         );
         assert_eq!(
             report.contains("warning: tokens that were revoked"),
@@ -407,7 +367,7 @@ async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
         );
         cluster.restart(0).await.unwrap();
         assert_eq!(
-            app.send("GET /v1/kv/kept", &[], "").await.status,
+            app.status("GET /v1/kv/kept").await,
             if keeps_tokens { 200 } else { 401 }
         );
         assert_error(
@@ -429,18 +389,15 @@ async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_from_a_node_that_missed_a_revocation_drops_the_token() {
-    let mut cluster = Cluster::start(Options {
+    let mut cluster = start_cluster(Options {
         authentication: true,
         ..Options::stable_leader()
     })
-    .await
-    .unwrap();
+    .await;
     let created = hearth(&cluster, &["token", "create", "app", "--role", "write"]);
     let token = String::from_utf8(created.stdout).unwrap();
     let app = cluster.node(2).client.with_token(Some(token.trim()));
-    put_until_acknowledged(&app, "k", "v", READY_TIMEOUT)
-        .await
-        .unwrap();
+    put_eventually(&app, "k", "v").await;
     cluster.wait_converged().await.unwrap();
     cluster.terminate(2).await.unwrap();
     expect_exit_code(0, hearth(&cluster, &["token", "revoke", "app"]));
@@ -449,7 +406,7 @@ async fn recovery_from_a_node_that_missed_a_revocation_drops_the_token() {
         0,
         hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]),
     );
-    assert!(report.contains("expired keys 0, API tokens 1."), "{report}");
+    assert_contains(&report, ["expired keys 0, API tokens 1."]);
     cluster.restart(2).await.unwrap();
     assert_error(&app.get("v1/kv/k").await.unwrap(), 401, "unauthenticated");
 }
@@ -466,7 +423,7 @@ fn all_files(path: &Path) -> Vec<PathBuf> {
 #[ignore = "needs root: changes the owner of files"]
 async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
     const NOBODY: u32 = 65534;
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
     cluster.kill_all().unwrap();
     cluster.wait_data_dir_unlocked(0).unwrap();

@@ -7,11 +7,11 @@ use hearth_client::endpoint::Endpoint;
 use hearth_client::kv::Consistency;
 use hearth_client::options::{Options as ClientOptions, Token};
 use hearth_client::watch::{WatchOptions, WatchUpdate};
+use hearth_testing::Options;
 use hearth_testing::membership::{remove_member, wait_for_members};
 use hearth_testing::workload::put_until_acknowledged;
-use hearth_testing::{Cluster, Options};
 
-use crate::fixture::{WAIT_TIMEOUT, wait_until};
+use crate::fixture::{WAIT_TIMEOUT, start_cluster, wait_until};
 
 async fn wait_for_endpoints(client: &Client, expected: &[Endpoint]) {
     let is_current = async || client.known_endpoints() == expected;
@@ -20,13 +20,11 @@ async fn wait_for_endpoints(client: &Client, expected: &[Endpoint]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_survives_replacement_of_every_configured_node() {
-    let mut cluster = Cluster::start(Options {
-        nodes: 1,
+    let mut cluster = start_cluster(Options {
         authentication: true,
-        ..Options::default()
+        ..Options::new(1)
     })
-    .await
-    .unwrap();
+    .await;
     let options = ClientOptions {
         request_timeout: WAIT_TIMEOUT,
         discovery_interval: Some(Duration::from_millis(100)),
@@ -46,7 +44,7 @@ async fn watch_survives_replacement_of_every_configured_node() {
             cluster.spawn(node).unwrap();
             cluster.wait_ready().await.unwrap();
         }
-        let members = wait_for_members(&cluster, &["n1", "n2", "n3"], non_voters, WAIT_TIMEOUT);
+        let members = wait_for_members(&cluster, &["n1", "n2", "n3"], non_voters);
         members.await.unwrap();
     }
     let mut endpoints = cluster.endpoints();

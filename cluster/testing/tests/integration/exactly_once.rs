@@ -14,11 +14,12 @@ use hearth_client::client::Client;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::Consistency;
 use hearth_client::options::Options as ClientOptions;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::{Outcome, raw};
 use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
 use tokio::task::JoinSet;
+
+use crate::fixture::{assert_contains, retry, start_cluster};
 
 const AGES_DEFAULT: usize = 1000;
 const WRITERS: usize = 8;
@@ -56,11 +57,7 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
         "--storage-checkpoint-commands=200",
         "--raft-log-keep-bytes=0",
     ];
-    let options = Options {
-        flags: flags.map(String::from).to_vec(),
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(Options::default().flags(flags)).await;
     let clients = clients(&cluster).unwrap();
     let (total, appended) = (age_count().unwrap(), Arc::new(AtomicUsize::new(0)));
     let mut writers = JoinSet::new();
@@ -78,11 +75,8 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
         let target = total * part / 5;
         wait::until(WAIT_TIMEOUT, "ages appended", async || {
             let appended = appended.load(Ordering::Relaxed);
-            if appended >= target {
-                Ok(())
-            } else {
-                Err(format!("{appended} of {target}"))
-            }
+            ensure!(appended >= target, "{appended} of {target}");
+            Ok(())
         })
         .await
         .unwrap();
@@ -120,20 +114,12 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
     // Half of the idempotency window covers the time for which a leader may delay a write.
     const WINDOW: Duration = Duration::from_secs(6);
     let window = format!("--idempotency-window={}s", WINDOW.as_secs());
-    let flags = [window.as_str(), "--request-timeout=3s"]
-        .into_iter()
-        .chain(STABLE_LEADER_FLAGS)
-        .map(str::to_owned)
-        .collect();
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster =
+        start_cluster(Options::stable_leader().flags([window.as_str(), "--request-timeout=3s"]))
+            .await;
     // Unless the retries succeed promptly, there is no cached response to expire and the round is
     // inconclusive.
-    let repeated = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+    retry(async |round| {
         let name = format!("stopped-{round}");
         let leader = cluster.leader().await?;
         let (paused, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -162,17 +148,11 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
         ensure!(outcomes == [Outcome::Acknowledged; 2], "{outcomes:?}");
         for connection in [&mut open_connection, &mut queued_connection] {
             let response = raw::read_until(connection, "}").unwrap();
-            assert!(
-                response.contains("outcome_unknown") && response.contains("was first sent"),
-                "{response}"
-            );
-            assert!(response.contains(r#""retryable":false"#), "{response}");
+            assert_contains(&response, ["outcome_unknown", "was first sent"]);
+            assert_contains(&response, [r#""retryable":false"#]);
         }
         let ages = wait::until(WAIT_TIMEOUT, "the ages", async || {
-            client
-                .get_ages(&name)
-                .await
-                .map_err(|error| format!("{error:#}"))
+            client.get_ages(&name).await
         });
         assert_eq!(ages.await.unwrap(), [1, 2, 3]);
         // Requests that arrive after the pause are fresh, and are applied normally.
@@ -180,8 +160,8 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
         let response = raw::read_until(&mut open_connection, "}")?;
         ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
         Ok(())
-    });
-    repeated.await.unwrap();
+    })
+    .await;
 }
 
 fn idempotency_key(name: &str, age: u8) -> String {

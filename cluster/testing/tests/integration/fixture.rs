@@ -1,14 +1,18 @@
 //! Clusters with authentication and long timeouts, and a terse client that panics on transport
-//! errors.
+//! errors, with the waits and assertions that several test files need.
 
+use std::fmt::Display;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
+use anyhow::{Result, ensure};
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::events::{Event, EventStream};
 use hearth_testing::http::{Client, Reply, raw};
 use hearth_testing::membership::wait_for_members;
+use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Node, Options, data_files, wait};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -17,15 +21,11 @@ use tokio::task::JoinHandle;
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn start(nodes: usize, flags: &[&str]) -> Cluster {
-    let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     let options = Options {
-        nodes,
-        flags,
-        network: NetworkMode::Simulated,
         authentication: true,
-        ..Options::default()
+        ..Options::new(nodes).flags(flags).simulated_network()
     };
-    Cluster::start(options).await.unwrap()
+    start_cluster(options).await
 }
 
 /// Starts one node, and returns it with an admin client.
@@ -50,9 +50,7 @@ pub struct ThreeNodes {
 impl ThreeNodes {
     pub async fn start(flags: &[&str]) -> Self {
         let mut cluster = start(3, &[flags, &["--request-timeout=15s"]].concat()).await;
-        wait_for_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT)
-            .await
-            .unwrap();
+        wait_for_three_voters(&cluster).await;
         let leader = cluster.leader().await.unwrap();
         let follower_index = (leader + 1) % 3;
         let [leader, follower] =
@@ -113,12 +111,7 @@ impl ApiClient {
     /// Sends a request that must succeed, and returns its JSON body or null.
     pub async fn send_ok(&self, line: &str, body: impl ToString) -> Value {
         let reply = self.send(line, &[], body).await;
-        assert!(
-            reply.status < 300,
-            "{line}: {} {}",
-            reply.status,
-            reply.text()
-        );
+        assert!(reply.status < 300, "{line}: {reply}");
         if reply.body.is_empty() {
             Value::Null
         } else {
@@ -230,6 +223,16 @@ impl ApiClient {
         events
     }
 
+    /// Sends a request without a body, and returns the status of the response.
+    pub async fn status(&self, line: &str) -> u16 {
+        self.send(line, &[], "").await.status
+    }
+
+    pub async fn release_lock(&self, lock: &str, session: u64) {
+        self.send_ok(&format!("DELETE /v1/locks/{lock}?session={session}"), "")
+            .await;
+    }
+
     pub async fn metric(&self, name: &str) -> u64 {
         self.client.metric(name).await.unwrap()
     }
@@ -239,13 +242,10 @@ impl ApiClient {
 pub const LONG_LOCK_WAIT: Duration = Duration::from_secs(3600);
 
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let poll = async || {
-        condition()
-            .await
-            .then_some(())
-            .ok_or_else(|| "still false".to_owned())
-    };
-    wait::until(WAIT_TIMEOUT, description, poll).await.unwrap();
+    wait_for(description, async || {
+        condition().await.then_some(()).ok_or("still false")
+    })
+    .await;
 }
 
 pub async fn next_event(events: &mut EventStream) -> Event {
@@ -290,8 +290,101 @@ pub fn read_status(mut stream: TcpStream) -> u16 {
 pub fn assert_error(reply: &Reply, status: u16, code: &str) {
     assert!(
         reply.status == status && reply.has_code(code),
-        "expected {status} {code}, got {} {}",
-        reply.status,
-        reply.text()
+        "expected {status} {code}, got {reply}"
     );
+}
+
+/// Flips a bit in the middle of the log records in `data_dir`, and returns the file's path and new
+/// contents.
+pub fn corrupt_log(data_dir: &Path) -> (PathBuf, Vec<u8>) {
+    let files = std::fs::read_dir(data_dir.join("log"))
+        .unwrap()
+        .map(|file| file.unwrap().path());
+    let file = files
+        .filter(|path| path.extension().is_some_and(|extension| extension == "wal"))
+        .min()
+        .unwrap();
+    let mut bytes = std::fs::read(&file).unwrap();
+    let middle = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 2;
+    bytes[middle] ^= 4;
+    std::fs::write(&file, &bytes).unwrap();
+    (file, bytes)
+}
+
+pub async fn start_cluster(options: Options) -> Cluster {
+    Cluster::start(options).await.unwrap()
+}
+
+/// Polls `check` until it succeeds, and returns its value.
+pub async fn wait_for<T, E: Display>(
+    description: &str,
+    check: impl AsyncFnMut() -> Result<T, E>,
+) -> T {
+    wait::until(WAIT_TIMEOUT, description, check).await.unwrap()
+}
+
+/// Runs [`wait::retry`] with the default number of rounds, and panics if all fail.
+pub async fn retry(round: impl AsyncFnMut(usize) -> Result<()>) {
+    wait::retry(wait::DEFAULT_ROUNDS, round).await.unwrap();
+}
+
+/// Waits until a file contains `text`, and returns its contents.
+pub async fn wait_for_text(path: &Path, text: &str) -> String {
+    wait_for(text, async || {
+        let contents = std::fs::read_to_string(path)?;
+        ensure!(contents.contains(text), contents);
+        Ok(contents)
+    })
+    .await
+}
+
+/// Waits until the node reports that it is not ready because of `reason`.
+pub async fn wait_unready(client: &Client, reason: &str) -> Result<()> {
+    wait::until(WAIT_TIMEOUT, reason, async || {
+        let reply = client.get("readyz").await?;
+        ensure!(
+            reply.status == 503 && reply.text().contains(reason),
+            "{reply}"
+        );
+        Ok(())
+    })
+    .await
+}
+
+pub async fn wait_for_three_voters(cluster: &Cluster) {
+    wait_for_members(cluster, &["n1", "n2", "n3"], &[])
+        .await
+        .unwrap();
+}
+
+/// Waits for node `i` to fail, and returns its log.
+pub async fn wait_for_failure(cluster: &mut Cluster, i: usize) -> String {
+    assert_eq!(cluster.wait_stopped(i).await.unwrap().code(), Some(1));
+    read_log(cluster.node(i))
+}
+
+/// Waits for node `i` to fail, and returns its fatal error message.
+pub async fn fatal_error(cluster: &mut Cluster, i: usize) -> String {
+    let log = wait_for_failure(cluster, i).await;
+    let line = log.lines().rfind(|line| line.starts_with("hearthd: "));
+    line.unwrap().to_owned()
+}
+
+pub fn read_log(node: &Node) -> String {
+    std::fs::read_to_string(&node.log).unwrap()
+}
+
+/// Puts a key, retrying until the write is acknowledged.
+pub async fn put_eventually(client: &Client, key: &str, value: &str) {
+    put_until_acknowledged(client, key, value, WAIT_TIMEOUT)
+        .await
+        .unwrap();
+}
+
+#[track_caller]
+pub fn assert_contains<const N: usize>(text: &(impl AsRef<str> + ?Sized), parts: [&str; N]) {
+    let text = text.as_ref();
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in {text}");
+    }
 }

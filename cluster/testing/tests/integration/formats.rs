@@ -28,10 +28,8 @@ fn prepare_node() -> Cluster {
     let flags = ["--history-retention=30000d", "--request-timeout=50s"];
     let flags = flags.into_iter().chain(STABLE_LEADER_FLAGS);
     let options = Options {
-        nodes: 1,
-        flags: flags.map(str::to_owned).collect(),
         authentication: true,
-        ..Options::default()
+        ..Options::new(1).flags(flags)
     };
     Cluster::prepare(options).unwrap()
 }

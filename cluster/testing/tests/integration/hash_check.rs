@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, wait};
 use serde_json::Value;
 
-use crate::fixture::wait_quarantine_marker;
+use crate::fixture::{put_eventually, start_cluster, wait_quarantine_marker, wait_unready};
 
 /// Interval between the leader's hash checks in these tests.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -18,16 +18,11 @@ const VALUE: &str = "a value of which a single bit will change in the memory of 
 
 async fn start(nodes: usize) -> Result<Cluster> {
     let interval = format!("--cluster-verify-interval={}s", INTERVAL.as_secs());
-    let flags = [interval.as_str()]
-        .into_iter()
-        .chain(STABLE_LEADER_FLAGS)
-        .map(str::to_owned)
-        .collect();
-    Cluster::start(Options {
-        nodes,
-        flags,
-        ..Options::default()
-    })
+    Cluster::start(
+        Options::new(nodes)
+            .flags(STABLE_LEADER_FLAGS)
+            .flags([interval]),
+    )
     .await
 }
 
@@ -40,9 +35,7 @@ async fn verify(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
         READY_TIMEOUT,
         "all running members are compared",
         async || {
-            let (findings, response) = verify_once(cluster, i)
-                .await
-                .map_err(|error| format!("{error:#}"))?;
+            let (findings, response) = verify_once(cluster, i).await?;
             let count = |expected: &str| {
                 findings
                     .iter()
@@ -51,11 +44,8 @@ async fn verify(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
             };
             let is_conclusive =
                 count("not_compared") <= stopped || count("differs") + count("disputed") > 0;
-            if is_conclusive {
-                Ok((findings, response))
-            } else {
-                Err(response.to_string())
-            }
+            ensure!(is_conclusive, response.to_string());
+            Ok((findings, response))
         },
     )
     .await
@@ -69,7 +59,7 @@ async fn verify_once(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)
             client.url(&["v1", "cluster", "verify"]),
         )
         .await?;
-    ensure!(reply.status == 200, "{} {}", reply.status, reply.text());
+    ensure!(reply.status == 200, "{reply}");
     let response = reply.json()?;
     let members = response["members"].as_array().context("no members")?;
     let findings = members
@@ -100,25 +90,7 @@ async fn count_verifications(cluster: &Cluster, result: &str) -> Result<u64> {
 
 /// Waits until node `i` reports that it is quarantined.
 async fn wait_quarantined(cluster: &Cluster, i: usize) -> Result<()> {
-    let client = &cluster.node(i).client;
-    wait::until(
-        READY_TIMEOUT,
-        "the corrupt node is quarantined",
-        async || {
-            let reply = client
-                .get("readyz")
-                .await
-                .map_err(|error| error.to_string())?;
-            let is_quarantined =
-                reply.status == 503 && reply.text().contains("[-]state failed: state hash ");
-            if is_quarantined {
-                Ok(())
-            } else {
-                Err(reply.text())
-            }
-        },
-    )
-    .await
+    wait_unready(&cluster.node(i).client, "[-]state failed: state hash ").await
 }
 
 /// Corrupts the memory of the leader or a follower, and checks that it stays quarantined while the
@@ -172,8 +144,7 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
         let reply = cluster.node(corrupt).client.get(path).await?;
         ensure!(
             reply.status == 503 && reply.json()?["code"] == "state_damaged",
-            "{path}: {}",
-            reply.text()
+            "{path}: {reply}"
         );
     }
     let leader = cluster.leader_among(&healthy).await?;
@@ -218,14 +189,9 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
     cluster.add_flag(corrupt, "--rejoin");
     cluster.restart(corrupt).await?;
     wait::until(READY_TIMEOUT, "three equal members", async || {
-        let (findings, response) = verify(&cluster, corrupt)
-            .await
-            .map_err(|error| error.to_string())?;
-        if findings == ["equal"; 3] {
-            Ok(())
-        } else {
-            Err(response.to_string())
-        }
+        let (findings, response) = verify(&cluster, corrupt).await?;
+        ensure!(findings == ["equal"; 3], response.to_string());
+        Ok(())
     })
     .await
 }
@@ -248,23 +214,11 @@ async fn leader_with_corrupt_memory_steps_down_and_is_permanently_quarantined() 
 async fn entries_only_on_quarantined_member_survive_leader_crash() {
     // More entries than a leader pipelines to an unresponsive member.
     const WRITES: u64 = 500;
-    let flags = vec!["--cluster-verify-interval=1s".to_owned()];
-    let options = Options {
-        flags,
-        network: NetworkMode::Simulated,
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let flags = ["--cluster-verify-interval=1s"];
+    let mut cluster = start_cluster(Options::default().flags(flags).simulated_network()).await;
     let leader = cluster.leader().await.unwrap();
     let (corrupt, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
-    put_until_acknowledged(
-        &cluster.node(leader).client,
-        "damaged",
-        VALUE,
-        READY_TIMEOUT,
-    )
-    .await
-    .unwrap();
+    put_eventually(&cluster.node(leader).client, "damaged", VALUE).await;
     cluster.wait_converged().await.unwrap();
     cluster
         .node(corrupt)
@@ -276,10 +230,7 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
 
     cluster.block_replication(&[healthy]).unwrap();
     let workload = Workload::start(&[cluster.node(leader).client.clone()], 1, "last");
-    workload
-        .wait_acknowledged(&[0], WRITES, 2 * READY_TIMEOUT)
-        .await
-        .unwrap();
+    workload.wait_acknowledged(&[0], WRITES).await.unwrap();
     cluster.kill(leader).unwrap();
     let write_history = workload.stop().await.unwrap();
     cluster.block_replication(&[]).unwrap();
@@ -287,9 +238,7 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
     let killed_at = Instant::now();
     cluster.leader_among(&[healthy]).await.unwrap();
     println!("a new leader was elected after {:?}", killed_at.elapsed());
-    put_until_acknowledged(&cluster.node(healthy).client, "after", "v", READY_TIMEOUT)
-        .await
-        .unwrap();
+    put_eventually(&cluster.node(healthy).client, "after", "v").await;
     write_history
         .verify(&cluster.node(healthy).client)
         .await
@@ -300,9 +249,7 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/PID/mem")]
 async fn two_node_mismatch_identifies_corrupt_member_without_quarantine() {
     let mut cluster = start(2).await.unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "damaged", VALUE, READY_TIMEOUT)
-        .await
-        .unwrap();
+    put_eventually(&cluster.node(0).client, "damaged", VALUE).await;
     cluster.wait_converged().await.unwrap();
     cluster
         .node(1)

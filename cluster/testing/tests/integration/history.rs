@@ -2,20 +2,16 @@
 
 use std::time::Duration;
 
+use hearth_testing::Options;
 use hearth_testing::overwrites::Overwrites;
-use hearth_testing::{Cluster, Options};
 
-use crate::fixture::{assert_error, wait_until};
+use crate::fixture::{assert_error, start_cluster, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_survives_rolling_restart_and_crash() {
     // Part of the history is in value files, and part only in the log.
-    let mut cluster = Cluster::start(Options {
-        flags: vec!["--storage-checkpoint-commands=100".to_owned()],
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster =
+        start_cluster(Options::default().flags(["--storage-checkpoint-commands=100"])).await;
     let clients = cluster.clients();
     let mut overwrites = Overwrites::new(&clients);
     let mut write = async || {

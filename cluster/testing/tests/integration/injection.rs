@@ -377,8 +377,7 @@ async fn check_round_trip(client: &Client, text: &str) -> Result<()> {
     let found = &reply.json()?["results"][1];
     ensure!(
         found["key"] == text && found["value"] == *encoded,
-        "{}",
-        reply.text()
+        "{reply}"
     );
 
     ensure!(
@@ -438,15 +437,8 @@ async fn check_watch_events(client: &Client, payloads: &[String]) -> Result<()> 
 }
 
 async fn check_all_fields(log_format: &str) -> Result<()> {
-    let flags = ["--log-format", log_format, "--log-level", "debug"]
-        .map(str::to_owned)
-        .to_vec();
-    let cluster = Cluster::start(Options {
-        nodes: 1,
-        flags,
-        ..Options::default()
-    })
-    .await?;
+    let flags = ["--log-format", log_format, "--log-level", "debug"];
+    let cluster = Cluster::start(Options::new(1).flags(flags)).await?;
     let (node, marker) = (cluster.node(0), cluster.directory().join("mark"));
     let client = &node.client;
     let payloads = corpus(&marker);

@@ -1,20 +1,20 @@
 //! ETags, page cursors and idempotency keys from one node are valid on the others. The transcripts
 //! of the node cover each request on its own.
 
-use hearth_testing::{Cluster, Options};
+use hearth_testing::Options;
 use serde_json::json;
 
-use crate::fixture::{ApiClient, assert_error};
+use crate::fixture::{ApiClient, assert_error, start_cluster};
 
 #[tokio::test]
 async fn nodes_share_etags_pages_and_idempotency_keys() {
-    let cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let cluster = start_cluster(Options::stable_leader()).await;
     let nodes = [0, 1, 2].map(|i| ApiClient::admin(cluster.node(i)));
     let [a, b, c] = &nodes;
 
     let create_only = [("if-none-match", "*")];
     let created = a.send("PUT /v1/kv/k", &create_only, "one").await;
-    assert_eq!(created.status, 201, "{}", created.text());
+    assert_eq!(created.status, 201, "{created}");
     let if_match = [("if-match", created.header("etag"))];
     for node in &nodes {
         let rejected = node.send("PUT /v1/kv/k", &create_only, "two").await;

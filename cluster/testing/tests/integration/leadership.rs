@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::ensure;
 use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::http::Outcome;
-use hearth_testing::{Cluster, Options, wait};
+use hearth_testing::workload::put_until_acknowledged;
+use hearth_testing::{Options, wait};
+
+use crate::fixture::{retry, start_cluster};
 
 /// Timeouts with which an unresponsive leader is replaced only after at least 30 s.
 const LONG_TIMEOUT_FLAGS: [&str; 3] = [
@@ -17,33 +20,23 @@ const LONG_TIMEOUT_FLAGS: [&str; 3] = [
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn long_timeout_options() -> Options {
-    let flags = LONG_TIMEOUT_FLAGS.map(str::to_owned).to_vec();
-    Options {
-        flags,
-        network: NetworkMode::Simulated,
-        ..Options::default()
-    }
+    Options::default()
+        .flags(LONG_TIMEOUT_FLAGS)
+        .simulated_network()
 }
 
 /// The death of the leader's process is detected without waiting for the election timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crashed_leader_is_replaced_before_election_timeout() {
-    let mut cluster = Cluster::start(long_timeout_options()).await.unwrap();
+    let mut cluster = start_cluster(long_timeout_options()).await;
     for round in 0..3 {
         let leader = cluster.leader().await.unwrap();
         cluster.kill(leader).unwrap();
         let client = cluster.node((leader + 1) % 3).client.clone();
         let key = format!("k{round}");
-        wait::until(
-            WAIT_TIMEOUT,
-            "a write after the leader's death",
-            async || match client.put_key(&key, "v").await {
-                Outcome::Acknowledged => Ok(()),
-                other => Err(format!("{other:?}")),
-            },
-        )
-        .await
-        .unwrap();
+        put_until_acknowledged(&client, &key, "v", WAIT_TIMEOUT)
+            .await
+            .unwrap();
         cluster.restart(leader).await.unwrap();
     }
 }
@@ -53,12 +46,11 @@ async fn crashed_leader_is_replaced_before_election_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_voter_helps_replace_crashed_leader() {
     for (links, restart_first) in [(NetworkMode::Direct, true), (NetworkMode::Simulated, false)] {
-        let mut cluster = Cluster::start(Options {
+        let mut cluster = start_cluster(Options {
             network: links,
             ..long_timeout_options()
         })
-        .await
-        .unwrap();
+        .await;
         let leader = cluster.leader().await.unwrap();
         // Among voters with equal logs, the first one campaigns.
         let (first, second) = match leader {
@@ -75,26 +67,19 @@ async fn restarted_voter_helps_replace_crashed_leader() {
         cluster.kill(leader).unwrap();
         cluster.spawn(restarted).unwrap();
         let client = cluster.node(survivor).client.clone();
-        wait::until(
-            WAIT_TIMEOUT,
-            "a write without the leader",
-            async || match client.put_key("k", "v").await {
-                Outcome::Acknowledged => Ok(()),
-                other => Err(format!("{other:?}")),
-            },
-        )
-        .await
-        .unwrap();
+        put_until_acknowledged(&client, "k", "v", WAIT_TIMEOUT)
+            .await
+            .unwrap();
     }
 }
 
 /// Connection resets by a middlebox are not mistaken for a crash, because reconnecting succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_resets_do_not_depose_leader() {
-    let mut cluster = Cluster::start(long_timeout_options()).await.unwrap();
+    let mut cluster = start_cluster(long_timeout_options()).await;
     // Retry, because a leader that stalls just as it is reset accepts no new connection and is
     // considered dead.
-    let attempts = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
+    retry(async |_| {
         let leader = cluster.leader().await?;
         let name = cluster.node(leader).name.clone();
         let client = cluster.node(leader).client.clone();
@@ -104,15 +89,7 @@ async fn connection_resets_do_not_depose_leader() {
         for number in 0..50 {
             network.reset_connections(&name);
             let key = format!("k{number}");
-            wait::until(
-                WAIT_TIMEOUT,
-                "a write between resets",
-                async || match client.put_key(&key, "v").await {
-                    Outcome::Acknowledged => Ok(()),
-                    other => Err(format!("{other:?}")),
-                },
-            )
-            .await?;
+            put_until_acknowledged(&client, &key, "v", WAIT_TIMEOUT).await?;
         }
         let resets = network.disruptions() - before;
         let (current_leader, current_term) = (
@@ -126,8 +103,8 @@ async fn connection_resets_do_not_depose_leader() {
         );
         ensure!(resets > 50, "too few connections were reset: {resets}");
         Ok(())
-    });
-    attempts.await.unwrap();
+    })
+    .await;
 }
 
 /// A leader that restarts before its failure is detected must not continue in its old term. Entries
@@ -136,7 +113,7 @@ async fn connection_resets_do_not_depose_leader() {
 /// log index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quickly_restarted_leader_starts_new_term() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     for round in 0..3u8 {
         let leader = cluster.leader().await.unwrap();
         let term_before = cluster
@@ -170,9 +147,8 @@ async fn quickly_restarted_leader_starts_new_term() {
             "the restarted leader continued in term {term_before}"
         );
     }
-    assert_eq!(ages(&cluster).await.unwrap(), [0, 1, 2]);
-}
-
-async fn ages(cluster: &Cluster) -> Result<Vec<u8>> {
-    cluster.node(0).client.get_ages("n").await
+    assert_eq!(
+        cluster.node(0).client.get_ages("n").await.unwrap(),
+        [0, 1, 2]
+    );
 }

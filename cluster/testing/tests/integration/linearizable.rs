@@ -17,6 +17,8 @@ use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
 use tokio::task::JoinSet;
 
+use crate::fixture::start_cluster;
+
 const ROUNDS: usize = 6;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of requests queued at the paused leader when it resumes.
@@ -83,13 +85,7 @@ async fn read(client: &Client, node: usize, observations: &Observations) -> Resu
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/net/tcp")]
 async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
-    let flags = vec!["--request-timeout=1s".to_owned()];
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster = start_cluster(Options::default().flags(["--request-timeout=1s"])).await;
     let clients = cluster.clients();
     let observations = Arc::new(Observations::default());
     let stop = Arc::new(AtomicBool::new(false));
@@ -186,11 +182,11 @@ async fn wait_for_all_nodes(observations: &Observations) -> Result<()> {
     let before = observations.responses();
     wait::until(WAIT_TIMEOUT, "responses from all nodes", async || {
         let current = observations.responses();
-        if (0..3).all(|node| current[node] >= before[node] + 20) {
-            Ok(())
-        } else {
-            Err(format!("{current:?}"))
-        }
+        ensure!(
+            (0..3).all(|node| current[node] >= before[node] + 20),
+            "{current:?}"
+        );
+        Ok(())
     })
     .await
 }

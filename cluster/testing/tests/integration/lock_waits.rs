@@ -26,16 +26,14 @@ async fn cancelled_wait_is_never_granted() {
     let (waiter, wait) = follower.spawn_lock_wait("job", LOCK_WAIT).await;
     cluster.partition(&[follower_index]).unwrap();
     sleep(LOCK_WAIT + MARGIN).await;
-    leader
-        .send_ok(&format!("DELETE /v1/locks/job?session={first_holder}"), "")
-        .await;
+    leader.release_lock("job", first_holder).await;
     let holder = leader.lock_holder("job").await;
     cluster.partition(&[]).unwrap();
 
     let reply = wait.await.unwrap();
     match reply.status {
         200 => assert_eq!(holder, Some(waiter)),
-        409 => assert_eq!(holder, None, "{}", reply.text()),
+        409 => assert_eq!(holder, None, "{reply}"),
         _ => assert_error(&reply, 503, "wait_interrupted"),
     }
     assert_eq!(leader.lock_holder("job").await, holder);
@@ -74,9 +72,7 @@ async fn cancel_duplicate_after_grant(wait: Duration) {
     })
     .await;
     cluster.block_replication(&[follower_index]).unwrap();
-    leader
-        .send_ok(&format!("DELETE /v1/locks/job?session={first_holder}"), "")
-        .await;
+    leader.release_lock("job", first_holder).await;
 
     let reply = original.await.unwrap();
     // On a slow machine the duplicate can time out before the release, which cancels both requests.

@@ -5,13 +5,16 @@
 use std::time::Duration;
 
 use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::data_files::copy_directory;
 use hearth_testing::http::Outcome;
-use hearth_testing::membership::{remove_member, wait_for_members, wait_removed};
-use hearth_testing::workload::{Workload, put_until_acknowledged};
+use hearth_testing::membership::{remove_member, wait_removed};
+use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
+
+use crate::fixture::{
+    assert_contains, put_eventually, read_log, start_cluster, wait_for, wait_for_three_voters,
+};
 
 /// Number of rounds that lose a disk during bootstrap.
 const BOOTSTRAP_ROUNDS: usize = 6;
@@ -32,24 +35,19 @@ fn lose_disk(cluster: &mut Cluster, i: usize) {
 
 /// Returns the last log line of node `i` if it refuses to start, or `None` once it is ready.
 async fn startup_error(cluster: &mut Cluster, i: usize) -> Option<String> {
-    wait::until(
-        READY_TIMEOUT,
-        "the node is ready or refuses to start",
-        async || {
-            if let Some(status) = cluster.exit_status(i) {
-                let log = std::fs::read_to_string(&cluster.node(i).log).unwrap();
-                assert_eq!(status.code(), Some(1), "{log}");
-                cluster.kill(i).unwrap();
-                return Ok(log.lines().last().map(str::to_owned));
-            }
-            match cluster.node(i).client.get("readyz").await {
-                Ok(reply) if reply.status == 200 => Ok(None),
-                other => Err(format!("{other:?}")),
-            }
-        },
-    )
+    wait_for("the node is ready or refuses to start", async || {
+        if let Some(status) = cluster.exit_status(i) {
+            let log = read_log(cluster.node(i));
+            assert_eq!(status.code(), Some(1), "{log}");
+            cluster.kill(i).unwrap();
+            return Ok(log.lines().last().map(str::to_owned));
+        }
+        match cluster.node(i).client.get("readyz").await {
+            Ok(reply) if reply.status == 200 => Ok(None),
+            other => Err(format!("{other:?}")),
+        }
+    })
     .await
-    .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,21 +70,16 @@ async fn survives_disk_loss_during_bootstrap() {
             victim + 1
         );
         if let Some(error) = &error {
-            assert!(error.contains("lost its disk"), "{error}");
+            assert_contains(&error, ["lost its disk"]);
             // Nodes that have not joined yet cannot join without the bootstrap node.
             if victim == 0 {
                 continue;
             }
         }
         cluster.wait_ready().await.unwrap();
-        put_until_acknowledged(&cluster.node(0).client, "k", "v", READY_TIMEOUT)
-            .await
-            .unwrap();
-        for node in cluster.nodes().iter().filter(|node| node.is_started()) {
-            assert_eq!(
-                node.client.get_key("k").await.unwrap().as_deref(),
-                Some("v")
-            );
+        put_eventually(&cluster.node(0).client, "k", "v").await;
+        for node in cluster.running_nodes() {
+            node.client.assert_value("k", "v").await;
         }
     }
 }
@@ -95,13 +88,13 @@ async fn survives_disk_loss_during_bootstrap() {
 async fn survives_disk_loss_under_load_while_another_node_restarts() {
     let mut random = seed::rng(2);
     for round in 0..LOAD_ROUNDS {
-        let mut cluster = Cluster::start(Options::default()).await.unwrap();
+        let mut cluster = start_cluster(Options::default()).await;
         let clients = cluster.clients();
         let victim = random.random_range(0..3);
         let (restarted, survivor) = ((victim + 1) % 3, (victim + 2) % 3);
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
         writes
-            .wait_acknowledged(&[0, 1, 2], random.random_range(1..200), READY_TIMEOUT)
+            .wait_acknowledged(&[0, 1, 2], random.random_range(1..200))
             .await
             .unwrap();
         // Every entry that the victim acknowledged is on at least one of the other two nodes.
@@ -116,7 +109,7 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
         );
         assert!(error.unwrap().contains("lost its disk"));
         writes
-            .wait_acknowledged(&[restarted, survivor], 20, READY_TIMEOUT)
+            .wait_acknowledged(&[restarted, survivor], 20)
             .await
             .unwrap();
         let write_history = writes.stop().await.unwrap();
@@ -135,13 +128,7 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
 async fn rolled_back_data_directory_prevents_start() {
     // Only the leader that received the node's acknowledgements can detect the log regression, so
     // keep that leader stable even on a slow machine.
-    let flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster = start_cluster(Options::stable_leader()).await;
     let leader = cluster.leader().await.unwrap();
     let (victim, client) = ((leader + 1) % 3, cluster.node(leader).client.clone());
     let (data_dir, old) = (
@@ -152,7 +139,7 @@ async fn rolled_back_data_directory_prevents_start() {
     copy_directory(&data_dir, &old).unwrap();
     cluster.restart(victim).await.unwrap();
     for key in ["a", "b", "c"] {
-        assert_eq!(client.put_key(key, "v").await, Outcome::Acknowledged);
+        client.assert_put(key, "v").await;
     }
     cluster.wait_converged().await.unwrap();
 
@@ -171,19 +158,16 @@ async fn rolled_back_data_directory_prevents_start() {
     cluster.spawn(victim).unwrap();
     let error = startup_error(&mut cluster, victim).await.unwrap();
     println!("{error}");
-    assert!(
-        error.contains("is missing entries") && error.contains("--rejoin"),
-        "{error}"
-    );
+    assert_contains(&error, ["is missing entries", "--rejoin"]);
 
-    let log = std::fs::read_to_string(&cluster.node(leader).log).unwrap();
+    let log = read_log(cluster.node(leader));
     assert_eq!(
         log.matches("a member is missing log entries").count(),
         1,
         "{log}"
     );
     assert!(!log.contains("panicked"), "{log}");
-    assert_eq!(client.put_key("d", "v").await, Outcome::Acknowledged);
+    client.assert_put("d", "v").await;
     cluster.add_flag(victim, "--rejoin");
     cluster.restart(victim).await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
@@ -191,22 +175,15 @@ async fn rolled_back_data_directory_prevents_start() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_rejoins_as_new_member() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let removed = (cluster.leader().await.unwrap() + 1) % 3;
     let name = cluster.node(removed).name.clone();
     remove_member(&cluster.running_nodes(), &name, Some("even-voters"))
         .await
         .unwrap();
-    println!(
-        "{}",
-        wait_removed(cluster.node(removed), READY_TIMEOUT)
-            .await
-            .unwrap()
-    );
+    println!("{}", wait_removed(cluster.node(removed)).await.unwrap());
     cluster.kill(removed).unwrap();
     cluster.add_flag(removed, "--rejoin");
     cluster.restart(removed).await.unwrap();
-    wait_for_members(&cluster, &["n1", "n2", "n3"], &[], READY_TIMEOUT)
-        .await
-        .unwrap();
+    wait_for_three_voters(&cluster).await;
 }

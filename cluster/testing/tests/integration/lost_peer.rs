@@ -1,13 +1,12 @@
 //! A peer outage produces exactly two log lines: one when the peer is lost, and one when it
 //! recovers.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, wait};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::fixture::{WAIT_TIMEOUT, retry, start_cluster};
+
 /// Number of writes per surviving node after the loss is logged. They take a few seconds, during
 /// which nothing else may be logged.
 const MORE_WRITES: u64 = 1500;
@@ -21,20 +20,10 @@ enum Outage {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_logs_peer_loss_and_recovery_once_each() {
     // Suppress slow request warnings, which a busy machine could trigger.
-    let flags = vec!["--log-slow-request=1h".to_owned()];
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster = start_cluster(Options::default().flags(["--log-slow-request=1h"])).await;
     for outage in [Outage::Killed, Outage::Paused] {
         // Retry, because a one-second machine stall causes an election and additional log lines.
-        wait::retry(wait::DEFAULT_ROUNDS, async |round| {
-            check_outage_logging(&mut cluster, outage, round).await
-        })
-        .await
-        .unwrap();
+        retry(async |round| check_outage_logging(&mut cluster, outage, round).await).await;
     }
 }
 
@@ -53,9 +42,7 @@ async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usiz
     let writes = Workload::start(&clients, 4, &format!("{outage:?}-{round}"));
     let lost = async {
         log.wait_for("a peer is unreachable").await?;
-        writes
-            .wait_acknowledged(&[0, 1], MORE_WRITES, WAIT_TIMEOUT)
-            .await?;
+        writes.wait_acknowledged(&[0, 1], MORE_WRITES).await?;
         log.lines()
     };
     let lost = lost.await;
@@ -113,12 +100,12 @@ impl PeerLog {
 
     async fn wait_for(&self, text: &str) -> Result<()> {
         wait::until(WAIT_TIMEOUT, text, async || {
-            let lines = self.lines().map_err(|error| format!("{error:#}"))?;
-            if lines.iter().any(|line| line.contains(text)) {
-                Ok(())
-            } else {
-                Err(lines.join("\n"))
-            }
+            let lines = self.lines()?;
+            ensure!(
+                lines.iter().any(|line| line.contains(text)),
+                lines.join("\n")
+            );
+            Ok(())
         })
         .await
     }

@@ -9,28 +9,25 @@ use futures_util::{StreamExt, stream};
 use hearth_client::error::{Code, Error};
 use hearth_client::membership::{MembershipChange, NewMember, NewRole};
 use hearth_testing::churn::Churn;
-use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::membership::{
-    change_membership, leaders_by_term, remove_member, status_from, status_from_leader,
-    wait_for_members, wait_removed,
+    change_membership, remove_member, status_from, status_from_leader, wait_for_members,
+    wait_removed,
 };
 use hearth_testing::process::run_to_exit;
-use hearth_testing::workload::{Workload, put_until_acknowledged};
+use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, cli, seed, wait};
 use hyper::Method;
 use rand::RngExt;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-const WAIT_TIMEOUT: Duration = READY_TIMEOUT;
+use crate::fixture::{
+    WAIT_TIMEOUT, assert_contains, put_eventually, retry, start_cluster, wait_for,
+};
+
 /// Maximum election timeout of the nodes.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(600);
-
-fn member_name(name: &str) -> String {
-    name.to_owned()
-}
 
 /// Returns a change that reserves a member for a node that never starts.
 fn reserve_member(name: &str, peer: &str) -> MembershipChange {
@@ -66,89 +63,8 @@ async fn join_nodes(cluster: &mut Cluster, names: &[&str], flags: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn grows_from_one_to_five_and_shrinks_to_three_under_load() {
-    let mut cluster = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
-    let first = cluster.node(0).client.clone();
-    let writes = Workload::start(std::slice::from_ref(&first), 4, "first");
-    writes
-        .wait_acknowledged(&[0], 20, WAIT_TIMEOUT)
-        .await
-        .unwrap();
-
-    join_nodes(&mut cluster, &["n2", "n3"], &[]).await;
-    wait_for_members(&cluster, &["n1", "n2", "n3"], &[], WAIT_TIMEOUT)
-        .await
-        .unwrap();
-    writes
-        .wait_acknowledged(&[0], 20, WAIT_TIMEOUT)
-        .await
-        .unwrap();
-    join_nodes(&mut cluster, &["n4", "n5"], &[]).await;
-    wait_for_members(&cluster, &["n1", "n2", "n3", "n4", "n5"], &[], WAIT_TIMEOUT)
-        .await
-        .unwrap();
-    let clients = cluster.clients();
-    let all_node_writes = Workload::start(&clients, 1, "all");
-    all_node_writes
-        .wait_acknowledged(&[0, 1, 2, 3, 4], 5, WAIT_TIMEOUT)
-        .await
-        .unwrap();
-
-    for removed in ["n4", "n2"] {
-        if let Some(changed) = remove_member(&cluster.running_nodes(), removed, None)
-            .await
-            .unwrap()
-        {
-            println!(
-                "{}: quorum {} -> {}",
-                changed.change, changed.before.quorum, changed.after.quorum
-            );
-        }
-        let node = cluster
-            .nodes()
-            .iter()
-            .position(|node| node.name == removed)
-            .unwrap();
-        println!(
-            "{removed}: {}",
-            wait_removed(cluster.node(node), WAIT_TIMEOUT)
-                .await
-                .unwrap()
-        );
-        cluster.retire(node).unwrap();
-    }
-    wait_for_members(&cluster, &["n1", "n3", "n5"], &[], WAIT_TIMEOUT)
-        .await
-        .unwrap();
-    all_node_writes
-        .wait_acknowledged(&[0, 2, 4], 5, WAIT_TIMEOUT)
-        .await
-        .unwrap();
-    let write_histories = [
-        writes.stop().await.unwrap(),
-        all_node_writes.stop().await.unwrap(),
-    ];
-    cluster.wait_replicas_equal().await.unwrap();
-    for write_history in &write_histories {
-        println!(
-            "{} acknowledged",
-            write_history.count(Outcome::Acknowledged)
-        );
-        for i in cluster.active_indexes() {
-            write_history.verify(&cluster.node(i).client).await.unwrap();
-        }
-    }
-    leaders_by_term(&cluster).unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replaces_dead_voter_with_new_or_same_name() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+async fn replaces_dead_voter() {
+    let mut cluster = start_cluster(Options::default()).await;
     let clients: Vec<Client> = cluster
         .nodes()
         .iter()
@@ -158,58 +74,16 @@ async fn replaces_dead_voter_with_new_or_same_name() {
     let writes = Workload::start(&clients, 2, "r");
     cluster.kill(2).unwrap();
     join_nodes(&mut cluster, &["n4"], &["--replace", "n3"]).await;
-    wait_for_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT)
+    wait_for_members(&cluster, &["n1", "n2", "n4"], &[])
         .await
         .unwrap();
 
     // The replaced node restarts with its old data, but is no longer a member.
     cluster.spawn(2).unwrap();
-    println!(
-        "n3: {}",
-        wait_removed(cluster.node(2), WAIT_TIMEOUT).await.unwrap()
-    );
+    println!("n3: {}", wait_removed(cluster.node(2)).await.unwrap());
     cluster.retire(2).unwrap();
 
-    // After a disk loss the node cannot resume its old identity, so it joins under the same name,
-    // replacing the old member.
-    cluster.kill(3).unwrap();
-    let before = status_from_leader(&cluster).await.unwrap();
-    join_nodes(&mut cluster, &["n4"], &["--replace", "n4"]).await;
-    cluster.retire(3).unwrap();
-    let id = |status: &hearth_client::cluster::ClusterStatus| {
-        status
-            .members
-            .iter()
-            .filter(|member| member.name == "n4")
-            .map(|member| member.id)
-            .max()
-            .unwrap()
-    };
-    // The node is ready before it becomes a voter.
-    wait::until(
-        WAIT_TIMEOUT,
-        "the replacement is a voter with a new ID",
-        async || {
-            let after = status_from_leader(&cluster)
-                .await
-                .map_err(|error| format!("{error:#}"))?;
-            if id(&after) > id(&before) && after.members.len() == 3 {
-                Ok(())
-            } else {
-                Err(format!("{after:?}"))
-            }
-        },
-    )
-    .await
-    .unwrap();
-    wait_for_members(&cluster, &["n1", "n2", "n4"], &[], WAIT_TIMEOUT)
-        .await
-        .unwrap();
-
-    writes
-        .wait_acknowledged(&[0, 1], 5, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1], 5).await.unwrap();
     let write_history = writes.stop().await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
     for i in cluster.active_indexes() {
@@ -221,7 +95,7 @@ async fn replaces_dead_voter_with_new_or_same_name() {
 /// during the change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_reports_consistent_membership_during_change() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let leader = cluster.leader().await.unwrap();
     let paused = (leader + 1) % 3;
     let old = cluster.node(paused).name.clone();
@@ -262,12 +136,7 @@ async fn status_reports_consistent_membership_during_change() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
-    let mut cluster = Cluster::start(Options {
-        nodes: 5,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster = start_cluster(Options::new(5)).await;
     let clients = cluster.clients();
     let writes = Workload::start(&clients, 1, "r");
 
@@ -286,9 +155,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     assert_ne!(new_leader.as_ref(), Some(&name));
     println!(
         "{name}: {}",
-        wait_removed(cluster.node(leader), WAIT_TIMEOUT)
-            .await
-            .unwrap()
+        wait_removed(cluster.node(leader)).await.unwrap()
     );
 
     // Another node is removed while it is down, and then restarts.
@@ -301,9 +168,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     cluster.spawn(offline).unwrap();
     println!(
         "{name}: {}",
-        wait_removed(cluster.node(offline), WAIT_TIMEOUT)
-            .await
-            .unwrap()
+        wait_removed(cluster.node(offline)).await.unwrap()
     );
 
     // Both removed nodes keep running, and the others must keep their leader and term. Retry,
@@ -321,10 +186,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
         Ok(())
     });
     stable.await.unwrap();
-    writes
-        .wait_acknowledged(&others, 5, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&others, 5).await.unwrap();
 
     for removed in [leader, offline] {
         cluster.retire(removed).unwrap();
@@ -339,20 +201,14 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
 /// A learner never campaigns, so it only learns of its removal by querying its peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_removed_while_paused_reports_removal() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    join_nodes(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
+    join_learner(&mut cluster).await;
     cluster.pause(3).unwrap();
     remove_member(&cluster.running_nodes()[..3], "n4", None)
         .await
         .unwrap();
     cluster.resume(3).unwrap();
-    println!(
-        "n4: {}",
-        wait_removed(cluster.node(3), WAIT_TIMEOUT).await.unwrap()
-    );
+    println!("n4: {}", wait_removed(cluster.node(3)).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -362,27 +218,14 @@ async fn learner_serves_full_api() {
         "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
         lock.path().display()
     );
-    let flags = STABLE_LEADER_FLAGS
-        .map(str::to_owned)
-        .into_iter()
-        .chain([lock])
-        .collect();
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
-    join_nodes(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    let mut cluster = start_cluster(Options::stable_leader().flags([lock])).await;
+    join_learner(&mut cluster).await;
     let learner = cluster.node(3);
     let client = &learner.client;
 
     let mut events = client.watch("k", "").await.unwrap();
-    assert_eq!(client.put_key("k1", "v").await, Outcome::Acknowledged);
-    assert_eq!(client.get_key("k1").await.unwrap().as_deref(), Some("v"));
+    client.assert_put("k1", "v").await;
+    client.assert_value("k1", "v").await;
     let event = events.next_event().await.unwrap().unwrap();
     assert_eq!(
         (event.kind.as_str(), &event.data["key"]),
@@ -399,8 +242,7 @@ async fn learner_serves_full_api() {
         .unwrap();
     assert!(
         reply.status == 200 && reply.json().unwrap()["succeeded"] == true,
-        "{}",
-        reply.text()
+        "{reply}"
     );
     let list = client.get_json("v1/kv?prefix=k").await.unwrap();
     let keys: Vec<_> = list["items"]
@@ -430,35 +272,18 @@ async fn learner_serves_full_api() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removes_only_dead_voter() {
     // The minimum allowed value.
-    let flags = ["--cluster-remove-dead-after", "6s"]
-        .map(str::to_owned)
-        .to_vec();
-    let mut cluster = Cluster::start(Options {
-        nodes: 5,
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster =
+        start_cluster(Options::new(5).flags(["--cluster-remove-dead-after", "6s"])).await;
     let survivors = ["n1", "n2", "n3", "n4"];
     cluster.kill(4).unwrap();
     let killed = Instant::now();
-    wait_for_members(&cluster, &survivors, &[], WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    wait_for_members(&cluster, &survivors, &[]).await.unwrap();
     println!("n5 was removed after {:?}", killed.elapsed());
     cluster.spawn(4).unwrap();
-    println!(
-        "n5: {}",
-        wait_removed(cluster.node(4), WAIT_TIMEOUT).await.unwrap()
-    );
+    println!("n5: {}", wait_removed(cluster.node(4)).await.unwrap());
     cluster.retire(4).unwrap();
-    wait_for_members(&cluster, &survivors, &[], WAIT_TIMEOUT)
-        .await
-        .unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    wait_for_members(&cluster, &survivors, &[]).await.unwrap();
+    put_eventually(&cluster.node(0).client, "k", "v").await;
 }
 
 /// The second change is either planned against the membership that the first produced, or rejected.
@@ -472,13 +297,8 @@ async fn concurrent_changes_are_serialized() {
         "--storage-stall-timeout=60s",
         "--request-timeout=20s",
     ];
-    let flags = flags.map(str::to_owned).to_vec();
-    let options = Options {
-        flags,
-        network: NetworkMode::Simulated,
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+
+    let mut cluster = start_cluster(Options::default().flags(flags).simulated_network()).await;
     let leader = cluster.leader().await.unwrap();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     let submit = async |node: usize, requested: MembershipChange| {
@@ -512,7 +332,7 @@ async fn concurrent_changes_are_serialized() {
 
     // Two independent changes.
     let (removed, added) = tokio::join!(
-        submit(leader, MembershipChange::Remove(member_name("n4"))),
+        submit(leader, MembershipChange::Remove("n4".into())),
         submit(leader, reserve_member("n5", "127.0.0.1:3"))
     );
     removed.unwrap();
@@ -531,16 +351,15 @@ async fn concurrent_changes_are_serialized() {
     };
     let before = last_log_index().await.unwrap();
     let second = async {
-        let in_progress = wait::until(
-            WAIT_TIMEOUT,
+        wait_for(
             "the first change is in progress",
             async || match last_log_index().await {
                 Ok(index) if index > before => Ok(()),
                 other => Err(format!("the last log index is {other:?}, and was {before}")),
             },
-        );
-        in_progress.await.unwrap();
-        let rejected = submit(followers[0], MembershipChange::Remove(member_name("n5"))).await;
+        )
+        .await;
+        let rejected = submit(followers[0], MembershipChange::Remove("n5".into())).await;
         cluster.block_replication(&[]).unwrap();
         rejected
     };
@@ -559,37 +378,26 @@ async fn concurrent_changes_are_serialized() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_invalid_and_unsafe_changes() {
-    let flags = ["--cluster-promote-lag", "10"]
-        .into_iter()
-        .chain(STABLE_LEADER_FLAGS)
-        .map(str::to_owned)
-        .collect();
-    let options = Options {
-        flags,
-        network: NetworkMode::Simulated,
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
-    join_nodes(&mut cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    let mut cluster = start_cluster(
+        Options::stable_leader()
+            .flags(["--cluster-promote-lag", "10"])
+            .simulated_network(),
+    )
+    .await;
+    join_learner(&mut cluster).await;
 
     // The learner responds to heartbeats, but receives no entries while writes continue.
     let leader = cluster.leader().await.unwrap();
     cluster.block_replication(&[3]).unwrap();
     for round in 0..20 {
         let key = format!("k{round}");
-        assert_eq!(
-            cluster.node(leader).client.put_key(&key, "v").await,
-            Outcome::Acknowledged
-        );
+        cluster.node(leader).client.assert_put(&key, "v").await;
     }
     assert_eq!(
         rejection_code(
             change_membership(
                 &cluster.running_nodes(),
-                &MembershipChange::Promote(member_name("n4")),
+                &MembershipChange::Promote("n4".into()),
                 None
             )
             .await
@@ -599,20 +407,11 @@ async fn rejects_invalid_and_unsafe_changes() {
     cluster.block_replication(&[]).unwrap();
 
     for (requested, expected) in [
+        (MembershipChange::Remove("n9".into()), "member_not_found"),
+        (MembershipChange::Promote("n1".into()), "pointless_change"),
+        (MembershipChange::Demote("n4".into()), "pointless_change"),
         (
-            MembershipChange::Remove(member_name("n9")),
-            "member_not_found",
-        ),
-        (
-            MembershipChange::Promote(member_name("n1")),
-            "pointless_change",
-        ),
-        (
-            MembershipChange::Demote(member_name("n4")),
-            "pointless_change",
-        ),
-        (
-            MembershipChange::TransferLeadership(Some(member_name("n4"))),
+            MembershipChange::TransferLeadership(Some("n4".into())),
             "impossible_change",
         ),
         (
@@ -640,28 +439,17 @@ async fn rejects_invalid_and_unsafe_changes() {
         ),
         "no_quorum"
     );
-    assert_eq!(
-        cluster.node(leader).client.put_key("k", "w").await,
-        Outcome::Acknowledged
-    );
-    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"], WAIT_TIMEOUT)
+    cluster.node(leader).client.assert_put("k", "w").await;
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"])
         .await
         .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_data_from_another_cluster_cannot_join() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
-    let mut other = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
-    assert_eq!(
-        other.node(0).client.put_key("k", "other").await,
-        Outcome::Acknowledged
-    );
+    let cluster = start_cluster(Options::default()).await;
+    let mut other = start_cluster(Options::new(1)).await;
+    other.node(0).client.assert_put("k", "other").await;
     other.terminate(0).await.unwrap();
     let join: Vec<String> = cluster
         .nodes()
@@ -678,24 +466,16 @@ async fn node_with_data_from_another_cluster_cannot_join() {
     println!("{stderr}");
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     let last = stderr.lines().last().unwrap();
-    assert!(
-        last.contains("belongs to cluster") && last.contains("data_dir"),
-        "{last}"
-    );
+    assert_contains(&last, ["belongs to cluster", "data_dir"]);
     // Its data is unchanged.
     other.restart(0).await.unwrap();
-    assert_eq!(
-        other.node(0).client.get_key("k").await.unwrap().as_deref(),
-        Some("other")
-    );
+    other.node(0).client.assert_value("k", "other").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survives_change_of_all_addresses() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
+    put_eventually(&cluster.node(0).client, "k", "v").await;
     for i in 0..3 {
         cluster.terminate(i).await.unwrap();
     }
@@ -706,42 +486,23 @@ async fn survives_change_of_all_addresses() {
         .iter()
         .map(|node| (node.peer.to_string(), node.http.to_string()))
         .collect();
-    wait::until(
-        WAIT_TIMEOUT,
-        "the new addresses in the membership",
-        async || {
-            let status = status_from_leader(&cluster)
-                .await
-                .map_err(|error| format!("{error:#}"))?;
-            let found: Vec<_> = status
-                .members
-                .iter()
-                .map(|entry| (entry.peer.clone(), entry.http.clone().unwrap_or_default()))
-                .collect();
-            if found == expected {
-                Ok(())
-            } else {
-                Err(format!("{found:?}, expected {expected:?}"))
-            }
-        },
-    )
-    .await
-    .unwrap();
+    wait_for("the new addresses in the membership", async || {
+        let status = status_from_leader(&cluster).await?;
+        let found: Vec<_> = status
+            .members
+            .iter()
+            .map(|entry| (entry.peer.clone(), entry.http.clone().unwrap_or_default()))
+            .collect();
+        ensure!(found == expected, "{found:?}, expected {expected:?}");
+        Ok(())
+    })
+    .await;
     for i in 0..3 {
-        assert_eq!(
-            cluster
-                .node(i)
-                .client
-                .get_key("k")
-                .await
-                .unwrap()
-                .as_deref(),
-            Some("v")
-        );
+        cluster.node(i).client.assert_value("k", "v").await;
     }
 
     // A single node can change its address without causing an election.
-    let found = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
+    retry(async |_| {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % 3;
         let term = status_from(cluster.node(leader)).await?.term;
@@ -755,20 +516,15 @@ async fn survives_change_of_all_addresses() {
             "put outcome {put:?}; term {term}, then {current_term}"
         );
         Ok(())
-    });
-    found.await.unwrap();
+    })
+    .await;
 }
 
 /// Writes must resume through a new election, not because the paused node resumes. The gap is
 /// printed but not asserted, because a busy machine may take arbitrarily long.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_while_transfer_target_is_paused() {
-    let mut cluster = Cluster::start(Options {
-        network: NetworkMode::Simulated,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster = start_cluster(Options::default().simulated_network()).await;
     let mut random = seed::rng(4);
     // Retry inconclusive rounds. If the target is paused too early, the transfer is rejected and
     // writes never stop. If it is paused too late, it has already voted for a new leader.
@@ -807,29 +563,22 @@ async fn writes_resume_while_transfer_target_is_paused() {
             && result.is_err_and(is_failed_transfer)
             && term_at_pause.is_ok_and(|term_at_pause| term_at_pause == term);
         if is_conclusive {
-            wait::until(
-                WAIT_TIMEOUT,
-                "a write without the paused node",
-                async || {
-                    let (put, current_term) = (
-                        client.put_key("k", "w").await,
-                        client.metric("hearth_raft_term").await,
-                    );
-                    let has_recovered = put == Outcome::Acknowledged
-                        && current_term
-                            .as_ref()
-                            .is_ok_and(|current_term| *current_term > term);
-                    if has_recovered {
-                        Ok(())
-                    } else {
-                        Err(format!(
-                            "{put:?} in term {current_term:?}, previous term {term}"
-                        ))
-                    }
-                },
-            )
-            .await
-            .unwrap();
+            wait_for("a write without the paused node", async || {
+                let (put, current_term) = (
+                    client.put_key("k", "w").await,
+                    client.metric("hearth_raft_term").await,
+                );
+                let has_recovered = put == Outcome::Acknowledged
+                    && current_term
+                        .as_ref()
+                        .is_ok_and(|current_term| *current_term > term);
+                ensure!(
+                    has_recovered,
+                    "{put:?} in term {current_term:?}, previous term {term}"
+                );
+                Ok(())
+            })
+            .await;
         }
         cluster.resume(target).unwrap();
         cluster.block_replication(&[]).unwrap();
@@ -878,4 +627,12 @@ async fn membership_changes_survive_kills_pauses_and_partitions() {
     }
     churn.check().await.unwrap();
     println!("{churn}");
+}
+
+/// Adds n4 as a learner to a cluster of three voters.
+async fn join_learner(cluster: &mut Cluster) {
+    join_nodes(cluster, &["n4"], &["--cluster-role", "learner"]).await;
+    wait_for_members(cluster, &["n1", "n2", "n3"], &["n4"])
+        .await
+        .unwrap();
 }

@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::misbehaving::{HEARTBEAT_FLAG, LONG_PARTITION, MisbehavingClients};
 use hearth_testing::nemesis::{CONTENDERS, Nemesis};
-use hearth_testing::{Cluster, Options, seed};
+use hearth_testing::{Options, seed};
 use tokio::time::sleep;
+
+use crate::fixture::start_cluster;
 
 /// Maximum test duration. The test continues until enough kinds of faults have taken effect.
 const DURATION_MAX: Duration = Duration::from_secs(20 * 60);
@@ -17,14 +18,12 @@ const INEFFECTIVE_KINDS_MAX: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misbehaving_clients_break_no_guarantee() {
-    let flags = vec![HEARTBEAT_FLAG.to_owned()];
+    let flags = [HEARTBEAT_FLAG];
     let options = Options {
-        flags,
-        network: NetworkMode::Simulated,
         authentication: true,
-        ..Options::default()
+        ..Options::default().flags(flags).simulated_network()
     };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(options).await;
     let clients = MisbehavingClients::start(&cluster, "test", &mut seed::rng(0));
     clients.wait_for_checks().await.unwrap();
 

@@ -27,6 +27,8 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::net::UnixDatagram;
 
+use crate::fixture::retry;
+
 /// The pages whose commands are run.
 const GUIDES: &str = concat!(
     include_str!("../../../../docs/how-to/create-a-cluster.md"),
@@ -403,11 +405,7 @@ async fn all_commands_in_operations_guide_work() {
         println!("{}", section.title);
         // A leader change may fail a command or leave its outcome unknown, so retry the whole
         // section.
-        wait::retry(wait::DEFAULT_ROUNDS, async |_| {
-            run_section(&setup[0], section).await
-        })
-        .await
-        .unwrap();
+        retry(async |_| run_section(&setup[0], section).await).await;
     }
 }
 

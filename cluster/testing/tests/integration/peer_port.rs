@@ -1,21 +1,22 @@
 //! Hostile and invalid input on the peer port. Such input never stops a node, and rejected peers
 //! receive a reason.
 
-use std::time::Duration;
-
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use hearth_testing::address::free_address;
 use hearth_testing::cluster::node::node_arguments;
 use hearth_testing::data_files::copy_directory;
 use hearth_testing::peer::{
-    CHANNELS, Channel, Handshake, PeerConnection, VERSION, encode_write_request,
+    CHANNELS, Channel, Handshake, PeerConnection, VERSION, cluster_id, encode_write_request,
 };
 use hearth_testing::process::{Process, run_to_exit};
 use hearth_testing::{Cluster, Options, binary, peer_fuzz, seed, wait};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::fixture::{
+    WAIT_TIMEOUT, assert_contains, put_eventually, read_log, start_cluster, wait_for, wait_for_text,
+};
+
 /// ID of a configured member that never runs. The tests impersonate it.
 const ABSENT_MEMBER_ID: u64 = 4;
 /// More than the connection limit for unidentified peers.
@@ -27,16 +28,8 @@ async fn start_with_absent_member() -> Result<(Cluster, u128)> {
         ..Options::default()
     };
     let cluster = Cluster::start(options).await?;
-    let id = cluster_id(&cluster).await?;
+    let id = cluster_id(&cluster.node(0).client).await?;
     Ok((cluster, id))
-}
-
-async fn cluster_id(cluster: &Cluster) -> Result<u128> {
-    let status = cluster.node(0).client.get_json("v1/cluster").await?;
-    Ok(u128::from_str_radix(
-        status["cluster_id"].as_str().context("no cluster_id")?,
-        16,
-    )?)
 }
 
 /// Connects to the node with index `to` as the absent member.
@@ -64,13 +57,11 @@ async fn survives_fuzzed_frames() {
 
 #[tokio::test]
 async fn rejects_outdated_peer_with_migration_advice() {
-    let cluster = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
-    let (node, cluster_id) = (cluster.node(0), cluster_id(&cluster).await.unwrap());
+    let cluster = start_cluster(Options::new(1)).await;
+    let (node, cluster_id) = (
+        cluster.node(0),
+        cluster_id(&cluster.node(0).client).await.unwrap(),
+    );
     for channel in CHANNELS {
         let mut handshake = Handshake {
             channel,
@@ -93,16 +84,9 @@ async fn rejects_outdated_peer_with_migration_advice() {
             "{channel:?}: {rejection:?}"
         );
     }
-    wait::until(WAIT_TIMEOUT, "the advice in the log", async || {
-        let log = std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
-        if log.contains("versions 2 to 6") && log.contains("hearth backup restore") {
-            Ok(())
-        } else {
-            Err(log)
-        }
-    })
-    .await
-    .unwrap();
+    for text in ["versions 2 to 6", "hearth backup restore"] {
+        wait_for_text(&node.log, text).await;
+    }
 }
 
 /// If a command that cannot be applied reached the log, every node would stop on applying it, and
@@ -164,25 +148,18 @@ async fn abandons_stalled_snapshot_sender() {
             .unwrap();
         sender.send(&snapshot_begin_request(term)).await.unwrap();
         senders.push(sender);
-        wait::until(WAIT_TIMEOUT, "the first transfer starts", async || {
-            let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
-            log.contains("receiving a snapshot")
-                .then_some(())
-                .ok_or(log)
-        })
-        .await
-        .unwrap();
+        wait_for_text(&cluster.node(0).log, "receiving a snapshot").await;
     }
     for (mut sender, reason) in senders.into_iter().zip(["newer", "no data received"]) {
         let response = sender.receive(WAIT_TIMEOUT).await.unwrap();
         let response = String::from_utf8_lossy(&response);
-        assert!(response.contains(reason), "{response}");
+        assert_contains(&response, [reason]);
     }
 }
 
 #[tokio::test]
 async fn rejects_cloned_node_and_names_original() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     assert_eq!(cluster.terminate(2).await.unwrap().code(), Some(0));
     let copy = cluster.directory().join("copy");
     copy_directory(&cluster.node(2).data_dir, &copy).unwrap();
@@ -204,18 +181,17 @@ async fn rejects_cloned_node_and_names_original() {
         "{stderr}"
     );
     for node in &cluster.nodes()[..2] {
-        wait::until(WAIT_TIMEOUT, "one line about the copy", async || {
-            let log = std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
-            match log
-                .matches("another process is running as that node")
-                .count()
-            {
-                1 => Ok(()),
-                _ => Err(log),
-            }
+        wait_for("one line about the copy", async || {
+            let log = read_log(node);
+            ensure!(
+                log.matches("another process is running as that node")
+                    .count()
+                    == 1,
+                log
+            );
+            Ok(())
         })
-        .await
-        .unwrap();
+        .await;
     }
     // The original node is still a working member.
     cluster.restart_all().await.unwrap();
@@ -225,12 +201,11 @@ async fn rejects_cloned_node_and_names_original() {
 #[tokio::test]
 async fn mismatched_initial_cluster_is_reported_without_flooding_log() {
     let absent_address = free_address().unwrap();
-    let cluster = Cluster::start(Options {
+    let cluster = start_cluster(Options {
         absent_peers: vec![absent_address],
         ..Options::default()
     })
-    .await
-    .unwrap();
+    .await;
     let (dir, log) = (
         cluster.directory().join("other"),
         cluster.directory().join("other.log"),
@@ -238,24 +213,17 @@ async fn mismatched_initial_cluster_is_reported_without_flooding_log() {
     let list = format!("n1={},n4={absent_address}", cluster.node(0).peer);
     let arguments = node_arguments("n4", &dir, free_address().unwrap(), absent_address, &list);
     let _other = Process::start_program(binary::hearthd().unwrap(), &arguments, &[], &log).unwrap();
-    let output = wait::until(WAIT_TIMEOUT, "the cause", async || {
-        let output = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-        if output.contains("which differs from initial_cluster") {
-            Ok(output)
-        } else {
-            Err(output)
-        }
-    });
+
     // The cause is logged every ten seconds, so the members have been connecting for that long.
-    let output = output.await.unwrap();
+    let output = wait_for_text(&log, "which differs from initial_cluster").await;
     let rejections = output.matches("rejected a peer").count();
     assert!(rejections <= 5, "{rejections} lines: {output}");
 }
 
 #[tokio::test]
 async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
-    let id = cluster_id(&cluster).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
+    let id = cluster_id(&cluster.node(0).client).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let address = cluster.node(leader).peer;
     let handshake = |cluster_id, from| Handshake {
@@ -295,25 +263,7 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
         Ok((idle_connections, other))
     });
     let (mut idle_connections, other) = flood.await.unwrap();
-    wait::until(
-        WAIT_TIMEOUT,
-        "a write through the restarted node",
-        async || {
-            let reply = cluster
-                .node(other)
-                .client
-                .put_key_reply("k", "v")
-                .await
-                .map_err(|error| error.to_string())?;
-            if reply.status < 300 {
-                Ok(())
-            } else {
-                Err(reply.text())
-            }
-        },
-    )
-    .await
-    .unwrap();
+    put_eventually(&cluster.node(other).client, "k", "v").await;
     for stream in &mut idle_connections {
         let result = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut [0; 8]))
             .await

@@ -15,10 +15,12 @@ use hearth_testing::fault_injection::{
 use hearth_testing::http::Outcome;
 use hearth_testing::power_loss::Disk;
 use hearth_testing::power_loss::rules::{DirectorySemantics, Loss};
-use hearth_testing::{Cluster, Options, seed};
+use hearth_testing::{Options, seed};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tempfile::TempDir;
+
+use crate::fixture::start_cluster;
 
 const PAGE_BYTES: usize = 4096;
 const SECTOR_BYTES: usize = 512;
@@ -231,16 +233,12 @@ fn sync_file_range(file: &File) {
 #[ignore = "needs root: mounts a FUSE file system"]
 async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
     let options = Options {
-        nodes: 1,
         power_loss: Some(DirectorySemantics::Ext4),
-        ..Options::default()
+        ..Options::new(1)
     };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(options).await;
     let client = cluster.node(0).client.clone();
-    assert_eq!(
-        client.put_key("before", "value").await,
-        Outcome::Acknowledged
-    );
+    client.assert_put("before", "value").await;
     cluster
         .node(0)
         .disk
@@ -269,10 +267,7 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
         client.get_key("failed").await.unwrap() == found,
         "a value that was read before the power loss must survive it"
     );
-    assert_eq!(
-        client.get_key("before").await.unwrap().as_deref(),
-        Some("value")
-    );
+    client.assert_value("before", "value").await;
 }
 
 /// Three nodes lose power during bootstrap, under load, during a checkpoint, a collection and a
@@ -280,11 +275,10 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
 async fn acknowledged_writes_survive_power_loss() {
-    let flags = FREQUENT_CHECKPOINT_FLAGS.map(String::from).to_vec();
+    let flags = FREQUENT_CHECKPOINT_FLAGS;
     let options = Options {
-        flags,
         power_loss: Some(DirectorySemantics::Strict),
-        ..Options::default()
+        ..Options::default().flags(flags)
     };
     let mut trial = Trial::new(options, seed::rng(0)).unwrap();
     for (phase, loss, target) in [

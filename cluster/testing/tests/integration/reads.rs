@@ -1,51 +1,32 @@
 //! Read consistency levels: linearizable, bounded staleness and local.
 
-use std::time::Duration;
-
+use anyhow::Context;
+use hearth_testing::Options;
 use hearth_testing::http::Client;
-use hearth_testing::workload::put_until_acknowledged;
-use hearth_testing::{Cluster, Options, wait};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::fixture::{assert_error, put_eventually, start_cluster, wait_until};
 
 /// Returns the staleness bound that the node reports for a local read, in milliseconds.
-async fn staleness_ms(client: &Client) -> Result<u64, String> {
-    let reply = client
-        .get("v1/kv/k?consistency=local")
-        .await
-        .map_err(|error| format!("{error:#}"))?;
+async fn staleness_ms(client: &Client) -> anyhow::Result<u64> {
+    let reply = client.get("v1/kv/k?consistency=local").await?;
     let header = reply.header("hearth-staleness-ms").to_owned();
     header
         .parse()
-        .map_err(|_| format!("{} with {header:?}", reply.status))
+        .with_context(|| format!("{} with {header:?}", reply.status))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_node_serves_only_stale_reads_and_reports_staleness() {
-    let flags = vec!["--request-timeout=700ms".to_owned()];
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster = start_cluster(Options::default().flags(["--request-timeout=700ms"])).await;
     let leader = cluster.leader().await.unwrap();
     let (isolated, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let client = cluster.node(isolated).client.clone();
-    put_until_acknowledged(&client, "k", "v", WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    put_eventually(&client, "k", "v").await;
 
-    wait::until(
-        WAIT_TIMEOUT,
-        "a local read with low staleness",
-        async || match staleness_ms(&client).await? {
-            ms if ms < 500 => Ok(()),
-            ms => Err(format!("{ms} ms")),
-        },
-    )
-    .await
-    .unwrap();
+    wait_until("a local read with low staleness", async || {
+        staleness_ms(&client).await.is_ok_and(|ms| ms < 500)
+    })
+    .await;
     assert_eq!(
         client.get("v1/kv/k?max_staleness=5s").await.unwrap().text(),
         "v"
@@ -54,10 +35,7 @@ async fn isolated_node_serves_only_stale_reads_and_reports_staleness() {
     cluster.pause(leader).unwrap();
     cluster.pause(other).unwrap();
     let rejected = client.get("v1/kv/k").await.unwrap();
-    assert_eq!(
-        (rejected.status, rejected.json().unwrap()["code"].as_str()),
-        (503, Some("no_leader"))
-    );
+    assert_error(&rejected, 503, "no_leader");
     // By now the last confirmation from the leader is more than 500 ms old.
     assert_eq!(
         client
@@ -76,27 +54,17 @@ async fn isolated_node_serves_only_stale_reads_and_reports_staleness() {
         initial_staleness_ms >= 700,
         "{initial_staleness_ms} ms, after a read that waited 700 ms for a leader"
     );
-    wait::until(
-        WAIT_TIMEOUT,
-        "the staleness grows",
-        async || match staleness_ms(&client).await? {
-            ms if ms >= initial_staleness_ms + 300 => Ok(()),
-            ms => Err(format!("{ms} ms")),
-        },
-    )
-    .await
-    .unwrap();
+    wait_until("the staleness grows", async || {
+        staleness_ms(&client)
+            .await
+            .is_ok_and(|ms| ms >= initial_staleness_ms + 300)
+    })
+    .await;
 
     cluster.resume(leader).unwrap();
     cluster.resume(other).unwrap();
-    wait::until(
-        WAIT_TIMEOUT,
-        "the staleness is low again",
-        async || match staleness_ms(&client).await? {
-            ms if ms < 500 => Ok(()),
-            ms => Err(format!("{ms} ms")),
-        },
-    )
-    .await
-    .unwrap();
+    wait_until("the staleness is low again", async || {
+        staleness_ms(&client).await.is_ok_and(|ms| ms < 500)
+    })
+    .await;
 }

@@ -1,24 +1,24 @@
 //! Recovering a cluster from a surviving node after permanent quorum loss, and rejoining a corrupt
 //! node.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use hearth_testing::http::{Client, Outcome};
 use hearth_testing::workload::{Workload, WriteMix, put_until_acknowledged};
-use hearth_testing::{Cluster, Options, cli, wait};
+use hearth_testing::{Cluster, Options, cli};
+
+use crate::fixture::{
+    assert_contains, corrupt_log, fatal_error, start_cluster, wait_for_three_voters,
+};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovers_cluster_from_single_survivor() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let clients = cluster.clients();
     let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "old");
-    writes
-        .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1, 2], 40).await.unwrap();
     let write_history = writes.stop().await.unwrap();
     let last_index = cluster.wait_converged().await.unwrap();
     let last_revision = clients[0].revision().await.unwrap();
@@ -46,7 +46,7 @@ async fn recovers_cluster_from_single_survivor() {
         !unconfirmed.status.success() && message.contains("Pass --yes"),
         "{message}"
     );
-    assert!(message.contains("with voters n1, n2, n3"), "{message}");
+    assert_contains(&message, ["with voters n1, n2, n3"]);
     assert_eq!(
         std::fs::read(survivor.join("identity.json")).unwrap(),
         identity,
@@ -95,11 +95,7 @@ async fn recovers_cluster_from_single_survivor() {
     );
 
     // Start the survivor as the only member, with the same name and data.
-    let mut single_node = Cluster::prepare(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .unwrap();
+    let mut single_node = Cluster::prepare(Options::new(1)).unwrap();
     std::fs::rename(&survivor, &single_node.node(0).data_dir).unwrap();
     single_node.restart_all().await.unwrap();
     let client = &single_node.node(0).client;
@@ -110,48 +106,15 @@ async fn recovers_cluster_from_single_survivor() {
         "hash {recovered_hash} at revision {revision}, previously {hash} at {last_revision}"
     );
     write_history.verify(client).await.unwrap();
-    assert_eq!(
-        client.put_key("after", "value").await,
-        Outcome::Acknowledged
-    );
-}
-
-/// Flips a bit in the middle of the log records in `data_dir`, and returns the file's path and new
-/// contents.
-fn corrupt_log(data_dir: &Path) -> (PathBuf, Vec<u8>) {
-    let files = std::fs::read_dir(data_dir.join("log"))
-        .unwrap()
-        .map(|file| file.unwrap().path());
-    let file = files
-        .filter(|path| path.extension().is_some_and(|extension| extension == "wal"))
-        .min()
-        .unwrap();
-    let mut bytes = std::fs::read(&file).unwrap();
-    let middle = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 2;
-    bytes[middle] ^= 4;
-    std::fs::write(&file, &bytes).unwrap();
-    (file, bytes)
-}
-
-/// Waits for node `i` to fail, and returns its fatal error message.
-async fn fatal_error(cluster: &mut Cluster, i: usize) -> String {
-    assert_eq!(cluster.wait_stopped(i).await.unwrap().code(), Some(1));
-    let log = std::fs::read_to_string(&cluster.node(i).log).unwrap();
-    log.lines()
-        .rfind(|line| line.starts_with("hearthd: "))
-        .unwrap()
-        .to_owned()
+    client.assert_put("after", "value").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let clients = cluster.clients();
     let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "old");
-    writes
-        .wait_acknowledged(&[0, 1, 2], 40, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1, 2], 40).await.unwrap();
     let write_history = writes.stop().await.unwrap();
     cluster.wait_converged().await.unwrap();
     let victim = (cluster.leader().await.unwrap() + 1) % 3;
@@ -162,10 +125,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     let (file, corrupt_bytes) = corrupt_log(&data_dir);
     cluster.spawn(victim).unwrap();
     let message = fatal_error(&mut cluster, victim).await;
-    assert!(
-        message.contains("offset") && message.contains("may be the last copy"),
-        "{message}"
-    );
+    assert_contains(&message, ["offset", "may be the last copy"]);
     assert_eq!(
         std::fs::read(&file).unwrap(),
         corrupt_bytes,
@@ -194,20 +154,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     );
 
     // The number of voters is restored, and the flag has no effect on an intact node.
-    let three_voters = async |client: &Client| {
-        let members = client.get_json("v1/cluster").await.unwrap()["members"].clone();
-        let members = members.as_array().unwrap().clone();
-        members.len() == 3 && members.iter().all(|member| member["role"] == "voter")
-    };
-    wait::until(WAIT_TIMEOUT, "three voters", async || {
-        if three_voters(&clients[victim]).await {
-            Ok(())
-        } else {
-            Err("the membership differs".to_owned())
-        }
-    })
-    .await
-    .unwrap();
+    wait_for_three_voters(&cluster).await;
     cluster.kill(victim).unwrap();
     cluster.restart(victim).await.unwrap();
     put_until_acknowledged(&clients[victim], "after", "value", WAIT_TIMEOUT)

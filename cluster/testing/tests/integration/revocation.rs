@@ -25,7 +25,7 @@ async fn reports_expired_token_as_expired() {
 
     let reply = app.send("GET /v1/kv", &[], "").await;
     assert_error(&reply, 401, "unauthenticated");
-    assert!(reply.text().contains("has expired"), "{}", reply.text());
+    assert!(reply.text().contains("has expired"), "{reply}");
     let tokens = admin.send_ok("GET /v1/tokens", "").await;
     let token = tokens["items"]
         .as_array()
@@ -157,9 +157,7 @@ async fn revocation_ends_idle_waits_and_streams() {
     for stream in &mut streams {
         raw::read_to_end(stream).unwrap();
     }
-    admin
-        .send_ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "")
-        .await;
+    admin.release_lock("app/job", holder).await;
     assert_eq!(admin.lock_holder("app/job").await, None);
 }
 
@@ -176,9 +174,7 @@ async fn lock_skips_queued_session_with_revoked_token() {
     assert_error(&app.send(&line, &[], "").await, 409, "lock_taken");
     let (next_waiter, wait) = admin.spawn_lock_wait("app/job", LONG_LOCK_WAIT).await;
     admin.send_ok("DELETE /v1/tokens/app", "").await;
-    admin
-        .send_ok(&format!("DELETE /v1/locks/app/job?session={holder}"), "")
-        .await;
+    admin.release_lock("app/job", holder).await;
     assert_eq!(admin.lock_holder("app/job").await, Some(next_waiter));
     assert_eq!(wait.await.unwrap().status, 200);
 }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearth_testing::Options;
 use hearth_testing::load::balanced::BalancedLoad;
-use hearth_testing::{Cluster, Options};
+
+use crate::fixture::start_cluster;
 
 /// Time for which a node still accepts requests after shutdown begins. It spans several of the
 /// clients' readiness probes.
@@ -14,19 +15,13 @@ const ROUNDS: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restart_causes_no_failed_requests() {
-    let mut flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
     // A request may arrive while a slow disk delays the next leader. It should wait rather than be
     // rejected.
-    flags.extend([
+    let mut cluster = start_cluster(Options::stable_leader().flags([
         format!("--shutdown-delay={}s", STOP_DELAY.as_secs()),
         "--request-timeout=60s".to_owned(),
-    ]);
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    ]))
+    .await;
     let clients = BalancedLoad::start(&cluster, CLIENTS);
     let mut successes_per_restart = Vec::new();
     for round in 0..ROUNDS {

@@ -20,10 +20,12 @@ use hearth_testing::address::process_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::process::Process;
-use hearth_testing::{binary, cli, credentials, wait};
+use hearth_testing::{binary, cli, credentials};
 use hearth_workload::load::http1::Connection;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
+
+use crate::fixture::{retry, wait_for};
 
 /// Maximum time for a token's creation or revocation to take effect on every node.
 const TOKEN_PROPAGATION_MAX: Duration = Duration::from_secs(1);
@@ -136,15 +138,14 @@ impl SecureCluster {
             let before = reload_count();
             step(&self.node_dir("first", i), &self.node_dir("second", i));
             self.processes[i].signal(Signal::HUP).unwrap();
-            wait::until(READY_TIMEOUT, "the node reloads its files", async || {
-                if reload_count() > before {
-                    Ok(())
-                } else {
-                    Err(std::fs::read_to_string(&log).unwrap())
-                }
+            wait_for("the node reloads its files", async || {
+                ensure!(
+                    reload_count() > before,
+                    std::fs::read_to_string(&log).unwrap()
+                );
+                Ok(())
             })
-            .await
-            .unwrap();
+            .await;
         }
     }
 }
@@ -237,15 +238,14 @@ impl BackgroundLoad {
     /// Stops the load and asserts that no request failed.
     async fn stop(self) {
         let before = self.written.load(Ordering::Relaxed);
-        wait::until(READY_TIMEOUT, "more writes", async || {
-            if self.written.load(Ordering::Relaxed) > before + 10 {
-                Ok(())
-            } else {
-                Err("no progress".to_owned())
-            }
+        wait_for("more writes", async || {
+            ensure!(
+                self.written.load(Ordering::Relaxed) > before + 10,
+                "no progress"
+            );
+            Ok(())
         })
-        .await
-        .unwrap();
+        .await;
         self.is_stopping.store(true, Ordering::Relaxed);
         let errors: Vec<String> = self
             .writers
@@ -298,15 +298,14 @@ async fn rotates_all_credentials_without_client_errors() {
     let ca = cluster.path("first").join("ca.crt");
     let admin = read_text(&cluster.path("first").join("admin.token"));
     wait_for_read_access(&cluster.clients(&ca, &admin), true).await;
-    wait::until(READY_TIMEOUT, "a leader", async || {
+    wait_for("a leader", async || {
         let put = cluster
             .client(0, &ca, &admin)
             .kv_put("k", "v", &PutOptions::default())
             .await;
-        put.map(drop).map_err(|error| error.to_string())
+        put.map(drop)
     })
-    .await
-    .unwrap();
+    .await;
 
     // Creating and revoking a token takes effect promptly on every node.
     let new = NewToken {
@@ -321,7 +320,7 @@ async fn rotates_all_credentials_without_client_errors() {
         .await
         .unwrap();
     let load = BackgroundLoad::start(&cluster, &ca, shop.token.reveal());
-    let propagation = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+    retry(async |round| {
         let other = NewToken {
             name: format!("other{round}"),
             ..new.clone()
@@ -343,8 +342,8 @@ async fn rotates_all_credentials_without_client_errors() {
             "{accepted_after:?}, {rejected_after:?}"
         );
         Ok(())
-    });
-    propagation.await.unwrap();
+    })
+    .await;
     load.stop().await;
 
     // Follow docs/how-to/rotate-credentials.md: trust both credentials, switch to the new one,

@@ -6,15 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use hearth_testing::address::process_loopback;
-use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::http::Outcome;
 use hearth_testing::membership::status_from_leader;
 use hearth_testing::peer::{
     CHANNELS, Channel, Handshake, PeerConnection, cluster_id, encode_node_info, golden_records,
 };
-use hearth_testing::workload::{Workload, put_until_acknowledged};
-use hearth_testing::{Cluster, Options, credentials, wait};
+use hearth_testing::workload::Workload;
+use hearth_testing::{Cluster, Options, credentials};
 use rustix::process::Signal;
 use rustls::pki_types::ServerName;
 use tempfile::TempDir;
@@ -22,7 +20,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::client::TlsStream;
 
-const WAIT_TIMEOUT: Duration = READY_TIMEOUT;
+use crate::fixture::{WAIT_TIMEOUT, put_eventually, retry, start_cluster, wait_for, wait_for_text};
+
 const OLD_SECRET: &str = "the old secret, which has enough characters";
 const NEW_SECRET: &str = "the new secret, which has enough characters";
 /// More than the connection limit for unidentified peers.
@@ -40,19 +39,10 @@ fn secret_flag(directory: &Path, i: usize) -> String {
     )
 }
 
-/// Returns options for three nodes with a stable leader, so that no write fails because of an
-/// election.
-fn stable_leader_options() -> Options {
-    Options {
-        flags: STABLE_LEADER_FLAGS.map(str::to_owned).to_vec(),
-        ..Options::default()
-    }
-}
-
 /// Starts three nodes, each with its own secret file containing `secrets`.
 async fn start_with_secrets(secrets: &str) -> (Cluster, TempDir) {
     let directory = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::prepare(stable_leader_options()).unwrap();
+    let mut cluster = Cluster::prepare(Options::stable_leader()).unwrap();
     for i in 0..3 {
         std::fs::write(secret_path(directory.path(), i), secrets).unwrap();
         cluster.add_flag(i, secret_flag(directory.path(), i));
@@ -71,7 +61,7 @@ async fn start_with_certificates() -> (Cluster, TempDir) {
             .await
             .unwrap();
     }
-    let mut cluster = Cluster::prepare(stable_leader_options()).unwrap();
+    let mut cluster = Cluster::prepare(Options::stable_leader()).unwrap();
     for i in 0..3 {
         for (flag, file) in [
             ("cert", "peer.crt"),
@@ -100,31 +90,15 @@ fn start_writes(cluster: &Cluster) -> Workload {
     Workload::start(&clients, 1, "s")
 }
 
-async fn wait_for_log(log: &Path, text: &str) {
-    wait::until(WAIT_TIMEOUT, "a line in the log", async || {
-        let log = std::fs::read_to_string(log).map_err(|error| error.to_string())?;
-        if log.contains(text) {
-            Ok(())
-        } else {
-            Err(format!("no {text:?} in\n{log}"))
-        }
-    })
-    .await
-    .unwrap();
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_peers_without_secret() {
     let (mut cluster, directory) = start_with_secrets(OLD_SECRET).await;
     let cluster_id = cluster_id(&cluster.node(0).client).await.unwrap();
     std::fs::write(secret_path(directory.path(), 3), NEW_SECRET).unwrap();
     let writes = start_writes(&cluster);
-    writes
-        .wait_acknowledged(&[0, 1, 2], 5, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1, 2], 5).await.unwrap();
 
-    let unaffected = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
+    retry(async |_| {
         let (leader, terms_before) = (cluster.leader().await?, terms(&cluster).await?);
 
         // One node tries to join with the wrong secret, and one with no secret.
@@ -137,7 +111,7 @@ async fn rejects_peers_without_secret() {
             (no_secret, "only accepts TLS connections"),
         ] {
             cluster.spawn(i).unwrap();
-            wait_for_log(&cluster.node(i).log, reason).await;
+            wait_for_text(&cluster.node(i).log, reason).await;
             cluster.retire(i).unwrap();
         }
 
@@ -177,8 +151,8 @@ async fn rejects_peers_without_secret() {
             "the terms changed from {terms_before:?}"
         );
         Ok(())
-    });
-    unaffected.await.unwrap();
+    })
+    .await;
 
     assert_eq!(status_from_leader(&cluster).await.unwrap().members.len(), 3);
     let write_history = writes.stop().await.unwrap();
@@ -205,25 +179,22 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
                 .unwrap()
                 .signal(Signal::HUP)
                 .unwrap();
-            wait::until(WAIT_TIMEOUT, "the node reloads its files", async || {
-                if reload_count(cluster, i) > before {
-                    Ok(())
-                } else {
-                    Err(format!("n{} has not reloaded its files", i + 1))
-                }
+            wait_for("the node reloads its files", async || {
+                ensure!(
+                    reload_count(cluster, i) > before,
+                    "n{} has not reloaded its files",
+                    i + 1
+                );
+                Ok(())
             })
-            .await
-            .unwrap();
+            .await;
             if i == restarted {
                 cluster.kill(i).unwrap();
                 cluster.restart(i).await.unwrap();
             }
         }
     }
-    writes
-        .wait_acknowledged(&[0, 1], 5, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1], 5).await.unwrap();
     let write_history = writes.stop().await.unwrap();
     assert_eq!(
         (
@@ -284,9 +255,7 @@ async fn rotates_peer_ca_without_errors() {
     let leader = cluster.leader().await.unwrap();
     cluster.kill(leader).unwrap();
     for i in [(leader + 1) % 3, (leader + 2) % 3] {
-        put_until_acknowledged(&cluster.node(i).client, "k", "v", WAIT_TIMEOUT)
-            .await
-            .unwrap();
+        put_eventually(&cluster.node(i).client, "k", "v").await;
     }
 }
 
@@ -385,10 +354,10 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
     assert!(!std::fs::read_to_string(&log).unwrap().contains(rejection));
     let mut intruder = TcpStream::connect(n1_address).await.unwrap();
     intruder.write_all(&recorded).await.unwrap();
-    wait_for_log(&log, rejection).await;
+    wait_for_text(&log, rejection).await;
 
     // n4 is not a member, but claims to have a newer membership and to be leader.
-    let unaffected = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
+    retry(async |_| {
         cluster.leader().await?;
         let terms_before = terms(&cluster).await?;
         for (i, term) in terms_before.iter().enumerate() {
@@ -416,19 +385,14 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
             "the terms changed from {terms_before:?}"
         );
         Ok(())
-    });
-    unaffected.await.unwrap();
+    })
+    .await;
 }
 
 /// A sole voter remains leader even though it never hears from any peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sole_voter_does_not_follow_non_member() {
-    let cluster = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let cluster = start_cluster(Options::new(1)).await;
     let node = cluster.node(0);
     let cluster_id = cluster_id(&node.client).await.unwrap();
     // Wait longer than the default leader stickiness period.
@@ -456,7 +420,7 @@ async fn sole_voter_does_not_follow_non_member() {
         "the node accepted a non-member as leader: {response:?}"
     );
     assert_eq!(terms(&cluster).await.unwrap(), terms_before);
-    assert_eq!(node.client.put_key("k", "v").await, Outcome::Acknowledged);
+    node.client.assert_put("k", "v").await;
 }
 
 /// The migration takes two rolling restarts. The first adds the secret while still allowing
@@ -465,7 +429,7 @@ async fn sole_voter_does_not_follow_non_member() {
 async fn enables_peer_secret_by_rolling_restart() {
     const ALLOW_PLAINTEXT_FLAG: &str = "--security-peer-allow-plaintext";
     let directory = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let writes = start_writes(&cluster);
     for i in 0..3 {
         std::fs::write(secret_path(directory.path(), i), OLD_SECRET).unwrap();
@@ -479,10 +443,7 @@ async fn enables_peer_secret_by_rolling_restart() {
         cluster.remove_flag(i, ALLOW_PLAINTEXT_FLAG);
         cluster.restart(i).await.unwrap();
     }
-    writes
-        .wait_acknowledged(&[0, 1, 2], 5, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1, 2], 5).await.unwrap();
     let write_history = writes.stop().await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
     write_history.verify(&cluster.node(0).client).await.unwrap();

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use hearth_testing::cluster::options::NetworkMode;
-use hearth_testing::workload::put_until_acknowledged;
-use hearth_testing::{Cluster, Options, wait};
+use hearth_testing::{Cluster, Options};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::fixture::{put_eventually, start_cluster, wait_for};
+
 /// One-way delay. The heartbeat interval is 100 ms.
 const DELAY: Duration = Duration::from_millis(75);
 
@@ -14,32 +13,21 @@ const DELAY: Duration = Duration::from_millis(75);
 /// them without a preceding write.
 async fn read_and_write_on_all_nodes(cluster: &Cluster, value: &str) {
     for node in cluster.running_nodes() {
-        let read = wait::until(WAIT_TIMEOUT, "a read", async || {
-            match node.client.get("v1/kv/k").await {
-                Ok(reply) if reply.status == 200 => Ok(()),
-                other => Err(format!("{}: {other:?}", node.name)),
-            }
-        });
-        read.await.unwrap();
+        wait_for("a read", async || match node.client.get("v1/kv/k").await {
+            Ok(reply) if reply.status == 200 => Ok(()),
+            other => Err(format!("{}: {other:?}", node.name)),
+        })
+        .await;
     }
     for node in cluster.running_nodes() {
-        put_until_acknowledged(&node.client, "k", value, WAIT_TIMEOUT)
-            .await
-            .unwrap();
+        put_eventually(&node.client, "k", value).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn works_when_round_trip_exceeds_heartbeat_interval() {
-    let mut cluster = Cluster::start(Options {
-        network: NetworkMode::Simulated,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "k", "v", WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    let mut cluster = start_cluster(Options::default().simulated_network()).await;
+    put_eventually(&cluster.node(0).client, "k", "v").await;
     let delays: Vec<_> = cluster
         .nodes()
         .iter()

@@ -6,14 +6,13 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::data_files::{incoming_directory, list_files, value_files};
 use hearth_testing::http::Client;
 use hearth_testing::workload::{Workload, WriteHistory, put_until_acknowledged};
-use hearth_testing::{Cluster, Options, seed, wait};
+use hearth_testing::{Options, seed, wait};
 use rand::RngExt;
 
-use crate::fixture::wait_until;
+use crate::fixture::{start_cluster, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Flags with which a node that misses a few dozen writes needs a snapshot.
@@ -24,21 +23,14 @@ const PURGE_FLAGS: [&str; 2] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_catches_up_by_snapshot_under_load() {
-    let options = Options {
-        flags: PURGE_FLAGS.map(String::from).to_vec(),
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(Options::default().flags(PURGE_FLAGS)).await;
     let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
     let lagging = (leader + 1) % 3;
     let others = [leader, (leader + 2) % 3];
 
     let writes = Workload::start(&clients, 4, "away");
-    writes
-        .wait_acknowledged(&[0, 1, 2], 10, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1, 2], 10).await.unwrap();
     cluster.kill(lagging).unwrap();
     // An upper bound on the killed node's last log index.
     let last_index = clients[leader]
@@ -48,10 +40,7 @@ async fn follower_catches_up_by_snapshot_under_load() {
     cluster.wait_purged_past(&others, last_index).await.unwrap();
 
     cluster.restart(lagging).await.unwrap();
-    writes
-        .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1, 2], 20).await.unwrap();
     let installs = clients[lagging]
         .metric("hearth_raft_snapshot_installs_total")
         .await
@@ -118,11 +107,7 @@ const VALUE_BYTES: usize = 60_000;
 /// restart with either its old state or the new one, and eventually catch up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_install_is_atomic_under_kills() {
-    let options = Options {
-        flags: PURGE_FLAGS.map(String::from).to_vec(),
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(Options::default().flags(PURGE_FLAGS)).await;
     let clients = cluster.clients();
     let mut random = seed::rng(7);
     let leader = cluster.leader().await.unwrap();
@@ -235,12 +220,12 @@ async fn snapshot_install_is_atomic_under_kills() {
 async fn interrupted_transfer_resumes() {
     /// Only value files are larger.
     const INTERRUPT_BYTES: u64 = 3 << 19;
-    let mut options = Options {
-        network: NetworkMode::Simulated,
-        ..Options::stable_leader()
-    };
-    options.flags.extend(PURGE_FLAGS.map(String::from));
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(
+        Options::stable_leader()
+            .simulated_network()
+            .flags(PURGE_FLAGS),
+    )
+    .await;
     let (leader, clients) = (cluster.leader().await.unwrap(), cluster.clients());
     let lagging = (leader + 1) % 3;
     let index = cluster.wait_converged().await.unwrap();
@@ -316,12 +301,7 @@ async fn first_reported_state(client: &Client) -> Result<(u64, String)> {
     wait::until(
         WAIT_TIMEOUT,
         "the node responds after starting",
-        async || {
-            client
-                .applied_index_and_hash()
-                .await
-                .map_err(|error| format!("{error:#}"))
-        },
+        async || client.applied_index_and_hash().await,
     )
     .await
 }

@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use hearth_testing::http::{Client, Outcome};
+use anyhow::ensure;
+use hearth_testing::http::Outcome;
 use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, wait};
+use hearth_testing::{Options, wait};
 use rustix::process::Signal;
 
+use crate::fixture::{read_log, retry, start_cluster, wait_for_text, wait_unready};
+
 const MIB: u64 = 1 << 20;
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum duration of a freeze, long enough for a busy machine. Tests thaw the disk as soon as
 /// they are done.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -17,22 +18,18 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
-    let flags = vec!["--storage-disk-free-min=8MiB".to_owned()];
+    let flags = ["--storage-disk-free-min=8MiB"];
     let options = Options {
-        flags,
         disk_bytes: Some(128 * MIB),
-        ..Options::default()
+        ..Options::default().flags(flags)
     };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(options).await;
     let clients = cluster.clients();
     let writes = Workload::start(&clients, 2, "follower");
-    writes
-        .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1, 2], 20).await.unwrap();
 
     // A follower's disk stalls. The follower reports it, and the other nodes are unaffected.
-    let unaffected = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
+    retry(async |_| {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % 3;
         let term = clients[leader].metric("hearth_raft_term").await?;
@@ -43,10 +40,8 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
             .unwrap()
             .freeze(FREEZE_TIMEOUT)
             .unwrap();
-        wait_unready(&clients[follower]).await?;
-        writes
-            .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)
-            .await?;
+        wait_unready(&clients[follower], "fsync").await?;
+        writes.wait_acknowledged(&[0, 1, 2], 20).await?;
         ensure!(
             !frozen.has_expired().unwrap(),
             "the machine is too slow for this test"
@@ -63,8 +58,8 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
              term {current_term}"
         );
         Ok(())
-    });
-    unaffected.await.unwrap();
+    })
+    .await;
 
     // The leader's disk stalls. Another node takes over, and remains leader after the disk
     // recovers.
@@ -81,21 +76,15 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         let started = Instant::now();
         let new_leader = cluster.leader_among(&others).await.unwrap();
         let failover_time = started.elapsed();
-        writes
-            .wait_acknowledged(&others, 1, WAIT_TIMEOUT)
-            .await
-            .unwrap();
+        writes.wait_acknowledged(&others, 1).await.unwrap();
         println!(
             "leader disk stall: new leader after {} ms, both other nodes acknowledged writes \
              after {} ms",
             failover_time.as_millis(),
             started.elapsed().as_millis()
         );
-        writes
-            .wait_acknowledged(&others, 20, WAIT_TIMEOUT)
-            .await
-            .unwrap();
-        wait_unready(&clients[leader]).await.unwrap();
+        writes.wait_acknowledged(&others, 20).await.unwrap();
+        wait_unready(&clients[leader], "fsync").await.unwrap();
         let stalled = clients[leader].metric("hearth_raft_fsync_stalled").await?;
         let transfers = clients[leader]
             .metric("hearth_raft_stall_leadership_transfers_total")
@@ -124,10 +113,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         Ok(leader)
     });
     let leader = replaced.await.unwrap();
-    writes
-        .wait_acknowledged(&[0, 1, 2], 20, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0, 1, 2], 20).await.unwrap();
     let write_history = writes.stop().await.unwrap();
     cluster.wait_converged().await.unwrap();
     println!(
@@ -139,7 +125,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
     for client in &clients {
         write_history.verify(client).await.unwrap();
     }
-    let log = std::fs::read_to_string(&cluster.node(leader).log).unwrap();
+    let log = read_log(cluster.node(leader));
     assert!(
         log.contains("transferring leadership because of a disk stall"),
         "the leadership transfer was not logged"
@@ -151,22 +137,15 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn node_with_stalled_disk_still_shuts_down() {
-    let flags = ["--storage-disk-free-min=8MiB", "--shutdown-timeout=2s"]
-        .map(str::to_owned)
-        .to_vec();
+    let flags = ["--storage-disk-free-min=8MiB", "--shutdown-timeout=2s"];
     let options = Options {
-        nodes: 1,
-        flags,
         disk_bytes: Some(128 * MIB),
-        ..Options::default()
+        ..Options::new(1).flags(flags)
     };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(options).await;
     let client = cluster.node(0).client.clone();
     let writes = Workload::start(std::slice::from_ref(&client), 2, "stop");
-    writes
-        .wait_acknowledged(&[0], 20, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    writes.wait_acknowledged(&[0], 20).await.unwrap();
     let mut frozen = cluster
         .node(0)
         .volume
@@ -174,35 +153,15 @@ async fn node_with_stalled_disk_still_shuts_down() {
         .unwrap()
         .freeze(FREEZE_TIMEOUT)
         .unwrap();
-    wait_unready(&client).await.unwrap();
+    wait_unready(&client, "fsync").await.unwrap();
 
-    let started = Instant::now();
     cluster
         .node(0)
         .process()
         .unwrap()
         .signal(Signal::TERM)
         .unwrap();
-    let log = cluster.node(0).log.clone();
-    let message = wait::until(
-        WAIT_TIMEOUT,
-        "the node logs the shutdown timeout",
-        async || {
-            let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-            match log
-                .lines()
-                .find(|line| line.contains("the store did not close within 2s"))
-            {
-                Some(line) => Ok(line.to_owned()),
-                None => Err(log),
-            }
-        },
-    );
-    let message = message.await.unwrap();
-    println!(
-        "{} ms after SIGTERM: {message}",
-        started.elapsed().as_millis()
-    );
+    wait_for_text(&cluster.node(0).log, "the store did not close within 2s").await;
     assert!(
         !frozen.has_expired().unwrap(),
         "the machine is too slow for this test"
@@ -214,17 +173,4 @@ async fn node_with_stalled_disk_still_shuts_down() {
     let write_history = writes.stop().await.unwrap();
     cluster.restart(0).await.unwrap();
     write_history.verify(&client).await.unwrap();
-}
-
-/// Waits until the node reports a stalled disk.
-async fn wait_unready(client: &Client) -> Result<()> {
-    let unready = wait::until(
-        WAIT_TIMEOUT,
-        "the node reports a stalled fsync",
-        async || match client.get("readyz").await {
-            Ok(reply) if reply.status == 503 && reply.text().contains("fsync") => Ok(()),
-            other => Err(format!("{other:?}")),
-        },
-    );
-    unready.await
 }

@@ -13,9 +13,13 @@ use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::node::node_arguments;
 use hearth_testing::http::Client;
 use hearth_testing::process::run_to_exit;
-use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
+
+use crate::fixture::{
+    assert_contains, fatal_error, put_eventually, read_log, retry, start_cluster, wait_for,
+    wait_for_text,
+};
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum leadership transfer time. It is well below an election timeout, which shows that
@@ -45,60 +49,48 @@ fn listing(path: &Path) -> Result<Listing> {
     Ok(found)
 }
 
-/// A start that must fail.
-struct InvalidStart<'a> {
-    description: &'a str,
+/// Checks that a start fails with `code` and a one-line error that has all of `expected_in_stderr`,
+/// and that it does not modify `untouched`.
+async fn check_invalid_start(
+    description: &str,
     arguments: Vec<String>,
     code: i32,
-    /// Strings that stderr must contain.
-    expected_in_stderr: Vec<String>,
-    /// A path that must not be modified.
-    untouched: &'a Path,
-}
-
-impl InvalidStart<'_> {
-    async fn check(self) -> Result<()> {
-        let Self {
-            description,
-            arguments,
-            code,
-            expected_in_stderr,
-            untouched,
-        } = self;
-        let before = listing(untouched)?;
-        let output = run_to_exit(&arguments, EXIT_TIMEOUT)
-            .await
-            .context(description.to_owned())?;
-        let after = listing(untouched)?;
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        println!("{description}: {}", stderr.trim_end());
+    expected_in_stderr: &[&str],
+    untouched: &Path,
+) -> Result<()> {
+    let before = listing(untouched)?;
+    let output = run_to_exit(&arguments, EXIT_TIMEOUT)
+        .await
+        .context(description.to_owned())?;
+    let after = listing(untouched)?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    println!("{description}: {}", stderr.trim_end());
+    ensure!(
+        output.status.code() == Some(code),
+        "{description}: {}, expected exit code {code}: {stderr}",
+        output.status
+    );
+    for expected in expected_in_stderr {
         ensure!(
-            output.status.code() == Some(code),
-            "{description}: {}, expected exit code {code}: {stderr}",
-            output.status
+            stderr.contains(expected),
+            "{description}: no {expected:?} in {stderr}"
         );
-        for expected in expected_in_stderr {
-            ensure!(
-                stderr.contains(&expected),
-                "{description}: no {expected:?} in {stderr}"
-            );
-        }
-        ensure!(
-            !stderr.contains("panicked") && !stderr.contains("RUST_BACKTRACE"),
-            "{description}: {stderr}"
-        );
-        ensure!(
-            stderr.trim_end().lines().count() == 1,
-            "{description}: more than one line: {stderr}"
-        );
-        let changed: Vec<_> = before
-            .keys()
-            .chain(after.keys())
-            .filter(|p| before.get(*p) != after.get(*p))
-            .collect();
-        ensure!(changed.is_empty(), "{description}: changed {changed:?}");
-        Ok(())
     }
+    ensure!(
+        !stderr.contains("panicked") && !stderr.contains("RUST_BACKTRACE"),
+        "{description}: {stderr}"
+    );
+    ensure!(
+        stderr.trim_end().lines().count() == 1,
+        "{description}: more than one line: {stderr}"
+    );
+    let changed: Vec<_> = before
+        .keys()
+        .chain(after.keys())
+        .filter(|p| before.get(*p) != after.get(*p))
+        .collect();
+    ensure!(changed.is_empty(), "{description}: changed {changed:?}");
+    Ok(())
 }
 
 fn to_strings(words: &[&str]) -> Vec<String> {
@@ -112,12 +104,7 @@ fn with_extra(mut arguments: Vec<String>, more: &[&str]) -> Vec<String> {
 
 #[tokio::test]
 async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
-    let mut cluster = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster = start_cluster(Options::new(1)).await;
     let owner = cluster.node(0);
     let (data_dir, valid_arguments, own_peer) =
         (owner.data_dir.clone(), owner.arguments.clone(), owner.peer);
@@ -136,130 +123,143 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
     // Start while the directory's owner is running. Pause the owner, so that it cannot modify the
     // directory itself.
     cluster.pause(0).unwrap();
-    let in_use = InvalidStart {
-        description: "data directory in use",
-        arguments: single_node_arguments("n1", &data_dir),
-        code: 1,
-        expected_in_stderr: to_strings(&[&data_dir.display().to_string()]),
-        untouched: &data_dir,
-    };
-    in_use.check().await.unwrap();
+    check_invalid_start(
+        "data directory in use",
+        single_node_arguments("n1", &data_dir),
+        1,
+        &[&data_dir.display().to_string()],
+        &data_dir,
+    )
+    .await
+    .unwrap();
     cluster.resume(0).unwrap();
     assert_eq!(cluster.terminate(0).await.unwrap().code(), Some(0));
 
     let listener = TcpListener::bind((process_loopback(), 0)).unwrap();
     let address_in_use = listener.local_addr().unwrap().to_string();
-    let other_cluster = Cluster::start(Options {
-        nodes: 1,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let other_cluster = start_cluster(Options::new(1)).await;
     let foreign = format!(
         "n1={own_peer},n2={},n3={}",
         other_cluster.node(0).peer,
         free_address().unwrap()
     );
     let data_dir_text = data_dir.display().to_string();
-    let table = [
-        InvalidStart {
-            description: "unknown flag",
-            arguments: with_extra(valid_arguments.clone(), &["--no-such-flag"]),
-            code: 2,
-            expected_in_stderr: to_strings(&["--no-such-flag"]),
-            untouched: &data_dir,
-        },
-        InvalidStart {
-            description: "flag without its value",
-            arguments: with_extra(single_node_arguments("n1", empty.path()), &["--log-level"]),
-            code: 2,
-            expected_in_stderr: to_strings(&["--log-level"]),
-            untouched: empty.path(),
-        },
-        InvalidStart {
-            description: "invalid address",
-            arguments: to_strings(&[
-                "--data-dir",
-                &empty.path().display().to_string(),
-                "--http-listen",
-                "nowhere",
-            ]),
-            code: 2,
-            expected_in_stderr: to_strings(&["nowhere"]),
-            untouched: empty.path(),
-        },
-        InvalidStart {
-            description: "unknown key in the file",
-            arguments: with_extra(
-                valid_arguments.clone(),
-                &["--config", &config.display().to_string()],
-            ),
-            code: 2,
-            expected_in_stderr: to_strings(&["no_such_key", "unknown.toml"]),
-            untouched: &data_dir,
-        },
-        InvalidStart {
-            description: "HTTP port in use, new directory",
-            arguments: with_overrides(
-                &single_node_arguments("n1", empty.path()),
-                &[("--http-listen", &address_in_use)],
-            ),
-            code: 1,
-            expected_in_stderr: to_strings(&[&address_in_use]),
-            untouched: empty.path(),
-        },
-        InvalidStart {
-            description: "HTTP port in use",
-            arguments: with_overrides(&valid_arguments, &[("--http-listen", &address_in_use)]),
-            code: 1,
-            expected_in_stderr: to_strings(&[&address_in_use]),
-            untouched: &data_dir,
-        },
-        InvalidStart {
-            description: "peer port in use",
-            arguments: with_overrides(
-                &valid_arguments,
-                &[
-                    ("--peer-listen", &address_in_use),
-                    ("--peer-advertise", &own_peer.to_string()),
-                ],
-            ),
-            code: 1,
-            expected_in_stderr: to_strings(&[&address_in_use]),
-            untouched: &data_dir,
-        },
-        InvalidStart {
-            description: "directory of another node",
-            arguments: single_node_arguments("other", &data_dir),
-            code: 1,
-            expected_in_stderr: to_strings(&[&data_dir_text, "n1", "other"]),
-            untouched: &data_dir,
-        },
-        InvalidStart {
-            description: "directory of another cluster",
-            arguments: with_overrides(&valid_arguments, &[("--initial-cluster", &foreign)]),
-            code: 1,
-            expected_in_stderr: to_strings(&[&data_dir_text, "cluster"]),
-            untouched: &data_dir,
-        },
-        InvalidStart {
-            description: "a file instead of the directory",
-            arguments: single_node_arguments("n1", &file),
-            code: 1,
-            expected_in_stderr: to_strings(&[&file.display().to_string()]),
-            untouched: cluster.directory(),
-        },
-        InvalidStart {
-            description: "a directory that cannot be created",
-            arguments: single_node_arguments("n1", Path::new("/proc/hearth")),
-            code: 1,
-            expected_in_stderr: to_strings(&["/proc/hearth"]),
-            untouched: empty.path(),
-        },
-    ];
-    for case in table {
-        case.check().await.unwrap();
-    }
+    check_invalid_start(
+        "unknown flag",
+        with_extra(valid_arguments.clone(), &["--no-such-flag"]),
+        2,
+        &["--no-such-flag"],
+        &data_dir,
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "flag without its value",
+        with_extra(single_node_arguments("n1", empty.path()), &["--log-level"]),
+        2,
+        &["--log-level"],
+        empty.path(),
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "invalid address",
+        to_strings(&[
+            "--data-dir",
+            &empty.path().display().to_string(),
+            "--http-listen",
+            "nowhere",
+        ]),
+        2,
+        &["nowhere"],
+        empty.path(),
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "unknown key in the file",
+        with_extra(
+            valid_arguments.clone(),
+            &["--config", &config.display().to_string()],
+        ),
+        2,
+        &["no_such_key", "unknown.toml"],
+        &data_dir,
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "HTTP port in use, new directory",
+        with_overrides(
+            &single_node_arguments("n1", empty.path()),
+            &[("--http-listen", &address_in_use)],
+        ),
+        1,
+        &[&address_in_use],
+        empty.path(),
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "HTTP port in use",
+        with_overrides(&valid_arguments, &[("--http-listen", &address_in_use)]),
+        1,
+        &[&address_in_use],
+        &data_dir,
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "peer port in use",
+        with_overrides(
+            &valid_arguments,
+            &[
+                ("--peer-listen", &address_in_use),
+                ("--peer-advertise", &own_peer.to_string()),
+            ],
+        ),
+        1,
+        &[&address_in_use],
+        &data_dir,
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "directory of another node",
+        single_node_arguments("other", &data_dir),
+        1,
+        &[&data_dir_text, "n1", "other"],
+        &data_dir,
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "directory of another cluster",
+        with_overrides(&valid_arguments, &[("--initial-cluster", &foreign)]),
+        1,
+        &[&data_dir_text, "cluster"],
+        &data_dir,
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "a file instead of the directory",
+        single_node_arguments("n1", &file),
+        1,
+        &[&file.display().to_string()],
+        cluster.directory(),
+    )
+    .await
+    .unwrap();
+    check_invalid_start(
+        "a directory that cannot be created",
+        single_node_arguments("n1", Path::new("/proc/hearth")),
+        1,
+        &["/proc/hearth"],
+        empty.path(),
+    )
+    .await
+    .unwrap();
 
     // The owner still starts after all these attempts.
     cluster.restart(0).await.unwrap();
@@ -280,7 +280,7 @@ fn with_overrides(arguments: &[String], overrides: &[(&str, &str)]) -> Vec<Strin
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
     // The harness lists the members in a different order for each node.
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let initial_ids = cluster_ids(&cluster).await.unwrap();
     assert!(
         initial_ids.iter().all(|id| *id == initial_ids[0]),
@@ -289,7 +289,7 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
     // The first members connect to nodes that are still joining, which must not be logged as a
     // rejection.
     for node in cluster.nodes() {
-        let log = std::fs::read_to_string(&node.log).unwrap();
+        let log = read_log(node);
         assert!(
             !log.contains("rejected a peer"),
             "a healthy start looks like a lost disk: {log}"
@@ -325,11 +325,8 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
 
     // When all nodes stop at once, the leader has no transfer target and must not wait for one.
     // Retry, because the machine may stall before every node has received the signal.
-    let simultaneous_shutdown = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
-        let logs = cluster
-            .nodes()
-            .iter()
-            .map(|node| std::fs::read_to_string(&node.log).unwrap());
+    retry(async |_| {
+        let logs = cluster.nodes().iter().map(|node| read_log(node));
         let before: Vec<usize> = logs.map(|log| log.lines().count()).collect();
         for node in cluster.nodes() {
             node.process().unwrap().signal(Signal::TERM).unwrap();
@@ -342,7 +339,7 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
                 "n{}",
                 i + 1
             );
-            let log = std::fs::read_to_string(&cluster.node(i).log).unwrap();
+            let log = read_log(cluster.node(i));
             let errors: Vec<&str> = log
                 .lines()
                 .filter(|line| line.contains(" ERROR "))
@@ -358,8 +355,8 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
         cluster.restart_all().await.unwrap();
         ensure!(transfer_timeouts.is_empty(), "{transfer_timeouts:#?}");
         Ok(())
-    });
-    simultaneous_shutdown.await.unwrap();
+    })
+    .await;
     assert_eq!(
         cluster_ids(&cluster).await.unwrap(),
         initial_ids,
@@ -371,21 +368,17 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
 /// first health check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_waits_for_starting_node() {
-    let flags = vec!["--request-timeout=60s".to_owned()];
-    let mut cluster = Cluster::prepare(Options {
-        flags,
-        ..Options::default()
-    })
-    .unwrap();
+    let mut cluster =
+        Cluster::prepare(Options::default().flags(["--request-timeout=60s"])).unwrap();
     cluster.spawn(0).unwrap();
     let first = &cluster.node(0).client;
-    let liveness = wait::until(READY_TIMEOUT, "the node is live", async || {
+    wait_for("the node is live", async || {
         match first.get("livez").await {
             Ok(reply) if reply.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),
         }
-    });
-    liveness.await.unwrap();
+    })
+    .await;
     let long_timeout_client = Client::with_timeout(cluster.node(0).http, READY_TIMEOUT).unwrap();
     let mut request =
         tokio::spawn(async move { long_timeout_client.put_key_reply("early", "x").await });
@@ -426,30 +419,16 @@ async fn cluster_ids(cluster: &Cluster) -> Result<Vec<String>> {
     Ok(ids)
 }
 
-/// Waits for node `i` to fail, and returns its fatal error message.
-async fn fatal_error(cluster: &mut Cluster, i: usize) -> Result<String> {
-    let status = cluster.wait_stopped(i).await?;
-    ensure!(status.code() == Some(1), "n{}: {status}", i + 1);
-    let log = std::fs::read_to_string(&cluster.node(i).log)?;
-    let line = log
-        .lines()
-        .rfind(|line| line.starts_with("hearthd: "))
-        .context("no fatal error in the log")?;
-    Ok(line.to_owned())
-}
-
 /// A node that lost its disk has forgotten its votes and its log. The bootstrap node refuses to
 /// bootstrap it again, even after a restart, and does not bootstrap itself again either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     cluster.wait_converged().await.unwrap();
     // Write the key to n1 and n3 only.
     cluster.kill(1).unwrap();
     cluster.leader_among(&[0, 2]).await.unwrap();
-    put_until_acknowledged(&cluster.node(0).client, "kept", "value", READY_TIMEOUT)
-        .await
-        .unwrap();
+    put_eventually(&cluster.node(0).client, "kept", "value").await;
     cluster.kill_all().unwrap();
 
     // n2 and an empty n3 would form a majority that does not have the key.
@@ -457,64 +436,36 @@ async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
     for i in 0..3 {
         cluster.spawn(i).unwrap();
     }
-    let error = fatal_error(&mut cluster, 2).await.unwrap();
+    let error = fatal_error(&mut cluster, 2).await;
     for part in ["n1", "lost its disk", "--rejoin"] {
         assert!(error.contains(part), "no {part:?} in {error}");
     }
     cluster.wait_ready().await.unwrap();
-    assert_eq!(
-        cluster
-            .node(1)
-            .client
-            .get_key("kept")
-            .await
-            .unwrap()
-            .as_deref(),
-        Some("value")
-    );
+    cluster.node(1).client.assert_value("kept", "value").await;
 
     cluster.kill(0).unwrap();
     cluster.wipe_data_dir(0).unwrap();
     cluster.spawn(0).unwrap();
-    let error = fatal_error(&mut cluster, 0).await.unwrap();
-    assert!(
-        error.contains("n2") && error.contains("lost its disk"),
-        "{error}"
-    );
+    let error = fatal_error(&mut cluster, 0).await;
+    assert_contains(&error, ["n2", "lost its disk"]);
 }
 
 /// Unless all three nodes are up, the bootstrap node cannot distinguish a first start from a lost
 /// disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_bootstrap_node_does_not_form_second_cluster_with_empty_node() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     cluster.kill_all().unwrap();
     for i in [0, 2] {
         cluster.wipe_data_dir(i).unwrap();
         cluster.spawn(i).unwrap();
     }
     // The two empty nodes are a majority, but must wait for n2, which knows the existing cluster.
-    let log = cluster.node(0).log.clone();
-    wait::until(
-        READY_TIMEOUT,
-        "the bootstrap node logs that it is waiting",
-        async || {
-            let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-            log.contains(
-                "first start: waiting for a majority, all 3 nodes must be up; missing=n2 at ",
-            )
-            .then_some(())
-            .ok_or(log)
-        },
-    )
-    .await
-    .unwrap();
+    let waiting = "first start: waiting for a majority, all 3 nodes must be up; missing=n2 at ";
+    wait_for_text(&cluster.node(0).log, waiting).await;
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
     cluster.spawn(1).unwrap();
-    let message = fatal_error(&mut cluster, 0).await.unwrap();
+    let message = fatal_error(&mut cluster, 0).await;
     // Either n1 queries n2 first or n2 calls n1 first. Both errors give the same remedy.
-    assert!(
-        message.contains("n2") && message.contains("--rejoin"),
-        "{message}"
-    );
+    assert_contains(&message, ["n2", "--rejoin"]);
 }

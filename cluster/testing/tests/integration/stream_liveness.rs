@@ -148,9 +148,7 @@ async fn removed_node_closes_streams_and_waits() {
         membership::remove_member(&others, &cluster.node(node).name, Some("even-voters"))
             .await
             .unwrap();
-        membership::wait_removed(cluster.node(node), WAIT_TIMEOUT)
-            .await
-            .unwrap();
+        membership::wait_removed(cluster.node(node)).await.unwrap();
     })
     .await;
 }
@@ -211,9 +209,7 @@ async fn assert_streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
         }
     };
     assert_eq!(timeout(WAIT_TIMEOUT, resumed).await.unwrap().key, "missed");
-    leader
-        .send_ok(&format!("DELETE /v1/locks/job?session={holder}"), "")
-        .await;
+    leader.release_lock("job", holder).await;
     leader
         .send_ok(&format!("PUT /v1/locks/job?session={waiter}"), "")
         .await;

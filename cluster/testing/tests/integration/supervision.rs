@@ -13,14 +13,15 @@ use hearth_client::batch::Operation;
 use hearth_client::client::Client;
 use hearth_client::locks::LockRequest;
 use hearth_client::sessions::NewSession;
-use hearth_testing::{Cluster, Options, address, binary, process, wait};
+use hearth_testing::{Cluster, Options, address, binary, process};
 use rustix::process::{
     Pid, Signal, ioctl_tiocsctty, kill_process, kill_process_group, setsid, test_kill_process,
 };
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::fixture::{WAIT_TIMEOUT, start_cluster, wait_for, wait_for_text};
+
 /// Starts a child and a daemon that ignore SIGTERM, and records all process IDs in `pids`.
 const PROCESS_TREE_SCRIPT: &str = r#"
 trap '' TERM
@@ -40,12 +41,7 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Self {
-        let cluster = Cluster::start(Options {
-            nodes: 1,
-            ..Options::default()
-        })
-        .await
-        .unwrap();
+        let cluster = start_cluster(Options::new(1)).await;
         let options = hearth_client::options::Options {
             request_timeout: WAIT_TIMEOUT,
             ..Default::default()
@@ -139,17 +135,7 @@ impl Fixture {
 
     /// Waits until a file contains `expected`, and returns its contents.
     async fn wait_for_file(&self, name: &str, expected: &str) -> String {
-        let read = async || {
-            let text = fs::read_to_string(self.path(name)).map_err(|error| error.to_string())?;
-            if text.contains(expected) {
-                Ok(text)
-            } else {
-                Err(text)
-            }
-        };
-        wait::until(WAIT_TIMEOUT, &format!("{expected:?} in {name}"), read)
-            .await
-            .unwrap()
+        wait_for_text(&self.path(name), expected).await
     }
 
     async fn wait_for_pids(&self, name: &str) -> Vec<Pid> {
@@ -207,7 +193,7 @@ impl Fixture {
                 .map(|entry| entry.session)
                 .ok_or(format!("{lock:?}"))
         };
-        wait::until(WAIT_TIMEOUT, "a waiter", first).await.unwrap()
+        wait_for("a waiter", first).await
     }
 }
 

@@ -1,28 +1,21 @@
 //! Tracing: a collector receives the spans of a request from every node that handled it.
 
-use std::time::Duration;
-
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::collector::{Collector, Span};
 use hearth_testing::{Cluster, Options, wait};
 use hyper::Method;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::fixture::WAIT_TIMEOUT;
+
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 
 async fn start(nodes: usize, collector: &Collector, percent: &str) -> Result<Cluster> {
-    let mut flags = STABLE_LEADER_FLAGS.map(str::to_owned).to_vec();
-    flags.extend([
+    Cluster::start(Options::new(nodes).flags(STABLE_LEADER_FLAGS).flags([
         collector.trace_endpoint_flag(),
         format!("--trace-percent={percent}"),
-    ]);
-    Cluster::start(Options {
-        nodes,
-        flags,
-        ..Options::default()
-    })
+    ]))
     .await
 }
 
@@ -32,11 +25,8 @@ async fn wait_for_spans(collector: &Collector, trace: &str, names: &[&str]) -> R
         let spans = collector.spans(Some(trace));
         let mut found: Vec<&str> = spans.iter().map(|span| span.name.as_str()).collect();
         found.sort_unstable();
-        if found == names {
-            Ok(spans)
-        } else {
-            Err(format!("{found:?}"))
-        }
+        ensure!(found == names, "{found:?}");
+        Ok(spans)
     })
     .await
 }
@@ -64,7 +54,7 @@ async fn traces_write_from_follower_to_leader_disk() {
         .request(Method::PUT, "v1/kv/secret-key", &headers, "1")
         .await
         .unwrap();
-    assert_eq!(written.status, 200, "{}", written.text());
+    assert_eq!(written.status, 200, "{written}");
     assert!(
         written
             .header("traceresponse")

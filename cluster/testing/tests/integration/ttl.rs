@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::http::Client;
-use hearth_testing::{Cluster, Options, binary, wait, wall_clock};
+use hearth_testing::{Options, binary, wait, wall_clock};
 use hyper::Method;
 
-use crate::fixture::wait_until;
+use crate::fixture::{assert_contains, retry, start_cluster, wait_for, wait_until};
 
 /// Maximum median delay in expiring a key while there is a leader.
 const MEDIAN_LATENESS_MAX: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ struct ExpiringKey {
 async fn put(client: &Client, key: &str, ttl: Duration) -> ExpiringKey {
     let sent = Instant::now();
     let path = format!("v1/kv/{key}?ttl={}ms", ttl.as_millis());
-    wait::until(READY_TIMEOUT, "a key with a TTL is written", async || {
+    wait_for("a key with a TTL is written", async || {
         let reply = client
             .request(
                 Method::PUT,
@@ -40,16 +40,11 @@ async fn put(client: &Client, key: &str, ttl: Duration) -> ExpiringKey {
                 &[("idempotency-key", key)],
                 "v".to_owned(),
             )
-            .await;
-        let reply = reply.map_err(|error| format!("{error:#}"))?;
-        if reply.status == 201 {
-            Ok(())
-        } else {
-            Err(reply.text())
-        }
+            .await?;
+        ensure!(reply.status == 201, reply.text());
+        Ok(())
     })
-    .await
-    .unwrap();
+    .await;
     ExpiringKey {
         key: key.to_owned(),
         earliest_expiry: sent + ttl,
@@ -60,10 +55,7 @@ async fn put(client: &Client, key: &str, ttl: Duration) -> ExpiringKey {
 /// Reads a key, retrying until there is a leader.
 async fn read_key(client: &Client, key: &str) -> Option<String> {
     let found = wait::until(READY_TIMEOUT, "a linearizable read", async || {
-        client
-            .get_key(key)
-            .await
-            .map_err(|error| format!("{error:#}"))
+        client.get_key(key).await
     });
     found.await.unwrap()
 }
@@ -97,9 +89,9 @@ impl ExpiringKey {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_expire_on_time_on_every_node() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     // Retry, because a machine stall can delay half of the keys.
-    let in_time = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+    retry(async |round| {
         let mut delays = Vec::new();
         for ttl_ms in [1, 50, 150, 400, 1000] {
             for writer in 0..3 {
@@ -119,11 +111,11 @@ async fn keys_expire_on_time_on_every_node() {
         println!("with a leader, late by {delays:?}");
         ensure!(delays[delays.len() / 2] < MEDIAN_LATENESS_MAX, "{delays:?}");
         Ok(())
-    });
-    in_time.await.unwrap();
+    })
+    .await;
 
     // A put with no TTL or a longer TTL replaces the original TTL.
-    let replaced = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+    retry(async |round| {
         // Allow time for a second put, and more in each retry.
         let ttl = Duration::from_secs(5 * round as u64);
         let leader = cluster.leader().await?;
@@ -135,17 +127,12 @@ async fn keys_expire_on_time_on_every_node() {
             let reply = client
                 .request(Method::PUT, &path, &[], "w".to_owned())
                 .await?;
-            ensure!(
-                reply.status == 200,
-                "{path}: {} {}",
-                reply.status,
-                reply.text()
-            );
+            ensure!(reply.status == 200, "{path}: {reply}");
             kept.push(expiring);
         }
         let short_lived = put(&client, &format!("passing-{round}"), ttl).await;
         let reply = client.get(&format!("v1/kv/{}", short_lived.key)).await?;
-        ensure!(reply.status == 200, "{} {}", reply.status, reply.text());
+        ensure!(reply.status == 200, "{reply}");
         let expires_in = reply.header("hearth-expires-in");
         let ms: u128 = expires_in.strip_suffix("ms").unwrap().parse().unwrap();
         ensure!(
@@ -158,8 +145,8 @@ async fn keys_expire_on_time_on_every_node() {
             assert_eq!(read_key(&client, &expiring.key).await.as_deref(), Some("w"));
         }
         Ok(())
-    });
-    replaced.await.unwrap();
+    })
+    .await;
 }
 
 /// A key that is due while there is no leader expires once a leader is elected, and a key that is
@@ -170,9 +157,9 @@ async fn ttls_survive_failover_and_restart() {
     // Longer than a failover or restart. It grows with each retry, because a busy machine may take
     // arbitrarily long.
     const LONG_TTL_S: u64 = 12;
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     for scenario in ["failover", "restart"] {
-        let survived = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+        retry(async |round| {
             cluster.restart_all().await?;
             let leader = cluster.leader().await?;
             let reader = cluster.node((leader + 1) % 3).client.clone();
@@ -208,26 +195,20 @@ async fn ttls_survive_failover_and_restart() {
                  the long TTL {long_ttl_lateness:?} late; the limit is {LATENESS_MAX:?}"
             );
             Ok(())
-        });
-        survived.await.unwrap();
+        })
+        .await;
     }
 }
 
 /// Returns the milliseconds by which `hearth-expires-in` exceeds the minimum correct remaining TTL.
 async fn ttl_margin_ms(client: &Client, expiring: &ExpiringKey) -> i64 {
     let path = format!("v1/kv/{}", expiring.key);
-    let reply = wait::until(READY_TIMEOUT, "a key with a TTL is read", async || {
-        let reply = client
-            .get(&path)
-            .await
-            .map_err(|error| format!("{error:#}"))?;
-        if reply.status == 200 {
-            Ok(reply)
-        } else {
-            Err(reply.text())
-        }
-    });
-    let reply = reply.await.unwrap();
+    let reply = wait_for("a key with a TTL is read", async || {
+        let reply = client.get(&path).await?;
+        ensure!(reply.status == 200, reply.text());
+        Ok(reply)
+    })
+    .await;
     // Computed after the response, so this is a lower bound on the remaining TTL.
     let minimum = expiring
         .earliest_expiry
@@ -249,7 +230,7 @@ async fn ttls_ignore_skewed_wall_clocks() {
     const CLOCK_SKEW_S: i64 = 2 * 3600;
     // Maximum total delay from several leader changes and one full restart, even on a busy machine.
     const LATENESS_MS_MAX: i64 = 30_000;
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let first = cluster.leader().await.unwrap();
     let others = [(first + 1) % 3, (first + 2) % 3];
     let expiring = put(
@@ -295,11 +276,7 @@ async fn ttls_ignore_skewed_wall_clocks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_env = "gnu"), ignore = "needs Linux: LD_PRELOAD with glibc")]
 async fn wall_clock_ahead_at_a_restart_loses_nothing() {
-    let options = Options {
-        nodes: 1,
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(Options::new(1)).await;
     let client = cluster.node(0).client.clone();
     let expiring = put(&client, "lease", Duration::from_secs(3600)).await;
     let boot_anchor = cluster.node(0).data_dir.join("clock-boot");
@@ -314,11 +291,7 @@ async fn wall_clock_ahead_at_a_restart_loses_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_env = "gnu"), ignore = "needs Linux: LD_PRELOAD with glibc")]
 async fn restore_distrusts_a_wall_clock_far_ahead() {
-    let options = Options {
-        nodes: 1,
-        ..Options::default()
-    };
-    let cluster = Cluster::start(options).await.unwrap();
+    let cluster = start_cluster(Options::new(1)).await;
     let client = &cluster.node(0).client;
     put(client, "lease", Duration::from_secs(3600)).await;
     let (backup, target) = (
@@ -338,7 +311,7 @@ async fn restore_distrusts_a_wall_clock_far_ahead() {
     };
     let refused = restore(&[]);
     let error = String::from_utf8_lossy(&refused.stderr);
-    assert!(error.contains("days after the data was saved"), "{error}");
+    assert_contains(&error, ["days after the data was saved"]);
     assert!(!refused.status.success() && !target.exists());
     let report = restore(&["--trust-clock"]).stdout;
     assert!(String::from_utf8_lossy(&report).contains("expired keys 1,"));

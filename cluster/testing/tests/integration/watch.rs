@@ -9,15 +9,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::events::Event;
 use hearth_testing::http::{Client, Reply};
-use hearth_testing::{Cluster, Options, seed, wait};
+use hearth_testing::{Options, seed, wait};
 use hyper::Method;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::json;
 use tokio::task::JoinSet;
+
+use crate::fixture::{retry, start_cluster};
 
 const WRITERS: usize = 4;
 /// Number of writes per writer.
@@ -44,7 +45,7 @@ struct Change {
 /// fails. A third reconnects every few events, even in the middle of a transaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_receive_exactly_written_changes_across_failovers() {
-    let mut cluster = Cluster::start(Options::default()).await.unwrap();
+    let mut cluster = start_cluster(Options::default()).await;
     let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
     let mut watchers = JoinSet::new();
@@ -80,11 +81,8 @@ async fn watchers_receive_exactly_written_changes_across_failovers() {
         let target = WRITERS * WRITES_PER_WRITER * part / 4;
         wait::until(WAIT_TIMEOUT, "writes", async || {
             let done = done.load(Ordering::Relaxed);
-            if done >= target {
-                Ok(())
-            } else {
-                Err(format!("{done} of {target}"))
-            }
+            ensure!(done >= target, "{done} of {target}");
+            Ok(())
         })
         .await
         .unwrap();
@@ -355,11 +353,7 @@ async fn send_with_retries(
             .await
         {
             Ok(reply) if reply.status < 500 && reply.status != 429 => {
-                ensure!(
-                    reply.status < 300 || reply.status == 404,
-                    "{path}: {}",
-                    reply.text()
-                );
+                ensure!(reply.status < 300 || reply.status == 404, "{path}: {reply}");
                 return Ok(reply);
             }
             Ok(reply) => reply.text(),
@@ -378,17 +372,12 @@ async fn send_with_retries(
 async fn watch_streams_survive_snapshot_install() {
     const WRITES: usize = 200;
     // With long election timeouts, the node never counts as stale.
-    let mut options = Options {
-        network: NetworkMode::Simulated,
-        ..Options::stable_leader()
-    };
-    let flags = [
+    let mut cluster = start_cluster(Options::stable_leader().simulated_network().flags([
         "--storage-checkpoint-commands=50",
         "--raft-log-keep-bytes=0",
         "--raft-log-catch-up-bytes=64KiB",
-    ];
-    options.flags.extend(flags.map(String::from));
-    let mut cluster = Cluster::start(options).await.unwrap();
+    ]))
+    .await;
     let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
     let lagging = (leader + 1) % 3;
@@ -397,7 +386,7 @@ async fn watch_streams_survive_snapshot_install() {
     let value = |number: usize| format!("{number:04}").repeat(500);
     let put = async |key: &str, value: &str| {
         let reply = clients[leader].put_key_reply(key, value).await.unwrap();
-        assert!(reply.status < 300, "{}", reply.text());
+        assert!(reply.status < 300, "{reply}");
     };
 
     // Resetting the connections discards the entries that the leader has already sent.
@@ -406,7 +395,7 @@ async fn watch_streams_survive_snapshot_install() {
         let metric = "hearth_raft_snapshot_installs_total";
         clients[lagging].metric(metric).await.unwrap()
     };
-    let installed = wait::retry(wait::DEFAULT_ROUNDS, async |round| {
+    retry(async |round| {
         cluster.block_replication(&[lagging])?;
         let (index, _) = clients[leader].applied_index_and_hash().await?;
         for _ in 0..WRITES * round {
@@ -420,8 +409,8 @@ async fn watch_streams_survive_snapshot_install() {
         cluster.wait_converged().await?;
         ensure!(installs().await > 0, "caught up without a snapshot");
         Ok(())
-    });
-    installed.await.unwrap();
+    })
+    .await;
 
     for number in 0..written {
         let event = busy.next_event().await.unwrap().unwrap();

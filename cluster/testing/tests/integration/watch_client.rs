@@ -16,6 +16,8 @@ use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::watch::{Receiver, Sender, channel};
 use tokio::task::{JoinHandle, JoinSet};
 
+use crate::fixture::start_cluster;
+
 const WRITERS: usize = 3;
 /// Number of writes per writer in each round.
 const WRITES: usize = 60;
@@ -52,13 +54,8 @@ struct ChangeRecord {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_delivers_each_change_once_across_node_failures() {
-    let flags = ["--watch-heartbeat-interval=200ms".to_owned()].to_vec();
-    let mut cluster = Cluster::start(Options {
-        flags,
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let mut cluster =
+        start_cluster(Options::default().flags(["--watch-heartbeat-interval=200ms"])).await;
     let (endpoint_sender, serving_endpoint) = channel(None);
     let watcher = watch(client(&cluster).unwrap(), endpoint_sender);
     let node = wait_for_serving_node(&cluster, &serving_endpoint)
@@ -280,7 +277,7 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
 
 #[tokio::test]
 async fn watch_from_compacted_revision_fails() {
-    let mut cluster = Cluster::start(Options::stable_leader()).await.unwrap();
+    let mut cluster = start_cluster(Options::stable_leader()).await;
     let client = client(&cluster).unwrap();
     let options = PutOptions::default();
     let put = async |value| client.kv_put("k", value, &options).await.unwrap().revision;

@@ -12,8 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use hearth_testing::cluster::options::NetworkMode;
-use hearth_testing::http::{Client, Outcome};
+use hearth_testing::http::Outcome;
 use hearth_testing::power_loss::rules::DirectorySemantics;
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, seed};
@@ -141,19 +140,14 @@ async fn run_with_fault(
 ) -> Result<RunStats> {
     let power_loss = (fault == Fault::SlowDisk).then_some(DirectorySemantics::Ext4);
     let mut cluster = Cluster::prepare(Options {
-        network: NetworkMode::Simulated,
         power_loss,
-        ..Options::default()
+        ..Options::default().simulated_network()
     })?;
     for node in 0..cluster.nodes().len() {
         cluster.set_program(node, program);
     }
     cluster.restart_all().await?;
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let term = async || clients[0].metric("hearth_raft_term").await;
     let initial_term = term().await?;
     let writes = Workload::start(&clients, arguments.writers, "elections");

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_testing::http::{Client, Outcome};
-use hearth_testing::workload::{Workload, WriteHistory};
-use hearth_testing::{seed, wait};
+use hearth_testing::seed;
+use hearth_testing::workload::{Workload, WriteHistory, put_until_acknowledged};
 use rand::RngExt;
 
 use crate::output;
@@ -41,11 +41,7 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let mut cluster = arguments.servers.start(3, &[]).await?;
     setup::print_machine()?;
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.client.clone())
-        .collect();
+    let clients = cluster.clients();
     let all_nodes: Vec<usize> = (0..clients.len()).collect();
 
     let mut table = output::table(0, ["round", "first write, ms", "at both nodes, ms", "term"]);
@@ -54,7 +50,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     for round in 1..=arguments.rounds {
         let writes = Workload::start(&clients, arguments.writers, &format!("failover-{round}"));
         writes
-            .wait_acknowledged(&all_nodes, WRITES_BETWEEN_KILLS, WRITES_TIMEOUT)
+            .wait_acknowledged(&all_nodes, WRITES_BETWEEN_KILLS)
             .await?;
         let pause = seed::rng(u64::from(round)).random_range(0..PAUSE_MS_MAX);
         tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -79,7 +75,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let (probe_a, probe_b) = (probe_a?, probe_b?);
         let (first, both) = (probe_a.min(probe_b), probe_a.max(probe_b));
         writes
-            .wait_acknowledged(&survivors, WRITES_BETWEEN_KILLS, WRITES_TIMEOUT)
+            .wait_acknowledged(&survivors, WRITES_BETWEEN_KILLS)
             .await?;
         cluster.restart(leader).await?;
         write_histories.push(writes.stop().await?);
@@ -122,15 +118,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
 /// Retries a write until it is acknowledged, and returns the time elapsed since `since`.
 async fn time_until_writable(client: &Client, key: String, since: Instant) -> Result<Duration> {
-    wait::until(
-        WRITES_TIMEOUT,
-        "a write succeeds after the leader was killed",
-        async || match client.put_key(&key, "x").await {
-            Outcome::Acknowledged => Ok(since.elapsed()),
-            outcome => Err(format!("{outcome:?}")),
-        },
-    )
-    .await
+    put_until_acknowledged(client, &key, "x", WRITES_TIMEOUT).await?;
+    Ok(since.elapsed())
 }
 
 fn ms(time: Duration) -> f64 {

@@ -243,7 +243,7 @@ impl Client {
             let started = Instant::now();
             wait::until(TIMEOUT, "an update succeeds", async || {
                 let updated = self.update(&path).await;
-                updated.map_err(|error| format!("{error:#}"))
+                updated
             })
             .await?;
             if Instant::now() > kill_at {

@@ -19,16 +19,7 @@ impl ServerArguments {
     /// Returns the options for `nodes` nodes with `flags`, followed by the flags from the command
     /// line.
     pub fn options(&self, nodes: usize, flags: &[&str]) -> Options {
-        let flags = flags
-            .iter()
-            .map(|flag| (*flag).to_owned())
-            .chain(self.flags.iter().cloned())
-            .collect();
-        Options {
-            nodes,
-            flags,
-            ..Options::default()
-        }
+        Options::new(nodes).flags(flags).flags(&self.flags)
     }
 
     /// Starts a cluster with [`Self::options`] and waits until it is ready.

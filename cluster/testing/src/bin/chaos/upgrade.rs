@@ -39,10 +39,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let flags = ["--shutdown-delay", SHUTDOWN_DELAY]
         .map(ToOwned::to_owned)
         .to_vec();
-    let mut cluster = Cluster::prepare(Options {
-        flags,
-        ..Options::default()
-    })?;
+    let mut cluster = Cluster::prepare(Options::default().flags(flags))?;
     for i in 0..3 {
         cluster.set_program(i, Some(&previous_release));
     }

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hearth_etcd::proto::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, TxnRequest, WatchRequest,
 };
 use hearth_etcd::{Code, Message, Status, path};
 use hearth_testing::http::{Client, raw};
@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use super::start;
+use super::{range, start};
 
 /// Returns the status and the body of a call with one response.
 async fn post(client: &Client, path: &str, body: impl Into<Bytes>) -> (u16, Value) {
@@ -150,10 +150,7 @@ async fn soak_hostile_input_is_rejected_and_changes_nothing() {
 async fn fuzz(rounds: usize) {
     let (cluster, clients) = start(1).await;
     let revision = async || {
-        let request = RangeRequest {
-            key: "a".into(),
-            ..RangeRequest::default()
-        };
+        let request = range("a", "");
         clients[0]
             .range(request)
             .await

@@ -12,22 +12,14 @@ use hearth_testing::cli;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::start;
-use crate::fixture::next_event;
+use super::{range, start};
+use crate::fixture::{assert_contains, next_event};
 
 fn put(key: &[u8], value: &[u8]) -> PutRequest {
     PutRequest {
         key: Bytes::copy_from_slice(key),
         value: Bytes::copy_from_slice(value),
         ..PutRequest::default()
-    }
-}
-
-fn range(key: &'static [u8], range_end: &'static [u8]) -> RangeRequest {
-    RangeRequest {
-        key: key.into(),
-        range_end: range_end.into(),
-        ..RangeRequest::default()
     }
 }
 
@@ -42,7 +34,7 @@ fn update(revision: i64, value: &[u8]) -> TxnRequest {
             ..Compare::default()
         }],
         success: only(TxnRequestOp::Put(put(b"object", value))),
-        failure: only(TxnRequestOp::Range(range(b"object", b""))),
+        failure: only(TxnRequestOp::Range(range("object", ""))),
     }
 }
 
@@ -54,7 +46,7 @@ async fn both_apis_share_keys_and_revisions() {
     clients[1].put(put(b"b", b"from etcd")).await.unwrap();
     clients[2].put(put(b"\xff", b"binary")).await.unwrap();
     assert_eq!(http.get_key("b").await.unwrap().unwrap(), "from etcd");
-    let all = clients[1].range(range(b"\0", b"\0")).await.unwrap();
+    let all = clients[1].range(range("\0", "\0")).await.unwrap();
     let found = all.kvs.iter().map(|kv| (&*kv.key, kv.mod_revision));
     assert!(
         found.eq([(&b"a"[..], 2), (b"b", 3), (b"\xff", 4)]),
@@ -75,7 +67,7 @@ async fn both_apis_share_keys_and_revisions() {
 
     let past = |revision| RangeRequest {
         revision,
-        ..range(b"\0", b"\0")
+        ..range("\0", "\0")
     };
     let compact = |revision| CompactionRequest {
         revision,
@@ -127,7 +119,7 @@ async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
         success: vec![RequestOp {
             request: Some(TxnRequestOp::Range(RangeRequest {
                 revision: revision.cast_signed(),
-                ..range(b"a", b"d")
+                ..range("a", "d")
             })),
         }],
         ..TxnRequest::default()
@@ -153,7 +145,7 @@ async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
     }
     assert_eq!(cluster.node(0).client.revision().await.unwrap(), revision);
 
-    let internal = client.range(range(b"\0hearth/", b"\0hearth0")).await;
+    let internal = client.range(range("\0hearth/", "\0hearth0")).await;
     assert_eq!(internal.unwrap().count, 0);
     let deleted = client.delete_range(delete_all(false)).await.unwrap();
     assert_eq!(deleted.deleted, 3);
@@ -213,8 +205,8 @@ async fn http_api_identifies_binary_keys_exactly() {
         .unwrap();
     let error = String::from_utf8(export.stderr).unwrap();
     assert!(!export.status.success() && export.stdout.is_empty());
-    assert!(error.contains(r"p/\x80a"), "{error}");
-    assert!(error.contains("hearth backup save"), "{error}");
+    assert_contains(&error, [r"p/\x80a"]);
+    assert_contains(&error, ["hearth backup save"]);
 
     let delete = DeleteRangeRequest {
         key: keys[1].into(),

@@ -9,10 +9,11 @@ use hearth_etcd::proto::{
 };
 use hearth_etcd::{Client, Code, Status};
 use hearth_testing::Options;
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hyper::Method;
 
-use super::{start, start_with};
-use crate::fixture::wait_until;
+use super::{range, start, start_with};
+use crate::fixture::{assert_contains, wait_until};
 
 async fn grant(client: &Client, id: i64, ttl: i64) -> Result<(i64, i64), Status> {
     let granted = client.lease_grant(LeaseGrantRequest { id, ttl }).await?;
@@ -45,10 +46,8 @@ fn attach(key: impl Into<Bytes>, lease: i64) -> PutRequest {
 
 async fn count_keys(client: &Client) -> i64 {
     let request = RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
         count_only: true,
-        ..RangeRequest::default()
+        ..range("\0", "\0")
     };
     client.range(request).await.unwrap().count
 }
@@ -90,7 +89,7 @@ async fn lease_with_chosen_id_is_a_session() {
         let path = path.replace("ID", &(-7_i64).cast_unsigned().to_string());
         let reply = http.request(method, &path, &[], String::new()).await;
         let reply = reply.unwrap();
-        assert!(reply.status < 300, "{path}: {}", reply.text());
+        assert!(reply.status < 300, "{path}: {reply}");
         reply.text()
     };
     http("PUT", "/v1/locks/hidden?session=ID").await;
@@ -98,7 +97,7 @@ async fn lease_with_chosen_id_is_a_session() {
     assert_eq!(lease.granted_ttl, YEAR);
     assert_eq!(lease.keys, keys);
     let session = http("GET", "/v1/sessions/ID").await;
-    assert!(session.contains(r#""keys":1200"#), "{session}");
+    assert_contains(&session, [r#""keys":1200"#]);
     http("POST", "/v1/sessions/ID/keepalive").await;
     http("DELETE", "/v1/sessions/ID").await;
 
@@ -132,11 +131,7 @@ async fn lease_does_not_revive_an_ended_http_session() {
 
 #[tokio::test]
 async fn only_the_latest_ttl_of_an_id_applies_also_after_a_failover() {
-    let (mut cluster, clients) = start_with(Options {
-        nodes: 3,
-        ..Options::default()
-    })
-    .await;
+    let (mut cluster, clients) = start_with(Options::new(3)).await;
     let leader = cluster.leader().await.unwrap();
     let survivors = [(leader + 1) % 3, (leader + 2) % 3];
     let client = &clients[survivors[0]];
@@ -175,9 +170,8 @@ async fn only_the_latest_ttl_of_an_id_applies_also_after_a_failover() {
 #[tokio::test]
 async fn restricted_client_reaches_no_foreign_lease_or_key() {
     let (cluster, clients) = start_with(Options {
-        nodes: 1,
         authentication: true,
-        ..Options::stable_leader()
+        ..Options::new(1).flags(STABLE_LEADER_FLAGS)
     })
     .await;
     let http = &cluster.node(0).client;

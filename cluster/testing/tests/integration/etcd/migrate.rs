@@ -1,19 +1,18 @@
 //! `hearth migrate etcd`, with another Hearth cluster's etcd API as the source.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use hearth_etcd::proto::{
     DeleteRangeRequest, ImportRequest, KeyValue, LeaseGrantRequest, LeaseLeasesRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
 };
 use hearth_etcd::{Client, Code};
 use hearth_testing::process::{Process, log_tail};
-use hearth_testing::{Cluster, Options, binary, cli, wait};
+use hearth_testing::{Cluster, Options, binary, cli};
 use rustix::process::Signal;
 use serde_json::Value;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use super::range;
+use crate::fixture::{WAIT_TIMEOUT, assert_contains, start_cluster, wait_for_text};
 
 /// A cluster of one node.
 struct Store {
@@ -63,11 +62,7 @@ impl Store {
     }
 
     async fn keys(&self) -> Vec<KeyValue> {
-        let request = RangeRequest {
-            key: "\0".into(),
-            range_end: "\0".into(),
-            ..RangeRequest::default()
-        };
+        let request = range("\0", "\0");
         let response = self.client.range(request).await.unwrap();
         assert!(!response.more);
         response.kvs
@@ -104,14 +99,7 @@ impl Store {
         let arguments: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
         let program = binary::hearth().unwrap();
         let process = Process::start_program(&program, &arguments, &[], &log).unwrap();
-        wait::until(WAIT_TIMEOUT, "the copy is complete", async || {
-            let text = log_tail(&log);
-            text.contains("following the source")
-                .then_some(())
-                .ok_or(text)
-        })
-        .await
-        .unwrap();
+        wait_for_text(&log, "following the source").await;
         Follower { process, log }
     }
 }
@@ -190,7 +178,7 @@ async fn copies_keys_leases_and_revisions_and_overwrites_only_on_request() {
         ),
     ] {
         let error = migrate(&target.cluster, from, flags).await.unwrap_err();
-        assert!(error.contains(expected), "{error}");
+        assert_contains(&error, [expected]);
     }
     assert!(target.keys().await == before);
     let flags = ["--overwrite", "--yes", "--to", &target.address()];
@@ -277,18 +265,15 @@ async fn verification_names_the_keys_that_differ() {
     assert_eq!(code, Some(1), "{text}");
     let expected = "3 keys: \"a\" (missing from the target), \
         \"b\" (different revision or version), \"d\" (not in the source)";
-    assert!(text.contains(expected), "{text}");
+    assert_contains(&text, [expected]);
 }
 
 #[tokio::test]
 async fn target_without_the_etcd_api_is_refused() {
-    let options = Options {
-        nodes: 1,
-        ..Options::default()
-    };
-    let target = Cluster::start(options).await.unwrap();
+    let options = Options::new(1);
+    let target = start_cluster(options).await;
     let error = migrate(&target, "127.0.0.1:1", &[]).await.unwrap_err();
-    assert!(error.contains("--etcd-listen"), "{error}");
+    assert_contains(&error, ["--etcd-listen"]);
 }
 
 #[tokio::test]

@@ -7,17 +7,17 @@ mod migrate;
 mod server;
 mod watch;
 
+use bytes::Bytes;
 use hearth_etcd::Client;
+use hearth_etcd::proto::RangeRequest;
 use hearth_testing::cluster::Cluster;
-use hearth_testing::cluster::options::Options;
+use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
+
+use crate::fixture::start_cluster;
 
 /// Starts `nodes` nodes that serve the etcd API, and connects a client to each.
 async fn start(nodes: usize) -> (Cluster, Vec<Client>) {
-    start_with(Options {
-        nodes,
-        ..Options::stable_leader()
-    })
-    .await
+    start_with(Options::new(nodes).flags(STABLE_LEADER_FLAGS)).await
 }
 
 /// Like [`start`], with other options. The clients send no token.
@@ -26,11 +26,19 @@ async fn start_with(options: Options) -> (Cluster, Vec<Client>) {
         etcd_api: true,
         ..options
     };
-    let cluster = Cluster::start(options).await.unwrap();
+    let cluster = start_cluster(options).await;
     let mut clients = Vec::new();
     for node in cluster.nodes() {
         let address = node.etcd_address().to_string();
         clients.push(Client::connect(&address, None).await.unwrap());
     }
     (cluster, clients)
+}
+
+fn range(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> RangeRequest {
+    RangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        ..RangeRequest::default()
+    }
 }

@@ -3,36 +3,30 @@
 use std::fmt::Debug;
 use std::io::Write;
 
+use anyhow::ensure;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use hearth_etcd::proto::{
     AlarmAction, AlarmRequest, AuthenticateRequest, CompactionRequest, HealthCheckRequest,
-    MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest, ServingStatus, StatusRequest,
-    StatusResponse, WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse,
+    MemberListRequest, MoveLeaderRequest, PutRequest, ServingStatus, StatusRequest, StatusResponse,
+    WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use hearth_etcd::{Client, Code, Status, Streaming, path};
-use hearth_testing::cluster::options::Options;
+use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
 use hearth_testing::cluster::{Cluster, READY_TIMEOUT};
 use hearth_testing::http::raw;
 use hearth_testing::{credentials, wait};
 use http::{Method, Request};
 use serde_json::{Value, json};
 
-use super::{start, start_with};
+use super::{range, start, start_with};
+use crate::fixture::{assert_contains, read_log, wait_for};
 
 fn put(key: &'static str, value_bytes: usize) -> PutRequest {
     PutRequest {
         key: key.into(),
         value: vec![b'x'; value_bytes].into(),
         ..PutRequest::default()
-    }
-}
-
-fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
-    RangeRequest {
-        key: key.into(),
-        range_end: range_end.into(),
-        ..RangeRequest::default()
     }
 }
 
@@ -59,12 +53,7 @@ fn assert_fails<T: Debug>(result: Result<T, Status>, code: Code, text: &str) {
 }
 
 fn single_node(flags: &[&str]) -> Options {
-    let mut options = Options::stable_leader();
-    options.nodes = 1;
-    options
-        .flags
-        .extend(flags.iter().map(|flag| (*flag).to_owned()));
-    options
+    Options::new(1).flags(STABLE_LEADER_FLAGS).flags(flags)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -90,9 +79,7 @@ async fn reports_members_moves_the_leader_and_ends_streams() {
             false => Err(format!("{list:?}")),
         }
     };
-    let list = wait::until(READY_TIMEOUT, "all client URLs", list_members)
-        .await
-        .unwrap();
+    let list = wait_for("all client URLs", list_members).await;
     let header = list.header.unwrap();
     assert!(
         header.cluster_id != 0 && header.raft_term != 0,
@@ -230,7 +217,7 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
         let request = raw::format_request(line, headers, body);
         let response = raw::exchange(node.etcd_address(), request).unwrap();
         assert_eq!(raw::parse_status(&response).unwrap(), status, "{response}");
-        assert!(response.contains(text), "{response}");
+        assert_contains(&response, [text]);
     }
     assert_eq!(client.range(range("a", "")).await.unwrap().count, 0);
 }
@@ -246,9 +233,7 @@ async fn unread_stream_is_closed_by_the_write_timeout() {
         let dropped = node.client.metric("hearth_watch_dropped_total").await;
         (dropped.unwrap() > 0).then_some(()).ok_or_else(String::new)
     };
-    wait::until(READY_TIMEOUT, "the stream is dropped", write_until_dropped)
-        .await
-        .unwrap();
+    wait_for("the stream is dropped", write_until_dropped).await;
     // The client learns that its stream is incomplete.
     while let Ok(message) = unread.message().await {
         assert!(message.is_some(), "the stream ended without an error");
@@ -265,9 +250,7 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
             open if open == count => Ok(()),
             open => Err(format!("{open} streams")),
         };
-        wait::until(READY_TIMEOUT, "the stream count", check)
-            .await
-            .unwrap();
+        wait_for("the stream count", check).await;
     };
     let mut gateway = raw::connect(node.etcd_address()).unwrap();
     let request = raw::format_request(
@@ -396,7 +379,7 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
         "(anonymous) etcd Put denied",
     ];
     let log = wait::until(READY_TIMEOUT, "the audit lines", async || {
-        let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
+        let log = read_log(cluster.node(0));
         let found: Vec<String> = log
             .lines()
             .filter_map(|line| serde_json::from_str::<Value>(line).ok())
@@ -406,11 +389,8 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
             })
             .filter(|line| line.contains(" etcd "))
             .collect();
-        if found == expected {
-            Ok(log)
-        } else {
-            Err(format!("{found:#?}"))
-        }
+        ensure!(found == expected, "{found:#?}");
+        Ok(log)
     });
     assert!(!log.await.unwrap().contains(&secret));
 }
@@ -443,9 +423,9 @@ async fn accepts_client_certificates_over_tls() {
     let tls = credentials::client_certificate_tls(&dir, "admin").unwrap();
     let admin = wait::until(READY_TIMEOUT, "a write over TLS", async || {
         let client = Client::connect(&url, Some(tls.clone())).await;
-        let client = client.map_err(|status| status.to_string())?;
+        let client = client?;
         let written = client.put(put("a", 1)).await;
-        written.map(|_| client).map_err(|status| status.to_string())
+        written.map(|_| client)
     });
     let list = admin
         .await

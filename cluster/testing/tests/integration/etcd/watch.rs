@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::start_with;
+use crate::fixture::assert_contains;
 
 /// Maximum time to wait for a response that must arrive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -123,11 +124,7 @@ fn cancel(watch_id: i64) -> WatchCommand {
 }
 
 fn single_node(flag: &str) -> Options {
-    Options {
-        nodes: 1,
-        flags: vec![flag.to_owned()],
-        ..Options::default()
-    }
+    Options::new(1).flags([flag])
 }
 
 /// Writes `keys` in one revision, and returns it.
@@ -194,7 +191,7 @@ async fn watches_of_one_stream_select_events_from_both_apis() {
     }
     assert_eq!(stream.create(range("a", "", first + 3)).await, "2 created");
     let refusal = stream.create(range("a", "", 0)).await;
-    assert!(refusal.contains("watch.streams_max"), "{refusal}");
+    assert_contains(&refusal, ["watch.streams_max"]);
 
     // Neither request gets a response. The second would let the client resume watch 2 too early.
     stream.send(cancel(77));

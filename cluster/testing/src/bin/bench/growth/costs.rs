@@ -155,12 +155,7 @@ impl PopulatedCluster {
 
     /// Measures the checkpoint time per changed key.
     async fn measure_checkpoint(&self) -> Result<f64> {
-        let clients: Vec<_> = self
-            .cluster
-            .nodes()
-            .iter()
-            .map(|node| node.client.clone())
-            .collect();
+        let clients: Vec<_> = self.cluster.clients();
         let checkpoints = CheckpointMonitor::start(&clients);
         checkpoints.wait_checkpointed(SETTLE_TIMEOUT).await?;
         let before = checkpoints.completed().len();
@@ -240,15 +235,15 @@ impl PopulatedCluster {
     /// Waits until the nodes have finished the background work caused by earlier writes.
     async fn wait_idle(&self) -> Result<()> {
         wait::until(SETTLE_TIMEOUT, "the nodes are idle", async || {
-            let cpu_time = || setup::cpu_time(&self.cluster).map_err(|error| format!("{error:#}"));
+            let cpu_time = || setup::cpu_time(&self.cluster);
             let (started, before) = (Instant::now(), cpu_time()?);
             tokio::time::sleep(IDLE_WINDOW).await;
             let busy = (cpu_time()? - before).as_secs_f64() / started.elapsed().as_secs_f64();
-            if busy <= IDLE_CPU_MAX * self.size.nodes as f64 {
-                Ok(())
-            } else {
-                Err(format!("{busy:.2} CPUs busy"))
-            }
+            ensure!(
+                busy <= IDLE_CPU_MAX * self.size.nodes as f64,
+                "{busy:.2} CPUs busy"
+            );
+            Ok(())
         })
         .await
     }

@@ -194,9 +194,8 @@ async fn run_trial(
     report: &mut Report,
 ) -> Result<()> {
     let options = Options {
-        flags: flags.to_vec(),
         power_loss: Some(semantics),
-        ..Options::default()
+        ..Options::default().flags(flags.to_vec())
     };
     let mut trial = Trial::new(options, seed::rng(1000 + cluster as u64))?;
     for injection in injections {
