@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use hearth_client::cluster::{ClusterStatus, Role};
 use hearth_client::error::{Error, Outcome as WriteOutcome};
 use hearth_client::membership::MembershipChange;
@@ -305,50 +305,44 @@ impl Churn {
     async fn wait_healthy(&mut self) -> Result<()> {
         let cluster = &self.cluster;
         let members = wait::until(READY_TIMEOUT, "the cluster is healthy", async || {
-            let status = status_from_leader(cluster)
-                .await
-                .map_err(|error| format!("{error:#}"))?;
-            if status.changing {
-                return Err("a membership change is in progress".to_owned());
-            }
+            let status = status_from_leader(cluster).await?;
+            ensure!(!status.changing, "a membership change is in progress");
             let pending = status
                 .members
                 .iter()
                 .find(|member| member.awaited || member.replaces.is_some());
             if let Some(pending) = pending {
-                return Err(format!(
+                bail!(
                     "{} has not joined yet or is still replacing {:?}",
-                    pending.name, pending.replaces
-                ));
+                    pending.name,
+                    pending.replaces
+                );
             }
             let members: BTreeSet<String> = status
                 .members
                 .iter()
                 .map(|member| member.name.clone())
                 .collect();
-            for node in cluster.nodes().iter().filter(|node| node.is_started()) {
+            for node in cluster.running_nodes() {
                 let is_ready = node
                     .client
                     .get("readyz")
                     .await
                     .is_ok_and(|reply| reply.status == 200);
                 match members.contains(&node.name) {
-                    true if !is_ready => return Err(format!("{} is not ready", node.name)),
+                    true if !is_ready => bail!("{} is not ready", node.name),
                     // The node may still be joining.
                     false if !is_removed(node).await => {
-                        return Err(format!(
+                        bail!(
                             "{} is not a member but does not report that it was removed",
                             node.name
-                        ));
+                        );
                     }
                     _ => {}
                 }
             }
-            if voters(&status).is_empty() {
-                Err("no voters".to_owned())
-            } else {
-                Ok(members)
-            }
+            ensure!(!voters(&status).is_empty(), "no voters");
+            Ok(members)
         });
         let members = members.await?;
         for i in self.cluster.active_indexes() {

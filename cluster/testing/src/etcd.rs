@@ -129,10 +129,9 @@ impl EtcdCluster {
                         log_tail(&member.log)
                     )));
                 }
-                let read = call(&member.client, "kv/range", &json!({ "key": "AA==" })).await;
-                read.map_err(|error| format!("{error:#}"))?;
+                call(&member.client, "kv/range", &json!({ "key": "AA==" })).await?;
             }
-            Ok(Ok(()))
+            anyhow::Ok(Ok(()))
         });
         ready.await.flatten()
     }

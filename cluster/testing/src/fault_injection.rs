@@ -298,8 +298,7 @@ impl Trial {
     }
 
     fn disk(&self, node: usize) -> Result<&Disk> {
-        let disk = self.cluster.node(node).disk.as_ref();
-        disk.context("the node has no simulated disk")
+        self.cluster.node(node).simulated_disk()
     }
 
     /// Stalls the disk of `node` at a random step of `phase`. Starts the node if it is stopped.

@@ -84,7 +84,7 @@ pub async fn status_from(node: &Node) -> Result<ClusterStatus> {
 pub async fn status_from_leader(cluster: &Cluster) -> Result<ClusterStatus> {
     wait::until(READY_TIMEOUT, "a leader", async || {
         let mut reports = Vec::new();
-        for node in cluster.nodes().iter().filter(|node| node.is_started()) {
+        for node in cluster.running_nodes() {
             match status_from(node).await {
                 Ok(status) if status.leader.as_ref() == Some(&node.name) => return Ok(status),
                 Ok(status) => reports.push(format!("{}: leader {:?}", node.name, status.leader)),
@@ -158,20 +158,19 @@ pub async fn wait_removed(node: &Node) -> Result<String> {
         READY_TIMEOUT,
         "the node reports that it was removed",
         async || {
-            let text = |error| format!("{error:#}");
-            let status = status_from(node).await.map_err(text)?;
+            let status = status_from(node).await?;
             let reason = status
                 .removed
-                .ok_or_else(|| format!("{} still considers itself a member", node.name))?;
-            let ready = node.client.get("readyz").await.map_err(text)?;
-            let leader = node.client.get("leader").await.map_err(text)?;
+                .with_context(|| format!("{} still considers itself a member", node.name))?;
+            let ready = node.client.get("readyz").await?;
+            let leader = node.client.get("leader").await?;
             let reported = (status.leader, ready.status, leader.status, leader.text());
             if reported == (None, 503, 503, "none\n".to_owned())
                 && ready.text().contains("[-]member failed")
             {
                 return Ok(reason);
             }
-            Err(format!("{}: {reported:?}, {}", node.name, ready.text()))
+            bail!("{}: {reported:?}, {}", node.name, ready.text())
         },
     )
     .await

@@ -45,7 +45,7 @@ struct LinkFaults {
 }
 
 /// The simulated peer network of a cluster.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Network {
     faults: watch::Sender<LinkFaults>,
     /// Number of chunks that were blocked or delayed, plus connections that were reset.
@@ -67,15 +67,6 @@ impl Drop for Relay {
 }
 
 impl Network {
-    /// Creates a fully connected network.
-    #[must_use]
-    pub fn new() -> Self {
-        Self {
-            faults: watch::Sender::default(),
-            disruptions: Arc::default(),
-        }
-    }
-
     /// Partitions the named nodes from all other nodes. Replaces the previous partition.
     pub fn partition(&self, names: impl IntoIterator<Item = String>) {
         self.faults
@@ -150,12 +141,6 @@ impl Network {
             address,
             accept_task,
         })
-    }
-}
-
-impl Default for Network {
-    fn default() -> Self {
-        Self::new()
     }
 }
 

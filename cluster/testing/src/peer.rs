@@ -201,15 +201,11 @@ impl PeerConnection {
     ///
     /// # Errors
     /// See [`PeerConnection::handshake`].
-    pub async fn connect(
-        address: SocketAddr,
-        handshake: Handshake,
-        incarnation: u64,
-    ) -> Result<Self> {
+    pub async fn connect(address: SocketAddr, handshake: Handshake) -> Result<Self> {
         Self::handshake(
             TcpStream::connect(address).await?,
             &handshake.encode(),
-            &encode_node_info(incarnation, 0, ""),
+            &encode_node_info(1, 0, ""),
         )
         .await
     }

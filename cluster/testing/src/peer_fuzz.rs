@@ -28,7 +28,7 @@ use crate::peer::{
     encode_write_request, golden_records, read_frame,
 };
 use crate::workload::put_until_acknowledged;
-use crate::{Cluster, Options, wait};
+use crate::{Cluster, Options};
 
 /// Encoded operations to propose, without the command header: a put, a delete, an age append, a
 /// compaction and a transaction.
@@ -135,34 +135,7 @@ async fn verify_healthy(cluster: &mut Cluster) -> Result<()> {
         let client = &node.client;
         put_until_acknowledged(client, "after", "x", READY_TIMEOUT).await?;
     }
-    cluster.wait_converged().await?;
-    let client = cluster.node(0).client.clone();
-    wait::until(
-        READY_TIMEOUT,
-        "identical state on all three nodes",
-        async || {
-            let status = client
-                .get_json("v1/cluster")
-                .await
-                .map_err(|error| format!("{error:#}"))?;
-            let members = status["members"].as_array().cloned().unwrap_or_default();
-            let states: Vec<_> = members
-                .iter()
-                .filter(|member| !member["state_hash"].is_null())
-                .map(|member| {
-                    (
-                        member["applied_index"].clone(),
-                        member["state_hash"].clone(),
-                    )
-                })
-                .collect();
-            match states.as_slice() {
-                [first, second, third] if first == second && second == third => Ok(()),
-                _ => Err(status.to_string()),
-            }
-        },
-    )
-    .await
+    cluster.wait_replicas_equal().await.map(drop)
 }
 
 struct Fuzzer {

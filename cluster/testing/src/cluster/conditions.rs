@@ -111,7 +111,7 @@ impl Cluster {
                 }
                 probed?;
             }
-            Ok(Ok(()))
+            Ok::<_, String>(Ok(()))
         });
         let ready = ready.await.flatten();
         self.with_log_tails(ready)
@@ -195,6 +195,18 @@ impl Cluster {
             Ok(())
         })
         .await
+    }
+
+    /// Returns the current term of each running node.
+    ///
+    /// # Errors
+    /// A node does not respond.
+    pub async fn terms(&self) -> Result<Vec<u64>> {
+        let mut terms = Vec::new();
+        for node in self.running_nodes() {
+            terms.push(node.client.metric("hearth_raft_term").await?);
+        }
+        Ok(terms)
     }
 
     /// Adds the end of each node's log to an error, and preserves the cluster's directory.

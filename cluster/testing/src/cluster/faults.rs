@@ -22,11 +22,8 @@ impl Cluster {
     /// Fails if the cluster has no simulated network. See
     /// [`NetworkMode`](super::options::NetworkMode).
     pub fn partition(&self, nodes: &[usize]) -> Result<()> {
-        let network = self
-            .network
-            .as_ref()
-            .context("the cluster has no simulated network")?;
-        network.partition(nodes.iter().map(|i| self.nodes[*i].name.clone()));
+        self.simulated_network()?
+            .partition(nodes.iter().map(|i| self.nodes[*i].name.clone()));
         Ok(())
     }
 
@@ -36,11 +33,8 @@ impl Cluster {
     /// # Errors
     /// See [`Cluster::partition`].
     pub fn block_replication(&self, nodes: &[usize]) -> Result<()> {
-        let network = self
-            .network
-            .as_ref()
-            .context("the cluster has no simulated network")?;
-        network.block_replication(nodes.iter().map(|i| self.nodes[*i].name.clone()));
+        self.simulated_network()?
+            .block_replication(nodes.iter().map(|i| self.nodes[*i].name.clone()));
         Ok(())
     }
 
@@ -48,6 +42,11 @@ impl Cluster {
     #[must_use]
     pub fn network(&self) -> Option<&Network> {
         self.network.as_ref()
+    }
+
+    fn simulated_network(&self) -> Result<&Network> {
+        self.network()
+            .context("the cluster has no simulated network")
     }
 
     /// Kills node `i` with SIGKILL and reaps it.
@@ -77,9 +76,7 @@ impl Cluster {
     /// Fails if a node has no simulated disk or cannot be killed.
     pub fn lose_power(&mut self, nodes: &[usize], loss: Loss, rng: &mut StdRng) -> Result<()> {
         for i in nodes {
-            let disk = self.nodes[*i].disk.as_ref();
-            disk.with_context(|| format!("{} has no simulated disk", self.nodes[*i].name))?
-                .cut_power();
+            self.nodes[*i].simulated_disk()?.cut_power();
         }
         for node in nodes
             .iter()

@@ -27,7 +27,7 @@ impl Cluster {
             .prefix("hearth-cluster-")
             .tempdir()
             .context("temporary directory")?;
-        let network = (options.network == NetworkMode::Simulated).then(Network::new);
+        let network = (options.network == NetworkMode::Simulated).then(Network::default);
         let mut members = Vec::with_capacity(options.nodes);
         for number in 1..=options.nodes {
             let (name, peer) = (format!("n{number}"), address::free_address()?);

@@ -62,6 +62,14 @@ impl Node {
             .with_context(|| format!("{} is not running", self.name))
     }
 
+    /// Returns the simulated disk.
+    ///
+    /// # Errors
+    /// The node has none.
+    pub fn simulated_disk(&self) -> Result<&Disk> {
+        self.disk.as_ref().context("the node has no simulated disk")
+    }
+
     /// Returns whether the node has been started and not killed or terminated since.
     #[must_use]
     pub fn is_started(&self) -> bool {

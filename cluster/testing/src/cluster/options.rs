@@ -1,6 +1,7 @@
 //! Configuration of a test cluster.
 
 use std::net::SocketAddr;
+use std::path::Path;
 
 use crate::power_loss::rules::DirectorySemantics;
 
@@ -49,6 +50,15 @@ pub const STABLE_LEADER_FLAGS: [&str; 3] = [
     "--raft-election-timeout-max=6s",
     "--storage-stall-timeout=9s",
 ];
+
+/// Returns the flag that gives the local program its lock file.
+#[must_use]
+pub fn local_program_lock_flag(path: &Path) -> String {
+    format!(
+        "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
+        path.display()
+    )
+}
 
 impl Options {
     /// Returns the options for `nodes` nodes with default settings.

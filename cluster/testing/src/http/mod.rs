@@ -373,7 +373,7 @@ impl Client {
     pub async fn assert_value(&self, key: &str, value: &str) {
         let found = self.get_key(key).await;
         assert!(
-            matches!(&found,Ok(Some(found)) if found==value),
+            matches!(&found, Ok(Some(found)) if found == value),
             "{key}: {found:?}"
         );
     }
@@ -437,7 +437,7 @@ impl Client {
         match reply.status {
             200 => Ok(Some(reply.text())),
             404 => Ok(None),
-            status => anyhow::bail!("GET {url}: {status} {reply}"),
+            _ => anyhow::bail!("GET {url}: {reply}"),
         }
     }
 

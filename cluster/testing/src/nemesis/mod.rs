@@ -154,12 +154,11 @@ impl Nemesis {
     /// # Errors
     /// The cluster fails to start, or its disks cannot be mounted.
     pub async fn start(nodes: usize, contenders: usize, random: StdRng) -> Result<Self> {
-        let flags = FLAGS.map(str::to_owned).to_vec();
         let options = Options {
             power_loss: Some(DirectorySemantics::Ext4),
             authentication: true,
             etcd_api: true,
-            ..Options::new(nodes).flags(flags).simulated_network()
+            ..Options::new(nodes).flags(FLAGS).simulated_network()
         };
         let cluster = Cluster::start(options).await?;
         let token = cluster.node(0).client.token().map(Token::new);
@@ -348,7 +347,7 @@ impl Nemesis {
         // Also end faults that started late because another fault was slow to end.
         self.end_due_faults(Instant::now() + misbehaving::LONG_PARTITION)
             .await?;
-        self.recover_cluster().await
+        self.cluster.restart_all().await
     }
 
     fn sample_duration(&mut self, range_ms: std::ops::Range<u64>) -> Duration {
@@ -590,11 +589,6 @@ impl Nemesis {
         self.cluster.kill(node)
     }
 
-    /// Waits until all nodes are ready. All faults must have ended.
-    async fn recover_cluster(&mut self) -> Result<()> {
-        self.cluster.restart_all().await
-    }
-
     /// Configures the network to match the active faults.
     fn sync_network_faults(&self) {
         let nodes_with = |kind| {
@@ -638,11 +632,7 @@ impl Nemesis {
     }
 
     fn disk(&self, node: usize) -> Result<&Disk> {
-        self.cluster
-            .node(node)
-            .disk
-            .as_ref()
-            .context("the node has no simulated disk")
+        self.cluster.node(node).simulated_disk()
     }
 
     /// Flips one bit in the type of file that has had the fewest flips.

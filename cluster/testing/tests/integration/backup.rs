@@ -12,7 +12,7 @@ use hearth_testing::workload::{Workload, WriteMix};
 use hearth_testing::{Cluster, Options, binary, cli, wait};
 use serde_json::Value;
 
-use crate::fixture::{assert_contains, read_log, start_cluster};
+use crate::fixture::{ApiClient, assert_contains, read_log, start_cluster};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -342,24 +342,9 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
         },
     );
     let writer = written.await.unwrap();
-    assert!(
-        cluster
-            .node(writer)
-            .client
-            .metric("hearth_backup_age_seconds")
-            .await
-            .unwrap()
-            < 10
-    );
-    assert!(
-        cluster
-            .node(writer)
-            .client
-            .metric("hearth_backup_bytes")
-            .await
-            .unwrap()
-            > 100
-    );
+    let metric = async |name| cluster.node(writer).client.metric(name).await.unwrap();
+    assert!(metric("hearth_backup_age_seconds").await < 10);
+    assert!(metric("hearth_backup_bytes").await > 100);
 
     // Another node takes over. Any backup that appears after the kill cannot be from the killed
     // node.
@@ -389,17 +374,10 @@ async fn scheduled_backups_skip_quarantined_follower() {
         .unwrap()
         .corrupt_memory(VALUE.as_bytes())
         .unwrap();
-    let verify = damaged.client.url(&["v1", "cluster", "verify"]);
-    let response = damaged
-        .client
-        .send(hyper::Method::POST, verify)
-        .await
-        .unwrap();
-    assert!(
-        response.text().contains("\"differs\""),
-        "{}",
-        response.text()
-    );
+    let response = ApiClient::admin(damaged)
+        .send("POST /v1/cluster/verify", &[], "")
+        .await;
+    assert_contains(&response.text(), ["\"differs\""]);
     // One backup may already have been in progress.
     let mut seen = backup_names(shared.path());
     wait_for_new_backups(shared.path(), &mut seen, 3).await;

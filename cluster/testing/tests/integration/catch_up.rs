@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use hearth_testing::data_files::incoming_directory;
 use hearth_testing::http::Client;
-use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use crate::fixture::{WAIT_TIMEOUT, start_cluster, wait_until};
+use crate::fixture::{WAIT_TIMEOUT, other_nodes, put_concurrently, start_cluster, wait_until};
 
 /// Maximum duration of a pause. A node that is unresponsive for 5 s is considered down and no log
 /// is retained for it, so a longer pause makes the test inconclusive.
@@ -45,17 +44,7 @@ async fn start(catch_up_bytes: &str) -> Result<Cluster> {
 }
 
 async fn put(client: &Client, keys: std::ops::Range<usize>, value_bytes: usize) -> Result<()> {
-    let puts = keys.map(|number| {
-        let client = client.clone();
-        let value = "v".repeat(value_bytes);
-        tokio::spawn(async move {
-            put_until_acknowledged(&client, &format!("k{number}"), &value, WAIT_TIMEOUT).await
-        })
-    });
-    for put in puts.collect::<Vec<_>>() {
-        put.await??;
-    }
-    Ok(())
+    put_concurrently(client, keys, |_| "v".repeat(value_bytes)).await
 }
 
 async fn wait_purged(client: &Client, index: u64) -> Result<()> {
@@ -85,7 +74,7 @@ struct SnapshotReceiver {
 impl SnapshotReceiver {
     async fn pause_in_transfer(cluster: &mut Cluster) -> Result<Self> {
         let leader = cluster.leader().await?;
-        let (node, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let [node, other] = other_nodes(leader);
         let leader_client = cluster.node(leader).client.clone();
         cluster.wait_converged().await?;
         cluster.kill(node)?;

@@ -25,16 +25,12 @@ fn hearth(endpoints: &[Endpoint], args: &str) -> Result<(Option<i32>, Value)> {
 #[test]
 fn cluster_stays_linearizable_under_kills_and_pauses() {
     // The endpoint is unused, because the check starts its own cluster.
-    let (code, verdict) = hearth(
+    let verdict = check(
         &["127.0.0.1:1".parse().unwrap()],
         &format!("check --faults --duration 30s --seed {}", seed::seed()),
-    )
-    .unwrap();
-    assert_eq!(
-        (code, &verdict["linearizable"]),
-        (Some(0), &Value::Bool(true)),
-        "{verdict:#}"
+        0,
     );
+
     assert_eq!(
         verdict["faults"].as_array().unwrap().len(),
         4,
@@ -51,15 +47,10 @@ fn cluster_stays_linearizable_under_kills_and_pauses() {
 /// The run is too short for any fault to be injected.
 #[test]
 fn fault_check_fails_if_no_fault_was_injected() {
-    let (code, verdict) = hearth(
+    check(
         &["127.0.0.1:1".parse().unwrap()],
         "check --faults --duration 2s",
-    )
-    .unwrap();
-    assert_eq!(
-        (code, &verdict["linearizable"]),
-        (Some(1), &Value::Bool(false)),
-        "{verdict:#}"
+        1,
     );
 }
 
@@ -68,12 +59,8 @@ async fn detects_stale_reads_and_cleans_up_keys() {
     let cluster = start_cluster(Options::default()).await;
     let endpoints = cluster.endpoints();
 
-    let (code, verdict) = hearth(&endpoints, "check --consistency local --duration 10s").unwrap();
-    assert_eq!(
-        (code, &verdict["linearizable"]),
-        (Some(1), &Value::Bool(false)),
-        "{verdict:#}"
-    );
+    let verdict = check(&endpoints, "check --consistency local --duration 10s", 1);
+
     let first = verdict["violations"][0]["what"].as_str().unwrap();
     assert!(first.starts_with("stale: "), "{verdict:#}");
 
@@ -91,11 +78,14 @@ async fn detects_stale_reads_and_cleans_up_keys() {
         })
         .await;
     }
-    let remaining = cluster.node(0).client.get("v1/kv").await.unwrap();
-    let remaining: Value = serde_json::from_slice(&remaining.body).unwrap();
-    assert_eq!(
-        remaining["items"].as_array().map(Vec::len),
-        Some(0),
-        "{remaining:#}"
-    );
+    let remaining = cluster.node(0).client.get_json("v1/kv").await.unwrap();
+    assert_eq!(remaining["items"], serde_json::json!([]));
+}
+
+/// Runs a check that must exit with `expected_code`, and returns its verdict.
+fn check(endpoints: &[Endpoint], args: &str, expected_code: i32) -> Value {
+    let (code, verdict) = hearth(endpoints, args).unwrap();
+    assert_eq!(code, Some(expected_code), "{verdict:#}");
+    assert_eq!(verdict["linearizable"], expected_code == 0, "{verdict:#}");
+    verdict
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use hearth_testing::cluster::options::local_program_lock_flag;
 use hearth_testing::http::{Outcome, Reply};
 use hearth_testing::{Options, wait};
 use tokio::task::JoinSet;
@@ -22,10 +23,7 @@ fn response_source(reply: &Reply) -> &str {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compute_needs_no_quorum() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let lock = format!(
-        "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
-        lock.path().display()
-    );
+    let lock = local_program_lock_flag(lock.path());
     let flags = [lock, "--compute-local-program-pool=0".to_owned()];
     let mut cluster = start_cluster(Options::default().flags(flags)).await;
     let leader = cluster.leader().await.unwrap();
@@ -97,10 +95,7 @@ async fn compute_needs_no_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_after_kill_while_spawning_programs() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let lock = format!(
-        "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
-        lock.path().display()
-    );
+    let lock = local_program_lock_flag(lock.path());
     let flags = [lock, "--compute-local-program-pool=0".to_owned()];
     let mut cluster = start_cluster(Options::new(1).flags(flags)).await;
     for _ in 0..KILLS {

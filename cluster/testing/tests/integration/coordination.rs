@@ -27,8 +27,12 @@ fn client(cluster: &Cluster) -> Client {
     Client::new(cluster.endpoints(), ClientOptions::default()).unwrap()
 }
 
-async fn open_renewed_session(client: &Client, name: String) -> Session {
-    let (new_session, deadline) = (NewSession { ttl: TTL, name }, Instant::now() + WAIT_TIMEOUT);
+async fn open_renewed_session(client: &Client, name: &str) -> Session {
+    let new_session = NewSession {
+        ttl: TTL,
+        name: name.to_owned(),
+    };
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match client.open_session_with_keepalive(&new_session).await {
             Ok(session) => return session,
@@ -116,15 +120,11 @@ async fn semaphore_respects_permit_limit_under_leader_faults() {
 async fn live_sessions_survive_leader_failure() {
     let mut cluster = start_cluster(Options::default()).await;
     let client = client(&cluster);
-    let mut sessions = Vec::new();
-    for number in 0..20 {
-        sessions.push(open_renewed_session(&client, format!("n{number}")).await);
-    }
+    let sessions = open_renewed_sessions(&client).await;
     disrupt_leaders(&mut cluster, 2).await;
     for node in 0..3 {
         assert!(cluster.terminate(node).await.unwrap().success());
         cluster.restart(node).await.unwrap();
-        cluster.wait_ready().await.unwrap();
     }
     assert_all_live(&client, &sessions).await;
 }
@@ -142,17 +142,13 @@ async fn assert_all_live(client: &Client, sessions: &[Session]) {
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn live_sessions_survive_leader_disk_stall() {
     const DISK_BYTES: u64 = 128 << 20;
-    let flags = ["--storage-disk-free-min=8MiB"];
     let options = Options {
         disk_bytes: Some(DISK_BYTES),
-        ..Options::default().flags(flags)
+        ..Options::default().flags(["--storage-disk-free-min=8MiB"])
     };
     let mut cluster = start_cluster(options).await;
     let client = client(&cluster);
-    let mut sessions = Vec::new();
-    for number in 0..20 {
-        sessions.push(open_renewed_session(&client, format!("n{number}")).await);
-    }
+    let sessions = open_renewed_sessions(&client).await;
     let leader = cluster.leader().await.unwrap();
     let frozen = cluster
         .node(leader)
@@ -174,8 +170,8 @@ async fn rejects_fenced_write_after_lock_is_lost() {
     let cluster = start_cluster(Options::stable_leader()).await;
     let (client, node) = (client(&cluster), &cluster.node(0).client);
     let (first, second) = (
-        open_renewed_session(&client, "first".to_owned()).await,
-        open_renewed_session(&client, "second".to_owned()).await,
+        open_renewed_session(&client, "first").await,
+        open_renewed_session(&client, "second").await,
     );
     let lock_request = LockRequest::default();
     let lock = async |session: &Session| {
@@ -217,7 +213,7 @@ async fn rejects_fenced_write_after_lock_is_lost() {
 async fn closing_session_deletes_its_keys_in_one_revision() {
     let cluster = start_cluster(Options::stable_leader()).await;
     let (client, node) = (client(&cluster), &cluster.node(1).client);
-    let session = open_renewed_session(&client, "instance".to_owned()).await;
+    let session = open_renewed_session(&client, "instance").await;
     let mut events = node.watch("services/", "").await.unwrap();
     for key in ["services/a", "services/b"] {
         let path = format!("v1/kv/{key}?session={}", session.id());
@@ -252,7 +248,7 @@ async fn next_waiter_acquires_lock_when_holder_expires() {
     let client = client(&cluster);
     retry(async |round| {
         let lock = format!("jobs{round}");
-        let next = open_renewed_session(&client, "next".to_owned()).await;
+        let next = open_renewed_session(&client, "next").await;
         let holder_died_at = Instant::now();
         // This session is never renewed.
         let holder = client
@@ -295,7 +291,7 @@ async fn lock_waiters_survive_leader_crash() {
             value: Some("here".to_owned()),
             ..LockRequest::default()
         };
-        let holder = open_renewed_session(&client, "holder".to_owned()).await;
+        let holder = open_renewed_session(&client, "holder").await;
         assert!(
             holder
                 .lock(&lock, &lock_request, None)
@@ -310,7 +306,8 @@ async fn lock_waiters_survive_leader_crash() {
             let waiter_client = Client::new(endpoints, ClientOptions::default()).unwrap();
             let (lock, lock_request) = (lock.clone(), lock_request.clone());
             waiters.spawn(async move {
-                let session = open_renewed_session(&waiter_client, format!("waits {number}")).await;
+                let session =
+                    open_renewed_session(&waiter_client, &format!("waits {number}")).await;
                 let held = session.lock(&lock, &lock_request, None).await;
                 session.close().await.unwrap();
                 held.unwrap().unwrap();
@@ -392,12 +389,7 @@ async fn command_runs_only_while_lock_is_held() {
         .unwrap();
     child.stdout.as_mut().unwrap().read_u8().await.unwrap();
     cluster.kill_all().unwrap();
-    let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output())
-        .await
-        .unwrap()
-        .unwrap();
-    let stderr = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(75), "{stderr}");
+    let stderr = expect_exit(child, 75).await;
     assert_contains(&stderr, ["lost lock 'jobs' and terminated the command"]);
     cluster.restart_all().await.unwrap();
 
@@ -413,11 +405,24 @@ async fn command_runs_only_while_lock_is_held() {
     child.stdout.as_mut().unwrap().read_u8().await.unwrap();
     cluster.kill_all().unwrap();
     drop(child.stdin.take());
+    let stderr = expect_exit(child, 7).await;
+    assert_contains(&stderr, ["'last', which expires within 30s"]);
+}
+
+async fn open_renewed_sessions(client: &Client) -> Vec<Session> {
+    let mut sessions = Vec::new();
+    for number in 0..20 {
+        sessions.push(open_renewed_session(client, &format!("n{number}")).await);
+    }
+    sessions
+}
+
+/// Waits for `child` to exit with `code`, and returns its stderr.
+async fn expect_exit(child: tokio::process::Child, code: i32) -> String {
     let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output())
         .await
         .unwrap()
         .unwrap();
-    let stderr = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(7), "{stderr}");
-    assert_contains(&stderr, ["'last', which expires within 30s"]);
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
 }

@@ -13,7 +13,7 @@ use hearth_testing::workload::Workload;
 use hearth_testing::{Options, seed};
 use rand::RngExt;
 
-use crate::fixture::start_cluster;
+use crate::fixture::{other_nodes, start_cluster};
 
 const ROUNDS_DEFAULT: usize = 12;
 /// The failover guarantee: maximum time from the leader's death until a new leader responds.
@@ -65,7 +65,7 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
         };
         acknowledged(&[0, 1, 2], random.random_range(1..60)).await;
         let leader = cluster.leader().await.unwrap();
-        let followers = [(leader + 1) % 3, (leader + 2) % 3];
+        let followers = other_nodes(leader);
         match fault {
             KillLeader => {
                 cluster.kill(leader).unwrap();

@@ -4,21 +4,21 @@ use anyhow::{Context, Result, ensure};
 use hearth_client::client::Client;
 use hearth_client::logs::{LogEvent, LogLine, LogStream, LogsOptions};
 use hearth_client::options::Options as ClientOptions;
-use hearth_testing::{Cluster, Options, wait};
+use hearth_testing::{Cluster, Options};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::fixture::{WAIT_TIMEOUT, retry, wait_for};
+use crate::fixture::{WAIT_TIMEOUT, retry, start_cluster, wait_for};
 
 /// Starts a cluster that logs every request.
-async fn start() -> Result<Cluster> {
+async fn start() -> Cluster {
     // Suppress slow request warnings, which a busy machine could trigger.
     let flags = [
         "--log-level=info,hearth_node::http=debug",
         "--log-slow-request=1h",
     ];
 
-    Cluster::start(Options::default().flags(flags)).await
+    start_cluster(Options::default().flags(flags)).await
 }
 
 /// Makes node `i` log a line with the given request ID.
@@ -50,8 +50,8 @@ async fn fetch_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Valu
 
 /// Like `fetch_logs`, but retries until every member responds, because the server omits the logs of
 /// a member that stalls for a second.
-async fn fetch_complete_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
-    wait::until(WAIT_TIMEOUT, "log lines from all members", async || {
+async fn fetch_complete_logs(cluster: &Cluster, i: usize, query: &str) -> Vec<Value> {
+    wait_for("log lines from all members", async || {
         let found = fetch_logs(cluster, i, query).await?;
         ensure!(
             found.iter().all(|line| line["unreachable"].is_null()),
@@ -72,15 +72,13 @@ fn field_values<'a>(lines: &'a [Value], name: &str) -> Vec<&'a str> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
-    let mut cluster = start().await.unwrap();
+    let mut cluster = start().await;
     let order = [2, 0, 1, 1, 0, 2];
     for i in order {
         send_logged_request(&cluster, i, "r-1").await.unwrap();
     }
     for i in 0..3 {
-        let found = fetch_complete_logs(&cluster, i, "request_id=r-1")
-            .await
-            .unwrap();
+        let found = fetch_complete_logs(&cluster, i, "request_id=r-1").await;
         let nodes: Vec<&str> = field_values(&found, "node");
         assert_eq!(
             nodes,
@@ -89,20 +87,15 @@ async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
         );
         let times = field_values(&found, "timestamp");
         assert!(times.is_sorted(), "{times:?}");
-        let single_node = fetch_complete_logs(&cluster, i, "request_id=r-1&node=n2")
-            .await
-            .unwrap();
+        let single_node = fetch_complete_logs(&cluster, i, "request_id=r-1&node=n2").await;
         assert_eq!(field_values(&single_node, "node"), ["n2", "n2"]);
         assert_eq!(
-            fetch_complete_logs(&cluster, i, "request_id=r-1&limit=4")
-                .await
-                .unwrap(),
+            fetch_complete_logs(&cluster, i, "request_id=r-1&limit=4").await,
             found[2..]
         );
         assert!(
             fetch_complete_logs(&cluster, i, "request_id=r-1&level=info")
                 .await
-                .unwrap()
                 .is_empty()
         );
     }
@@ -164,7 +157,7 @@ impl LogTail {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_stream_resumes_on_another_node_without_gaps_or_duplicates() {
-    let mut cluster = start().await.unwrap();
+    let mut cluster = start().await;
     let text = |line: &LogLine, name: &str| line.fields[name].as_str().unwrap().to_owned();
     // If a member stalls for a second, its lines arrive after newer ones, with a notice. Retry in
     // that case.
@@ -229,7 +222,7 @@ async fn log_stream_resumes_on_another_node_without_gaps_or_duplicates() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_diagnoses_every_member() {
-    let mut cluster = start().await.unwrap();
+    let mut cluster = start().await;
     let client = Client::new(cluster.endpoints(), ClientOptions::default()).unwrap();
     for node in ["n1", "n2", "n3"] {
         // Poll, because the node may be slow to respond and the leader may change.

@@ -201,7 +201,7 @@ async fn rejoin_never_evicts_a_running_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_never_evicts_a_paused_member() {
     let mut cluster = start_cluster(Options::default()).await;
-    cluster.wait_addresses_committed().await.unwrap();
+
     // The impostor asks the first node first.
     let paused = if cluster.leader().await.unwrap() == 2 {
         1
@@ -222,7 +222,6 @@ async fn rejoin_never_evicts_a_paused_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_works_while_replace_is_still_configured() {
     let mut cluster = start_cluster(Options::default()).await;
-    cluster.kill(2).unwrap();
     cluster.retire(2).unwrap();
     let n4 = cluster.add_node("n4", &["--replace=n3"]).unwrap();
     cluster.restart(n4).await.unwrap();

@@ -19,7 +19,7 @@ use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
 use tokio::task::JoinSet;
 
-use crate::fixture::{assert_contains, retry, start_cluster};
+use crate::fixture::{assert_contains, other_nodes, retry, start_cluster};
 
 const AGES_DEFAULT: usize = 1000;
 const WRITERS: usize = 8;
@@ -122,7 +122,7 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
     retry(async |round| {
         let name = format!("stopped-{round}");
         let leader = cluster.leader().await?;
-        let (paused, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let [paused, other] = other_nodes(leader);
         let mut open_connection = raw::send(cluster.node(paused).http, put_age_request(&name, 1))?;
         let response = raw::read_until(&mut open_connection, "}")?;
         ensure!(response.starts_with("HTTP/1.1 200"), "{response}");

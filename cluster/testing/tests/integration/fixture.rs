@@ -4,15 +4,17 @@
 use std::fmt::Display;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::events::{Event, EventStream};
 use hearth_testing::http::{Client, Reply, raw};
 use hearth_testing::membership::wait_for_members;
-use hearth_testing::workload::put_until_acknowledged;
+use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Node, Options, data_files, wait};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -387,4 +389,42 @@ pub fn assert_contains<const N: usize>(text: &(impl AsRef<str> + ?Sized), parts:
     for part in parts {
         assert!(text.contains(part), "no {part:?} in {text}");
     }
+}
+
+/// Stops the writers, and checks that all nodes are equal and have exactly the recorded writes.
+pub async fn stop_and_verify(writes: Workload, cluster: &mut Cluster) {
+    let write_history = writes.stop().await.unwrap();
+    cluster.wait_replicas_equal().await.unwrap();
+    for i in cluster.active_indexes() {
+        write_history.verify(&cluster.node(i).client).await.unwrap();
+    }
+}
+
+/// Returns the index of the leader and its term.
+pub async fn leader_and_term(cluster: &mut Cluster) -> Result<(usize, u64)> {
+    let leader = cluster.leader().await?;
+    let term = cluster
+        .node(leader)
+        .client
+        .metric("hearth_raft_term")
+        .await?;
+    Ok((leader, term))
+}
+
+/// Returns the indexes of the other two nodes of three.
+pub fn other_nodes(node: usize) -> [usize; 2] {
+    [(node + 1) % 3, (node + 2) % 3]
+}
+
+/// Puts the keys `k{number}` concurrently, retrying until all are acknowledged.
+pub async fn put_concurrently(
+    client: &Client,
+    numbers: Range<usize>,
+    value: impl Fn(usize) -> String,
+) -> Result<()> {
+    let puts = numbers.map(|number| {
+        let (key, value) = (format!("k{number}"), value(number));
+        async move { put_until_acknowledged(client, &key, &value, 2 * WAIT_TIMEOUT).await }
+    });
+    try_join_all(puts).await.map(drop)
 }

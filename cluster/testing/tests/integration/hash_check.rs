@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::workload::{Workload, put_until_acknowledged};
+use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, wait};
 use serde_json::Value;
 
-use crate::fixture::{put_eventually, start_cluster, wait_quarantine_marker, wait_unready};
+use crate::fixture::{
+    other_nodes, put_eventually, start_cluster, wait_quarantine_marker, wait_unready,
+};
 
 /// Interval between the leader's hash checks in these tests.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -54,10 +56,7 @@ async fn verify(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
 async fn verify_once(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
     let client = &cluster.node(i).client;
     let reply = client
-        .send(
-            hyper::Method::POST,
-            client.url(&["v1", "cluster", "verify"]),
-        )
+        .request(hyper::Method::POST, "v1/cluster/verify", &[], "")
         .await?;
     ensure!(reply.status == 200, "{reply}");
     let response = reply.json()?;
@@ -104,13 +103,7 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
         (leader + 1) % 3
     };
     let healthy: Vec<usize> = (0..3).filter(|i| *i != corrupt).collect();
-    put_until_acknowledged(
-        &cluster.node(leader).client,
-        "damaged",
-        VALUE,
-        READY_TIMEOUT,
-    )
-    .await?;
+    put_eventually(&cluster.node(leader).client, "damaged", VALUE).await;
     cluster.wait_converged().await?;
     ensure!(verify(&cluster, corrupt).await?.0 == ["equal"; 3]);
 
@@ -164,7 +157,7 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
         .find(|i| *i != leader)
         .context("three nodes")?;
     cluster.kill(other)?;
-    put_until_acknowledged(&cluster.node(leader).client, "after", "v", READY_TIMEOUT).await?;
+    put_eventually(&cluster.node(leader).client, "after", "v").await;
 
     // A restart rebuilds the correct state from the log, but the node cannot verify that and stays
     // quarantined.
@@ -217,7 +210,7 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
     let flags = ["--cluster-verify-interval=1s"];
     let mut cluster = start_cluster(Options::default().flags(flags).simulated_network()).await;
     let leader = cluster.leader().await.unwrap();
-    let (corrupt, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
+    let [corrupt, healthy] = other_nodes(leader);
     put_eventually(&cluster.node(leader).client, "damaged", VALUE).await;
     cluster.wait_converged().await.unwrap();
     cluster

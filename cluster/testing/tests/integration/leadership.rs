@@ -8,7 +8,7 @@ use hearth_testing::http::Outcome;
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Options, wait};
 
-use crate::fixture::{retry, start_cluster};
+use crate::fixture::{leader_and_term, retry, start_cluster};
 
 /// Timeouts with which an unresponsive leader is replaced only after at least 30 s.
 const LONG_TIMEOUT_FLAGS: [&str; 3] = [
@@ -80,10 +80,9 @@ async fn connection_resets_do_not_depose_leader() {
     // Retry, because a leader that stalls just as it is reset accepts no new connection and is
     // considered dead.
     retry(async |_| {
-        let leader = cluster.leader().await?;
+        let (leader, term) = leader_and_term(&mut cluster).await?;
         let name = cluster.node(leader).name.clone();
         let client = cluster.node(leader).client.clone();
-        let term = client.metric("hearth_raft_term").await?;
         let network = cluster.network().unwrap();
         let before = network.disruptions();
         for number in 0..50 {
@@ -92,14 +91,10 @@ async fn connection_resets_do_not_depose_leader() {
             put_until_acknowledged(&client, &key, "v", WAIT_TIMEOUT).await?;
         }
         let resets = network.disruptions() - before;
-        let (current_leader, current_term) = (
-            cluster.leader().await?,
-            client.metric("hearth_raft_term").await?,
-        );
+        let current = leader_and_term(&mut cluster).await?;
         ensure!(
-            (current_leader, current_term) == (leader, term),
-            "the leader changed from node {leader} in term {term} to node {current_leader} in \
-             term {current_term}"
+            current == (leader, term),
+            "leader and term changed to {current:?}"
         );
         ensure!(resets > 50, "too few connections were reset: {resets}");
         Ok(())
@@ -115,13 +110,7 @@ async fn connection_resets_do_not_depose_leader() {
 async fn quickly_restarted_leader_starts_new_term() {
     let mut cluster = start_cluster(Options::default()).await;
     for round in 0..3u8 {
-        let leader = cluster.leader().await.unwrap();
-        let term_before = cluster
-            .node(leader)
-            .client
-            .metric("hearth_raft_term")
-            .await
-            .unwrap();
+        let (leader, term_before) = leader_and_term(&mut cluster).await.unwrap();
         cluster.kill(leader).unwrap();
         cluster.restart(leader).await.unwrap();
         let new_leader = cluster.leader().await.unwrap();

@@ -13,7 +13,8 @@ use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
 
 use crate::fixture::{
-    assert_contains, put_eventually, read_log, start_cluster, wait_for, wait_for_three_voters,
+    assert_contains, other_nodes, put_eventually, read_log, start_cluster, wait_for,
+    wait_for_three_voters,
 };
 
 /// Number of rounds that lose a disk during bootstrap.
@@ -91,7 +92,7 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
         let mut cluster = start_cluster(Options::default()).await;
         let clients = cluster.clients();
         let victim = random.random_range(0..3);
-        let (restarted, survivor) = ((victim + 1) % 3, (victim + 2) % 3);
+        let [restarted, survivor] = other_nodes(victim);
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
         writes
             .wait_acknowledged(&[0, 1, 2], random.random_range(1..200))
@@ -181,7 +182,7 @@ async fn removed_node_rejoins_as_new_member() {
     remove_member(&cluster.running_nodes(), &name, Some("even-voters"))
         .await
         .unwrap();
-    println!("{}", wait_removed(cluster.node(removed)).await.unwrap());
+    wait_removed(cluster.node(removed)).await.unwrap();
     cluster.kill(removed).unwrap();
     cluster.add_flag(removed, "--rejoin");
     cluster.restart(removed).await.unwrap();

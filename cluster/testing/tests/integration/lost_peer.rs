@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, wait};
 
-use crate::fixture::{WAIT_TIMEOUT, retry, start_cluster};
+use crate::fixture::{WAIT_TIMEOUT, other_nodes, retry, start_cluster};
 
 /// Number of writes per surviving node after the loss is logged. They take a few seconds, during
 /// which nothing else may be logged.
@@ -32,7 +32,7 @@ async fn leader_logs_peer_loss_and_recovery_once_each() {
 async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usize) -> Result<()> {
     let leader = cluster.leader().await?;
     cluster.wait_converged().await?;
-    let (node, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let [node, other] = other_nodes(leader);
     let clients = [leader, other].map(|node| cluster.node(node).client.clone());
     let log = PeerLog::starting_now(cluster, leader, node)?;
     match outage {

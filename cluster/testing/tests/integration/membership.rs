@@ -9,6 +9,7 @@ use futures_util::{StreamExt, stream};
 use hearth_client::error::{Code, Error};
 use hearth_client::membership::{MembershipChange, NewMember, NewRole};
 use hearth_testing::churn::Churn;
+use hearth_testing::cluster::options::local_program_lock_flag;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::membership::{
     change_membership, remove_member, status_from, status_from_leader, wait_for_members,
@@ -17,13 +18,13 @@ use hearth_testing::membership::{
 use hearth_testing::process::run_to_exit;
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, cli, seed, wait};
-use hyper::Method;
 use rand::RngExt;
 use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::fixture::{
-    WAIT_TIMEOUT, assert_contains, put_eventually, retry, start_cluster, wait_for,
+    ApiClient, WAIT_TIMEOUT, assert_contains, other_nodes, put_eventually, retry, start_cluster,
+    stop_and_verify, wait_for,
 };
 
 /// Maximum election timeout of the nodes.
@@ -65,13 +66,7 @@ async fn join_nodes(cluster: &mut Cluster, names: &[&str], flags: &[&str]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaces_dead_voter() {
     let mut cluster = start_cluster(Options::default()).await;
-    let clients: Vec<Client> = cluster
-        .nodes()
-        .iter()
-        .take(2)
-        .map(|node| node.client.clone())
-        .collect();
-    let writes = Workload::start(&clients, 2, "r");
+    let writes = Workload::start(&cluster.clients()[..2], 2, "r");
     cluster.kill(2).unwrap();
     join_nodes(&mut cluster, &["n4"], &["--replace", "n3"]).await;
     wait_for_members(&cluster, &["n1", "n2", "n4"], &[])
@@ -80,15 +75,11 @@ async fn replaces_dead_voter() {
 
     // The replaced node restarts with its old data, but is no longer a member.
     cluster.spawn(2).unwrap();
-    println!("n3: {}", wait_removed(cluster.node(2)).await.unwrap());
+    wait_removed(cluster.node(2)).await.unwrap();
     cluster.retire(2).unwrap();
 
     writes.wait_acknowledged(&[0, 1], 5).await.unwrap();
-    let write_history = writes.stop().await.unwrap();
-    cluster.wait_replicas_equal().await.unwrap();
-    for i in cluster.active_indexes() {
-        write_history.verify(&cluster.node(i).client).await.unwrap();
-    }
+    stop_and_verify(writes, &mut cluster).await;
 }
 
 /// The paused member delays each status response by half a second, so many requests are in flight
@@ -153,10 +144,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
         started.elapsed()
     );
     assert_ne!(new_leader.as_ref(), Some(&name));
-    println!(
-        "{name}: {}",
-        wait_removed(cluster.node(leader)).await.unwrap()
-    );
+    wait_removed(cluster.node(leader)).await.unwrap();
 
     // Another node is removed while it is down, and then restarts.
     let offline = (leader + 1) % 5;
@@ -166,10 +154,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
         .await
         .unwrap();
     cluster.spawn(offline).unwrap();
-    println!(
-        "{name}: {}",
-        wait_removed(cluster.node(offline)).await.unwrap()
-    );
+    wait_removed(cluster.node(offline)).await.unwrap();
 
     // Both removed nodes keep running, and the others must keep their leader and term. Retry,
     // because a one-second machine stall also causes an election.
@@ -191,11 +176,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     for removed in [leader, offline] {
         cluster.retire(removed).unwrap();
     }
-    let write_history = writes.stop().await.unwrap();
-    cluster.wait_replicas_equal().await.unwrap();
-    for i in others {
-        write_history.verify(&cluster.node(i).client).await.unwrap();
-    }
+    stop_and_verify(writes, &mut cluster).await;
 }
 
 /// A learner never campaigns, so it only learns of its removal by querying its peers.
@@ -208,16 +189,13 @@ async fn learner_removed_while_paused_reports_removal() {
         .await
         .unwrap();
     cluster.resume(3).unwrap();
-    println!("n4: {}", wait_removed(cluster.node(3)).await.unwrap());
+    wait_removed(cluster.node(3)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_serves_full_api() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let lock = format!(
-        "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
-        lock.path().display()
-    );
+    let lock = local_program_lock_flag(lock.path());
     let mut cluster = start_cluster(Options::stable_leader().flags([lock])).await;
     join_learner(&mut cluster).await;
     let learner = cluster.node(3);
@@ -236,14 +214,10 @@ async fn learner_serves_full_api() {
         "if": [{"key": "k1", "text": "v"}],
         "then": [{"op": "put", "key": "k2", "text": "w"}],
     });
-    let reply = client
-        .request(Method::POST, "v1/txn", &[], transaction.to_string())
-        .await
-        .unwrap();
-    assert!(
-        reply.status == 200 && reply.json().unwrap()["succeeded"] == true,
-        "{reply}"
-    );
+    let response = ApiClient::admin(learner)
+        .send_ok("POST /v1/txn", transaction)
+        .await;
+    assert_eq!(response["succeeded"], true);
     let list = client.get_json("v1/kv?prefix=k").await.unwrap();
     let keys: Vec<_> = list["items"]
         .as_array()
@@ -280,7 +254,7 @@ async fn removes_only_dead_voter() {
     wait_for_members(&cluster, &survivors, &[]).await.unwrap();
     println!("n5 was removed after {:?}", killed.elapsed());
     cluster.spawn(4).unwrap();
-    println!("n5: {}", wait_removed(cluster.node(4)).await.unwrap());
+    wait_removed(cluster.node(4)).await.unwrap();
     cluster.retire(4).unwrap();
     wait_for_members(&cluster, &survivors, &[]).await.unwrap();
     put_eventually(&cluster.node(0).client, "k", "v").await;
@@ -300,7 +274,7 @@ async fn concurrent_changes_are_serialized() {
 
     let mut cluster = start_cluster(Options::default().flags(flags).simulated_network()).await;
     let leader = cluster.leader().await.unwrap();
-    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let followers = other_nodes(leader);
     let submit = async |node: usize, requested: MembershipChange| {
         change_membership(&[cluster.node(node)], &requested, None).await
     };
@@ -530,7 +504,7 @@ async fn writes_resume_while_transfer_target_is_paused() {
     // writes never stop. If it is paused too late, it has already voted for a new leader.
     let round = wait::retry(10, async |_| {
         let leader = cluster.leader().await?;
-        let (target, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let [target, other] = other_nodes(leader);
         let client = cluster.node(other).client.clone();
         let term = client.metric("hearth_raft_term").await?;
         // Make the target miss an entry, so that it cannot become leader before it is paused.

@@ -18,10 +18,11 @@ const INEFFECTIVE_KINDS_MAX: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misbehaving_clients_break_no_guarantee() {
-    let flags = [HEARTBEAT_FLAG];
     let options = Options {
         authentication: true,
-        ..Options::default().flags(flags).simulated_network()
+        ..Options::default()
+            .flags([HEARTBEAT_FLAG])
+            .simulated_network()
     };
     let mut cluster = start_cluster(options).await;
     let clients = MisbehavingClients::start(&cluster, "test", &mut seed::rng(0));

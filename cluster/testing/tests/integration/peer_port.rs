@@ -45,7 +45,7 @@ async fn connect_as_absent_member(
         from: ABSENT_MEMBER_ID,
         to: to as u64 + 1,
     };
-    PeerConnection::connect(cluster.node(to).peer, handshake, 1).await
+    PeerConnection::connect(cluster.node(to).peer, handshake).await
 }
 
 /// A short version of `chaos peer-fuzz`.
@@ -234,12 +234,12 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
     };
     // Connect as a node of another cluster, and as a non-member. The first rejection must not
     // reveal the cluster ID.
-    let other_cluster = PeerConnection::connect(address, handshake(1, 2), 1)
+    let other_cluster = PeerConnection::connect(address, handshake(1, 2))
         .await
         .unwrap_err()
         .to_string();
     assert_eq!(other_cluster, "refused: \u{1}\u{1}\0\0\0\u{2}\0\0\0");
-    let non_member = PeerConnection::connect(address, handshake(id, 9), 1)
+    let non_member = PeerConnection::connect(address, handshake(id, 9))
         .await
         .unwrap_err()
         .to_string();

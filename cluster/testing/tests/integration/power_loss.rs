@@ -275,10 +275,9 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
 async fn acknowledged_writes_survive_power_loss() {
-    let flags = FREQUENT_CHECKPOINT_FLAGS;
     let options = Options {
         power_loss: Some(DirectorySemantics::Strict),
-        ..Options::default().flags(flags)
+        ..Options::default().flags(FREQUENT_CHECKPOINT_FLAGS)
     };
     let mut trial = Trial::new(options, seed::rng(0)).unwrap();
     for (phase, loss, target) in [

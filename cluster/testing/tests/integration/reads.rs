@@ -4,7 +4,7 @@ use anyhow::Context;
 use hearth_testing::Options;
 use hearth_testing::http::Client;
 
-use crate::fixture::{assert_error, put_eventually, start_cluster, wait_until};
+use crate::fixture::{assert_error, other_nodes, put_eventually, start_cluster, wait_until};
 
 /// Returns the staleness bound that the node reports for a local read, in milliseconds.
 async fn staleness_ms(client: &Client) -> anyhow::Result<u64> {
@@ -19,7 +19,7 @@ async fn staleness_ms(client: &Client) -> anyhow::Result<u64> {
 async fn isolated_node_serves_only_stale_reads_and_reports_staleness() {
     let mut cluster = start_cluster(Options::default().flags(["--request-timeout=700ms"])).await;
     let leader = cluster.leader().await.unwrap();
-    let (isolated, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let [isolated, other] = other_nodes(leader);
     let client = cluster.node(isolated).client.clone();
     put_eventually(&client, "k", "v").await;
 

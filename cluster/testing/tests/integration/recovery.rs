@@ -39,7 +39,8 @@ async fn recovers_cluster_from_single_survivor() {
     cluster.wipe_data_dir(2).unwrap();
 
     let survivor = cluster.node(0).data_dir.clone();
-    let identity = std::fs::read(survivor.join("identity.json")).unwrap();
+    let read_identity = || std::fs::read(survivor.join("identity.json")).unwrap();
+    let identity = read_identity();
     let unconfirmed = recover(&survivor, &[]);
     let message = String::from_utf8(unconfirmed.stderr).unwrap();
     assert!(
@@ -47,11 +48,7 @@ async fn recovers_cluster_from_single_survivor() {
         "{message}"
     );
     assert_contains(&message, ["with voters n1, n2, n3"]);
-    assert_eq!(
-        std::fs::read(survivor.join("identity.json")).unwrap(),
-        identity,
-        "the data changed without --yes"
-    );
+    assert_eq!(read_identity(), identity, "the data changed without --yes");
 
     let recovered = recover(&survivor, &["--yes"]);
     let (stdout_text, report) = (
@@ -81,7 +78,7 @@ async fn recovers_cluster_from_single_survivor() {
     );
 
     // A second run changes nothing.
-    let identity = std::fs::read(survivor.join("identity.json")).unwrap();
+    let identity = read_identity();
     let again = recover(&survivor, &["--yes"]);
     let stdout_text = String::from_utf8(again.stdout).unwrap();
     assert!(
@@ -89,7 +86,7 @@ async fn recovers_cluster_from_single_survivor() {
         "{stdout_text}"
     );
     assert_eq!(
-        std::fs::read(survivor.join("identity.json")).unwrap(),
+        read_identity(),
         identity,
         "the second run created another cluster"
     );

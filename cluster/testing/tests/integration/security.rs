@@ -16,11 +16,14 @@ use hearth_testing::{Cluster, Options, credentials};
 use rustix::process::Signal;
 use rustls::pki_types::ServerName;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::client::TlsStream;
 
-use crate::fixture::{WAIT_TIMEOUT, put_eventually, retry, start_cluster, wait_for, wait_for_text};
+use crate::fixture::{
+    WAIT_TIMEOUT, other_nodes, put_eventually, read_log, retry, start_cluster, stop_and_verify,
+    wait_for, wait_for_text,
+};
 
 const OLD_SECRET: &str = "the old secret, which has enough characters";
 const NEW_SECRET: &str = "the new secret, which has enough characters";
@@ -76,30 +79,16 @@ async fn start_with_certificates() -> (Cluster, TempDir) {
     (cluster, directory)
 }
 
-/// Returns the current term of each running node.
-async fn terms(cluster: &Cluster) -> Result<Vec<u64>> {
-    let mut terms = Vec::new();
-    for node in cluster.running_nodes() {
-        terms.push(node.client.metric("hearth_raft_term").await?);
-    }
-    Ok(terms)
-}
-
-fn start_writes(cluster: &Cluster) -> Workload {
-    let clients = cluster.clients();
-    Workload::start(&clients, 1, "s")
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_peers_without_secret() {
     let (mut cluster, directory) = start_with_secrets(OLD_SECRET).await;
     let cluster_id = cluster_id(&cluster.node(0).client).await.unwrap();
     std::fs::write(secret_path(directory.path(), 3), NEW_SECRET).unwrap();
-    let writes = start_writes(&cluster);
+    let writes = Workload::start(&cluster.clients(), 1, "s");
     writes.wait_acknowledged(&[0, 1, 2], 5).await.unwrap();
 
     retry(async |_| {
-        let (leader, terms_before) = (cluster.leader().await?, terms(&cluster).await?);
+        let (leader, terms_before) = (cluster.leader().await?, cluster.terms().await?);
 
         // One node tries to join with the wrong secret, and one with no secret.
         let wrong_secret = cluster
@@ -124,7 +113,7 @@ async fn rejects_peers_without_secret() {
                 from,
                 to: leader as u64 + 1,
             };
-            let error = PeerConnection::connect(cluster.node(leader).peer, handshake, 1)
+            let error = PeerConnection::connect(cluster.node(leader).peer, handshake)
                 .await
                 .unwrap_err();
             assert!(
@@ -147,7 +136,7 @@ async fn rejects_peers_without_secret() {
         drop(connections);
 
         ensure!(
-            terms(&cluster).await? == terms_before,
+            cluster.terms().await? == terms_before,
             "the terms changed from {terms_before:?}"
         );
         Ok(())
@@ -155,9 +144,7 @@ async fn rejects_peers_without_secret() {
     .await;
 
     assert_eq!(status_from_leader(&cluster).await.unwrap().members.len(), 3);
-    let write_history = writes.stop().await.unwrap();
-    cluster.wait_replicas_equal().await.unwrap();
-    write_history.verify(&cluster.node(0).client).await.unwrap();
+    stop_and_verify(writes, &mut cluster).await;
 }
 
 /// Runs a three-step credential rotation under load, and asserts that no write fails. Each step
@@ -166,7 +153,7 @@ async fn rejects_peers_without_secret() {
 /// reconnects to a node that is one step behind.
 async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) {
     let leader = cluster.leader().await.unwrap();
-    let (restarted, last) = ((leader + 1) % 3, (leader + 2) % 3);
+    let [restarted, last] = other_nodes(leader);
     let clients = [leader, last].map(|i| cluster.node(i).client.clone());
     let writes = Workload::start(&clients, 1, "s");
     for number in 0..3 {
@@ -212,8 +199,8 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
 
 /// Returns the number of times that node `i` has reloaded its files.
 fn reload_count(cluster: &Cluster, i: usize) -> usize {
-    let log = std::fs::read_to_string(&cluster.node(i).log).unwrap_or_default();
-    log.matches("reloaded certificates, secrets and tokens")
+    read_log(cluster.node(i))
+        .matches("reloaded certificates, secrets and tokens")
         .count()
 }
 
@@ -254,7 +241,7 @@ async fn rotates_peer_ca_without_errors() {
     // The remaining nodes can elect a new leader.
     let leader = cluster.leader().await.unwrap();
     cluster.kill(leader).unwrap();
-    for i in [(leader + 1) % 3, (leader + 2) % 3] {
+    for i in other_nodes(leader) {
         put_eventually(&cluster.node(i).client, "k", "v").await;
     }
 }
@@ -359,29 +346,13 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
     // n4 is not a member, but claims to have a newer membership and to be leader.
     retry(async |_| {
         cluster.leader().await?;
-        let terms_before = terms(&cluster).await?;
+        let terms_before = cluster.terms().await?;
         for (i, term) in terms_before.iter().enumerate() {
-            let handshake = Handshake {
-                channel: Channel::Append,
-                cluster_id,
-                from: 4,
-                to: i as u64 + 1,
-            }
-            .encode();
             let stream = connect(cluster.node(i).peer, i + 1, &n4_dir).await;
-            let forged_node_info = encode_node_info(1, u64::MAX, "");
-            let mut intruder =
-                PeerConnection::handshake(stream, &handshake, &forged_node_info).await?;
-            intruder.send(&append_request(4, term + 1)).await?;
-            let response = intruder.receive(WAIT_TIMEOUT).await;
-            ensure!(
-                response.is_err(),
-                "n{} accepted a non-member as leader: {response:?}",
-                i + 1
-            );
+            claim_leadership(stream, cluster_id, i, *term).await?;
         }
         ensure!(
-            terms(&cluster).await? == terms_before,
+            cluster.terms().await? == terms_before,
             "the terms changed from {terms_before:?}"
         );
         Ok(())
@@ -397,29 +368,12 @@ async fn sole_voter_does_not_follow_non_member() {
     let cluster_id = cluster_id(&node.client).await.unwrap();
     // Wait longer than the default leader stickiness period.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let terms_before = terms(&cluster).await.unwrap();
-    let handshake = Handshake {
-        channel: Channel::Append,
-        cluster_id,
-        from: 4,
-        to: 1,
-    }
-    .encode();
+    let terms_before = cluster.terms().await.unwrap();
     let stream = TcpStream::connect(node.peer).await.unwrap();
-    let forged_node_info = encode_node_info(1, u64::MAX, "");
-    let mut intruder = PeerConnection::handshake(stream, &handshake, &forged_node_info)
+    claim_leadership(stream, cluster_id, 0, terms_before[0])
         .await
         .unwrap();
-    intruder
-        .send(&append_request(4, terms_before[0] + 1))
-        .await
-        .unwrap();
-    let response = intruder.receive(WAIT_TIMEOUT).await;
-    assert!(
-        response.is_err(),
-        "the node accepted a non-member as leader: {response:?}"
-    );
-    assert_eq!(terms(&cluster).await.unwrap(), terms_before);
+    assert_eq!(cluster.terms().await.unwrap(), terms_before);
     node.client.assert_put("k", "v").await;
 }
 
@@ -430,7 +384,7 @@ async fn enables_peer_secret_by_rolling_restart() {
     const ALLOW_PLAINTEXT_FLAG: &str = "--security-peer-allow-plaintext";
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = start_cluster(Options::default()).await;
-    let writes = start_writes(&cluster);
+    let writes = Workload::start(&cluster.clients(), 1, "s");
     for i in 0..3 {
         std::fs::write(secret_path(directory.path(), i), OLD_SECRET).unwrap();
         cluster.terminate(i).await.unwrap();
@@ -444,9 +398,7 @@ async fn enables_peer_secret_by_rolling_restart() {
         cluster.restart(i).await.unwrap();
     }
     writes.wait_acknowledged(&[0, 1, 2], 5).await.unwrap();
-    let write_history = writes.stop().await.unwrap();
-    cluster.wait_replicas_equal().await.unwrap();
-    write_history.verify(&cluster.node(0).client).await.unwrap();
+    stop_and_verify(writes, &mut cluster).await;
     let handshake = Handshake {
         channel: Channel::Bootstrap,
         cluster_id: 0,
@@ -454,8 +406,34 @@ async fn enables_peer_secret_by_rolling_restart() {
         to: 0,
     };
     assert!(
-        PeerConnection::connect(cluster.node(0).peer, handshake, 1)
+        PeerConnection::connect(cluster.node(0).peer, handshake)
             .await
             .is_err()
     );
+}
+
+/// Poses as the leader of the term after `term` towards node `i`, as the non-member n4 with a newer
+/// membership. Fails if the node responds.
+async fn claim_leadership(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    cluster_id: u128,
+    i: usize,
+    term: u64,
+) -> Result<()> {
+    let handshake = Handshake {
+        channel: Channel::Append,
+        cluster_id,
+        from: 4,
+        to: i as u64 + 1,
+    };
+    let forged_node_info = encode_node_info(1, u64::MAX, "");
+    let mut intruder =
+        PeerConnection::handshake(stream, &handshake.encode(), &forged_node_info).await?;
+    intruder.send(&append_request(4, term + 1)).await?;
+    let response = intruder.receive(WAIT_TIMEOUT).await;
+    ensure!(
+        response.is_err(),
+        "a non-member was accepted as leader: {response:?}"
+    );
+    Ok(())
 }

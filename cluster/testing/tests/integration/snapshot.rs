@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use hearth_testing::data_files::{incoming_directory, list_files, value_files};
 use hearth_testing::http::Client;
-use hearth_testing::workload::{Workload, WriteHistory, put_until_acknowledged};
+use hearth_testing::workload::{Workload, WriteHistory};
 use hearth_testing::{Options, seed, wait};
 use rand::RngExt;
 
-use crate::fixture::{start_cluster, wait_until};
+use crate::fixture::{put_concurrently, start_cluster, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Flags with which a node that misses a few dozen writes needs a snapshot.
@@ -280,16 +280,7 @@ async fn put_all(
     value: impl Fn(usize) -> String,
 ) -> Result<()> {
     for first in (0..KEYS).step_by(8) {
-        let puts = (first..first + 8).map(|number| {
-            let (client, value) = (client.clone(), value(number));
-            let key = format!("k{number}");
-            tokio::spawn(async move {
-                put_until_acknowledged(&client, &key, &value, WAIT_TIMEOUT).await
-            })
-        });
-        for put in puts.collect::<Vec<_>>() {
-            put.await??;
-        }
+        put_concurrently(client, first..first + 8, &value).await?;
         hashes.extend([client.applied_index_and_hash().await?]);
     }
     Ok(())

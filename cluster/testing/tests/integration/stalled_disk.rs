@@ -4,11 +4,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use hearth_testing::http::Outcome;
+use hearth_testing::volume::FreezeGuard;
 use hearth_testing::workload::Workload;
-use hearth_testing::{Options, wait};
+use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
 
-use crate::fixture::{read_log, retry, start_cluster, wait_for_text, wait_unready};
+use crate::fixture::{
+    leader_and_term, other_nodes, read_log, retry, start_cluster, wait_for_text, wait_unready,
+};
 
 const MIB: u64 = 1 << 20;
 /// Maximum duration of a freeze, long enough for a busy machine. Tests thaw the disk as soon as
@@ -18,10 +21,9 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
-    let flags = ["--storage-disk-free-min=8MiB"];
     let options = Options {
         disk_bytes: Some(128 * MIB),
-        ..Options::default().flags(flags)
+        ..Options::default().flags(["--storage-disk-free-min=8MiB"])
     };
     let mut cluster = start_cluster(options).await;
     let clients = cluster.clients();
@@ -30,16 +32,9 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
 
     // A follower's disk stalls. The follower reports it, and the other nodes are unaffected.
     retry(async |_| {
-        let leader = cluster.leader().await?;
+        let (leader, term) = leader_and_term(&mut cluster).await?;
         let follower = (leader + 1) % 3;
-        let term = clients[leader].metric("hearth_raft_term").await?;
-        let mut frozen = cluster
-            .node(follower)
-            .volume
-            .as_ref()
-            .unwrap()
-            .freeze(FREEZE_TIMEOUT)
-            .unwrap();
+        let mut frozen = freeze(&cluster, follower);
         wait_unready(&clients[follower], "fsync").await?;
         writes.wait_acknowledged(&[0, 1, 2], 20).await?;
         ensure!(
@@ -48,14 +43,10 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         );
         drop(frozen);
         cluster.wait_ready().await.unwrap();
-        let (current_leader, current_term) = (
-            cluster.leader().await?,
-            clients[leader].metric("hearth_raft_term").await?,
-        );
+        let current = leader_and_term(&mut cluster).await?;
         ensure!(
-            (current_leader, current_term) == (leader, term),
-            "the leader changed from node {leader} in term {term} to node {current_leader} in \
-             term {current_term}"
+            current == (leader, term),
+            "leader and term changed to {current:?}"
         );
         Ok(())
     })
@@ -65,14 +56,8 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
     // recovers.
     let replaced = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
         let leader = cluster.leader().await.unwrap();
-        let others = [(leader + 1) % 3, (leader + 2) % 3];
-        let mut frozen = cluster
-            .node(leader)
-            .volume
-            .as_ref()
-            .unwrap()
-            .freeze(FREEZE_TIMEOUT)
-            .unwrap();
+        let others = other_nodes(leader);
+        let mut frozen = freeze(&cluster, leader);
         let started = Instant::now();
         let new_leader = cluster.leader_among(&others).await.unwrap();
         let failover_time = started.elapsed();
@@ -137,22 +122,15 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn node_with_stalled_disk_still_shuts_down() {
-    let flags = ["--storage-disk-free-min=8MiB", "--shutdown-timeout=2s"];
     let options = Options {
         disk_bytes: Some(128 * MIB),
-        ..Options::new(1).flags(flags)
+        ..Options::new(1).flags(["--storage-disk-free-min=8MiB", "--shutdown-timeout=2s"])
     };
     let mut cluster = start_cluster(options).await;
     let client = cluster.node(0).client.clone();
     let writes = Workload::start(std::slice::from_ref(&client), 2, "stop");
     writes.wait_acknowledged(&[0], 20).await.unwrap();
-    let mut frozen = cluster
-        .node(0)
-        .volume
-        .as_ref()
-        .unwrap()
-        .freeze(FREEZE_TIMEOUT)
-        .unwrap();
+    let mut frozen = freeze(&cluster, 0);
     wait_unready(&client, "fsync").await.unwrap();
 
     cluster
@@ -173,4 +151,9 @@ async fn node_with_stalled_disk_still_shuts_down() {
     let write_history = writes.stop().await.unwrap();
     cluster.restart(0).await.unwrap();
     write_history.verify(&client).await.unwrap();
+}
+
+fn freeze(cluster: &Cluster, i: usize) -> FreezeGuard {
+    let volume = cluster.node(i).volume.as_ref().unwrap();
+    volume.freeze(FREEZE_TIMEOUT).unwrap()
 }

@@ -17,8 +17,8 @@ use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
 
 use crate::fixture::{
-    assert_contains, fatal_error, put_eventually, read_log, retry, start_cluster, wait_for,
-    wait_for_text,
+    assert_contains, fatal_error, other_nodes, put_eventually, read_log, retry, start_cluster,
+    wait_for_text, wait_until,
 };
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -300,7 +300,7 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
     // machine may be busy, so only the fastest of several attempts must meet the limit.
     let transfer_time = wait::retry(TRANSFER_ATTEMPTS, async |_| {
         let leader = cluster.leader().await.unwrap();
-        let others: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
+        let others = other_nodes(leader);
         cluster
             .node(leader)
             .process()
@@ -372,11 +372,11 @@ async fn request_waits_for_starting_node() {
         Cluster::prepare(Options::default().flags(["--request-timeout=60s"])).unwrap();
     cluster.spawn(0).unwrap();
     let first = &cluster.node(0).client;
-    wait_for("the node is live", async || {
-        match first.get("livez").await {
-            Ok(reply) if reply.status == 200 => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    wait_until("the node is live", async || {
+        first
+            .get("livez")
+            .await
+            .is_ok_and(|reply| reply.status == 200)
     })
     .await;
     let long_timeout_client = Client::with_timeout(cluster.node(0).http, READY_TIMEOUT).unwrap();

@@ -152,11 +152,7 @@ impl Fixture {
     }
 
     async fn assert_no_overlap_with_next_holder(&self) {
-        assert!(
-            wait_for_exit(self.spawn("lock job --ttl 5m", NO_OVERLAP_SCRIPT))
-                .await
-                .success()
-        );
+        expect_exit(self.spawn("lock job --ttl 5m", NO_OVERLAP_SCRIPT), 0).await;
     }
 
     /// Acquires a permit of the lock `job`, and returns the session ID.
@@ -221,24 +217,23 @@ async fn no_descendant_survives_sigkill_of_hearth_or_its_group() {
 async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period() {
     let fixture = Fixture::start().await;
     let arguments = "lock job --ttl 5m --grace 100ms";
-    assert_eq!(
-        wait_for_exit(fixture.spawn(arguments, &format!("{PROCESS_TREE_SCRIPT} exit 7")))
-            .await
-            .code(),
-        Some(7)
-    );
+    expect_exit(
+        fixture.spawn(arguments, &format!("{PROCESS_TREE_SCRIPT} exit 7")),
+        7,
+    )
+    .await;
     fixture.assert_no_process_left().await;
 
     let holder = fixture.spawn_tree(arguments).await;
     kill_process(fixture.wait_for_pids("supervisor").await[0], Signal::KILL).unwrap();
-    assert_eq!(wait_for_exit(holder).await.code(), Some(1));
+    expect_exit(holder, 1).await;
     fixture.assert_no_process_left().await;
 
     let holder = fixture
         .spawn_tree("lock other --ttl 5m --grace 100ms")
         .await;
-    kill_process(pid(&holder), Signal::TERM).unwrap();
-    assert_eq!(wait_for_exit(holder).await.code(), Some(137));
+    send_signal(&holder, Signal::TERM);
+    expect_exit(holder, 137).await;
     fixture.assert_no_process_left().await;
 }
 
@@ -249,10 +244,10 @@ async fn no_descendant_survives_suspended_hearth() {
     let holder = fixture
         .spawn_tree("elect job here --ttl 12s --grace 0")
         .await;
-    kill_process(pid(&holder), Signal::STOP).unwrap();
+    send_signal(&holder, Signal::STOP);
     fixture.assert_no_overlap_with_next_holder().await;
-    kill_process(pid(&holder), Signal::CONT).unwrap();
-    assert_eq!(wait_for_exit(holder).await.code(), Some(75));
+    send_signal(&holder, Signal::CONT);
+    expect_exit(holder, 75).await;
 }
 
 #[tokio::test]
@@ -261,7 +256,7 @@ async fn long_grace_period_does_not_outlast_session() {
     let mut fixture = Fixture::start().await;
     let holder = fixture.spawn_tree("lock job --ttl 10s --grace 1h").await;
     fixture.cluster.kill(0).unwrap();
-    assert_eq!(wait_for_exit(holder).await.code(), Some(75));
+    expect_exit(holder, 75).await;
     fixture.assert_no_process_left().await;
 }
 
@@ -291,7 +286,7 @@ async fn no_descendant_survives_external_release() {
             fixture.client.release_lock("job", session).await
         };
         assert!(released.unwrap());
-        assert_eq!(wait_for_exit(holder).await.code(), Some(75));
+        expect_exit(holder, 75).await;
         fixture.assert_no_process_left().await;
     }
 }
@@ -310,7 +305,7 @@ async fn signals_terminate_script_and_its_child() {
         let job = "sh -c 'echo $$ $PPID >pids; exec sleep 300'; exit $?";
         let holder = fixture.spawn(&format!("lock job{} --ttl 5m", signal.as_raw()), job);
         fixture.wait_for_pids("pids").await;
-        kill_process(pid(&holder), signal).unwrap();
+        send_signal(&holder, signal);
         let status = wait_for_exit(holder).await;
         assert_eq!(
             status.signal().or(status.code().map(|code| code - 128)),
@@ -328,15 +323,15 @@ async fn command_that_handles_or_ignores_signal_keeps_lock() {
     let script = r#"trap '' HUP; exec "$CLI" lock job -q --ttl 5m -- sh -c "$JOB" 2>stderr"#;
     let holder = fixture.shell(script).env("JOB", job).spawn().unwrap();
     fixture.wait_for_file("log", "ready").await;
-    kill_process(pid(&holder), Signal::HUP).unwrap();
-    kill_process(pid(&holder), Signal::USR1).unwrap();
+    send_signal(&holder, Signal::HUP);
+    send_signal(&holder, Signal::USR1);
     fixture.wait_for_file("log", "reload").await;
     assert_eq!(
         fixture.client.get_lock("job").await.unwrap().holders.len(),
         1
     );
-    kill_process(pid(&holder), Signal::TERM).unwrap();
-    assert_eq!(wait_for_exit(holder).await.code(), Some(9));
+    send_signal(&holder, Signal::TERM);
+    expect_exit(holder, 9).await;
     assert_eq!(fixture.client.list_sessions().await.unwrap(), []);
 }
 
@@ -355,12 +350,12 @@ async fn command_reads_terminal_and_receives_ctrl_c_once() {
     fixture.wait_for_file("log", "typed").await;
     // Suspend `hearth`, because a duplicate signal that arrived immediately could coalesce with the
     // original.
-    kill_process(pid(&holder), Signal::STOP).unwrap();
+    send_signal(&holder, Signal::STOP);
     keyboard.write_all(b"\x03").unwrap();
     fixture.wait_for_file("log", "interrupt").await;
-    kill_process(pid(&holder), Signal::CONT).unwrap();
-    kill_process(pid(&holder), Signal::ALARM).unwrap();
-    assert_eq!(wait_for_exit(holder).await.code(), Some(5));
+    send_signal(&holder, Signal::CONT);
+    send_signal(&holder, Signal::ALARM);
+    expect_exit(holder, 5).await;
     assert_eq!(fixture.wait_for_file("log", "").await, "typed\ninterrupt\n");
 }
 
@@ -389,10 +384,7 @@ async fn ctrl_z_suspends_the_command_until_its_session_expires() {
         }
         fs::write(fixture.path(&format!("resume-{ttl}")), "").unwrap();
         keyboard.write_all(b"6\n").unwrap();
-        assert_eq!(
-            wait_for_exit(shell).await.code(),
-            Some(if expires { 75 } else { 6 })
-        );
+        expect_exit(shell, if expires { 75 } else { 6 }).await;
     }
 }
 
@@ -410,7 +402,7 @@ async fn slow_first_endpoint_does_not_stop_command() {
         &format!("--endpoints {endpoints},$HEARTH_ENDPOINTS lock job"),
         "sleep 3",
     );
-    assert!(wait_for_exit(holder).await.success());
+    expect_exit(holder, 0).await;
 }
 
 #[tokio::test]
@@ -434,7 +426,7 @@ async fn standby_survives_outage_and_session_loss() {
         .unwrap();
     fixture.wait_for_waiter().await;
     fixture.client.close_session(holder).await.unwrap();
-    assert!(wait_for_exit(standby).await.success());
+    expect_exit(standby, 0).await;
 }
 
 #[tokio::test]
@@ -496,7 +488,7 @@ async fn waiter_reports_process_and_host_and_exits_on_sigint() {
         name.ends_with(&format!("é (process {} on {host})", waiter.id().unwrap())),
         "{name}"
     );
-    kill_process(pid(&waiter), Signal::INT).unwrap();
+    send_signal(&waiter, Signal::INT);
     assert_eq!(wait_for_exit(waiter).await.signal(), Some(libc::SIGINT));
 }
 
@@ -569,6 +561,14 @@ async fn descendants_may_finish_after_a_normal_exit() {
         "lock job --ttl 10m --grace 1m",
         "(sleep 1; echo $$ >flushed) & exit 0",
     );
-    assert!(wait_for_exit(holder).await.success());
+    expect_exit(holder, 0).await;
     assert_eq!(fixture.wait_for_pids("flushed").await.len(), 1);
+}
+
+async fn expect_exit(child: Child, code: i32) {
+    assert_eq!(wait_for_exit(child).await.code(), Some(code));
+}
+
+fn send_signal(child: &Child, signal: Signal) {
+    kill_process(pid(child), signal).unwrap();
 }

@@ -7,12 +7,12 @@ use hearth_testing::{Cluster, Options, wait};
 use hyper::Method;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
-use crate::fixture::WAIT_TIMEOUT;
+use crate::fixture::{WAIT_TIMEOUT, start_cluster};
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 
-async fn start(nodes: usize, collector: &Collector, percent: &str) -> Result<Cluster> {
-    Cluster::start(Options::new(nodes).flags(STABLE_LEADER_FLAGS).flags([
+async fn start(nodes: usize, collector: &Collector, percent: &str) -> Cluster {
+    start_cluster(Options::new(nodes).flags(STABLE_LEADER_FLAGS).flags([
         collector.trace_endpoint_flag(),
         format!("--trace-percent={percent}"),
     ]))
@@ -34,7 +34,7 @@ async fn wait_for_spans(collector: &Collector, trace: &str, names: &[&str]) -> R
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn traces_write_from_follower_to_leader_disk() {
     let collector = Collector::start().await.unwrap();
-    let mut cluster = start(3, &collector, "0").await.unwrap();
+    let mut cluster = start(3, &collector, "0").await;
     let leader = cluster.leader().await.unwrap();
     let follower = (leader + 1) % 3;
     let name = |i: usize| cluster.node(i).name.clone();
@@ -108,7 +108,7 @@ async fn traces_write_from_follower_to_leader_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flushes_spans_on_shutdown() {
     let collector = Collector::start().await.unwrap();
-    let mut cluster = start(1, &collector, "100").await.unwrap();
+    let mut cluster = start(1, &collector, "100").await;
     let client = cluster.node(0).client.clone();
     let unknown_method = Method::from_bytes(b"MADEUP").unwrap();
     assert_eq!(

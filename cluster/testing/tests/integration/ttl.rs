@@ -9,7 +9,7 @@ use hearth_testing::http::Client;
 use hearth_testing::{Options, binary, wait, wall_clock};
 use hyper::Method;
 
-use crate::fixture::{assert_contains, retry, start_cluster, wait_for, wait_until};
+use crate::fixture::{assert_contains, other_nodes, retry, start_cluster, wait_for, wait_until};
 
 /// Maximum median delay in expiring a key while there is a leader.
 const MEDIAN_LATENESS_MAX: Duration = Duration::from_secs(1);
@@ -170,7 +170,7 @@ async fn ttls_survive_failover_and_restart() {
                 put(&writer, &format!("{scenario}-meanwhile-{round}"), SHORT_TTL).await;
             if scenario == "failover" {
                 cluster.kill(leader)?;
-                let others: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
+                let others = other_nodes(leader);
                 cluster.leader_among(&others).await?;
             } else {
                 cluster.kill_all()?;
@@ -232,7 +232,7 @@ async fn ttls_ignore_skewed_wall_clocks() {
     const LATENESS_MS_MAX: i64 = 30_000;
     let mut cluster = start_cluster(Options::default()).await;
     let first = cluster.leader().await.unwrap();
-    let others = [(first + 1) % 3, (first + 2) % 3];
+    let others = other_nodes(first);
     let expiring = put(
         &cluster.node(first).client,
         "lease",

@@ -57,7 +57,7 @@ async fn watch_delivers_each_change_once_across_node_failures() {
     let mut cluster =
         start_cluster(Options::default().flags(["--watch-heartbeat-interval=200ms"])).await;
     let (endpoint_sender, serving_endpoint) = channel(None);
-    let watcher = watch(client(&cluster).unwrap(), endpoint_sender);
+    let watcher = watch(client(&cluster), endpoint_sender);
     let node = wait_for_serving_node(&cluster, &serving_endpoint)
         .await
         .unwrap();
@@ -67,7 +67,7 @@ async fn watch_delivers_each_change_once_across_node_failures() {
     for outage in OUTAGES {
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
-            writers.spawn(write(client(&cluster).unwrap(), writer, number));
+            writers.spawn(write(client(&cluster), writer, number));
         }
         number += WRITES;
         let node = wait_for_serving_node(&cluster, &serving_endpoint)
@@ -100,7 +100,6 @@ async fn watch_delivers_each_change_once_across_node_failures() {
         }
     }
     let last = client(&cluster)
-        .unwrap()
         .kv_put(END_KEY, "", &PutOptions::default())
         .await
         .unwrap();
@@ -130,12 +129,12 @@ async fn watch_delivers_each_change_once_across_node_failures() {
 }
 
 /// Returns a client whose request timeout outlasts the failure of a node.
-fn client(cluster: &Cluster) -> Result<Client> {
+fn client(cluster: &Cluster) -> Client {
     let options = ClientOptions {
         request_timeout: Duration::from_secs(30),
         ..ClientOptions::default()
     };
-    Ok(Client::new(cluster.endpoints(), options)?)
+    Client::new(cluster.endpoints(), options).unwrap()
 }
 
 /// Watches until [`END_KEY`], and publishes the endpoint that serves the stream. Returns the
@@ -215,6 +214,14 @@ async fn wait_for_serving_node(
 /// exactly what was applied.
 async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<ChangeRecord>> {
     let mut written = Vec::new();
+    let mut record = |revision, position, key: &str, value: Option<&String>| {
+        written.push(ChangeRecord {
+            revision,
+            position,
+            key: key.to_owned(),
+            value: value.cloned(),
+        });
+    };
     for number in first..first + WRITES {
         let idempotency_key: IdempotencyKey = format!("{writer}-{number}").parse()?;
         let key = format!("w/{writer}/{}", number % 5);
@@ -223,53 +230,25 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
             let second = format!("w/{writer}/t");
             let txn = Txn::new()
                 .then(Op::put(&key, value.clone()))
-                .then(Op::put(&second, value.clone()));
-            let response = client
-                .txn(&txn.then(Op::put("other", "x")), Some(&idempotency_key))
-                .await?;
-            for (position, key) in [key, second].into_iter().enumerate() {
-                written.push(ChangeRecord {
-                    revision: response.revision,
-                    position,
-                    key,
-                    value: Some(value.clone()),
-                });
-            }
-        } else if number % 10 == 8 {
-            // Put the key first, then delete it in a transaction, because a plain delete does not
-            // return its revision.
-            let put = PutOptions {
-                idempotency_key: Some(idempotency_key),
-                ..PutOptions::default()
-            };
-            let response = client.kv_put(&key, value.clone(), &put).await?;
-            written.push(ChangeRecord {
-                revision: response.revision,
-                position: 0,
-                key: key.clone(),
-                value: Some(value),
-            });
+                .then(Op::put(&second, value.clone()))
+                .then(Op::put("other", "x"));
+            let response = client.txn(&txn, Some(&idempotency_key)).await?;
+            record(response.revision, 0, &key, Some(&value));
+            record(response.revision, 1, &second, Some(&value));
+            continue;
+        }
+        let put = PutOptions {
+            idempotency_key: Some(idempotency_key),
+            ..PutOptions::default()
+        };
+        let response = client.kv_put(&key, value.clone(), &put).await?;
+        record(response.revision, 0, &key, Some(&value));
+        if number % 10 == 8 {
+            // Delete in a transaction, because a plain delete does not return its revision.
             let txn = Txn::new().then(Op::delete(&key));
             let idempotency_key = format!("{writer}-{number}-delete").parse()?;
             let response = client.txn(&txn, Some(&idempotency_key)).await?;
-            written.push(ChangeRecord {
-                revision: response.revision,
-                position: 0,
-                key,
-                value: None,
-            });
-        } else {
-            let put = PutOptions {
-                idempotency_key: Some(idempotency_key),
-                ..PutOptions::default()
-            };
-            let response = client.kv_put(&key, value.clone(), &put).await?;
-            written.push(ChangeRecord {
-                revision: response.revision,
-                position: 0,
-                key,
-                value: Some(value),
-            });
+            record(response.revision, 0, &key, None);
         }
     }
     Ok(written)
@@ -278,7 +257,7 @@ async fn write(client: Client, writer: usize, first: usize) -> Result<Vec<Change
 #[tokio::test]
 async fn watch_from_compacted_revision_fails() {
     let mut cluster = start_cluster(Options::stable_leader()).await;
-    let client = client(&cluster).unwrap();
+    let client = client(&cluster);
     let options = PutOptions::default();
     let put = async |value| client.kv_put("k", value, &options).await.unwrap().revision;
     let first_revision = put("first").await;

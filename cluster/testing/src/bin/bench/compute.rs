@@ -25,8 +25,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
+use hearth_testing::cluster::options::local_program_lock_flag;
 use hearth_testing::load::{Load, Window};
-use hearth_testing::{Cluster, binary, wait};
+use hearth_testing::{binary, wait};
 use hearth_workload::load::Requester;
 use hearth_workload::load::http1::{get, put};
 use hearth_workload::load::request::{PreparedRequester, Request};
@@ -164,11 +165,9 @@ impl Arguments {
         let (mut noop, mut burst, mut from_pool) = (Vec::new(), Vec::new(), 0);
         for _ in 0..self.rounds * 3 {
             wait::until(FILL_TIMEOUT, "the pool is full", async || {
-                match node.client.metric(ready_metric).await {
-                    Ok(results) if results >= BURST_REQUESTS => Ok(()),
-                    Ok(results) => Err(format!("{results} ready")),
-                    Err(error) => Err(format!("{error:#}")),
-                }
+                let results = node.client.metric(ready_metric).await?;
+                ensure!(results >= BURST_REQUESTS, "{results} ready");
+                Ok(())
             })
             .await?;
             noop.push(self.burst_rate(node.http, NOOP_ROUTE).await?);
@@ -189,10 +188,7 @@ impl Arguments {
     /// Compares `/local_program` without a pool with `os.system`.
     async fn run_program_scenario(&self) -> Result<()> {
         let lock = NamedTempFile::new().context("create a lock file")?;
-        let lock_env_flag = format!(
-            "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
-            lock.path().display()
-        );
+        let lock_env_flag = local_program_lock_flag(lock.path());
         let cluster = self
             .servers
             .start(
@@ -229,10 +225,7 @@ impl Arguments {
     async fn run_slow_scenario(&self) -> Result<()> {
         let directory = tempfile::tempdir().context("create a temporary directory")?;
         let missing = directory.path().join("lock");
-        let lock_env_flag = format!(
-            "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
-            missing.display()
-        );
+        let lock_env_flag = local_program_lock_flag(&missing);
         let cluster = self
             .servers
             .start(1, &[&lock_env_flag, "--compute-local-program-pool=0"])
@@ -261,10 +254,7 @@ impl Arguments {
     /// Measures writes with and without a saturating compute load.
     async fn writes_under_load(&self) -> Result<()> {
         let lock = NamedTempFile::new().context("create a lock file")?;
-        let lock_env_flag = format!(
-            "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
-            lock.path().display()
-        );
+        let lock_env_flag = local_program_lock_flag(lock.path());
         let mut cluster = self.servers.start(3, &[&lock_env_flag]).await?;
         cluster.leader().await?;
         let (nodes, duration) = (
@@ -281,7 +271,7 @@ impl Arguments {
             measure_for(writers, duration).await
         };
         let mut baseline = writes(duration / 4).await?;
-        let terms = terms(&cluster).await?;
+        let terms = cluster.terms().await?;
 
         let callers = [
             ("/cpu", self.cpu_callers),
@@ -295,7 +285,7 @@ impl Arguments {
             .join()
             .map_err(|_| anyhow!("the compute load panicked"))??
             .rate();
-        let terms_after = self::terms(&cluster).await?;
+        let terms_after = cluster.terms().await?;
         baseline.add(&writes(duration / 4).await?);
 
         let line = |window: &Window| {
@@ -319,14 +309,6 @@ impl Arguments {
         );
         Ok(())
     }
-}
-
-async fn terms(cluster: &Cluster) -> Result<Vec<u64>> {
-    let mut terms = Vec::new();
-    for node in cluster.nodes() {
-        terms.push(node.client.metric("hearth_raft_term").await?);
-    }
-    Ok(terms)
 }
 
 fn percent(part: f64, total: f64) -> f64 {

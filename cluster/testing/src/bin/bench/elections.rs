@@ -199,11 +199,7 @@ async fn inject_fault(
             return Ok(());
         }
         Fault::Pauses => cluster.pause(leader)?,
-        Fault::SlowDisk => node
-            .disk
-            .as_ref()
-            .context("the node has no simulated disk")?
-            .set_sync_delay(duration),
+        Fault::SlowDisk => node.simulated_disk()?.set_sync_delay(duration),
         Fault::Partitions => network.partition(names()),
         Fault::OneWay => network.block_outbound(names()),
     }
@@ -211,11 +207,7 @@ async fn inject_fault(
     match fault {
         Fault::Resets => {}
         Fault::Pauses => cluster.resume(leader)?,
-        Fault::SlowDisk => node
-            .disk
-            .as_ref()
-            .context("the node has no simulated disk")?
-            .set_sync_delay(Duration::ZERO),
+        Fault::SlowDisk => node.simulated_disk()?.set_sync_delay(Duration::ZERO),
         Fault::Partitions => network.partition([]),
         Fault::OneWay => network.block_outbound([]),
     }

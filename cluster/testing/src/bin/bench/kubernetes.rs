@@ -171,12 +171,9 @@ impl ApiServer {
 
     async fn connect_when_ready(&self) -> Result<Vec<Client>> {
         wait::until(TIMEOUT, "kube-apiserver ready", async || {
-            let probe = async {
-                let mut client = self.connect(0).await?;
-                client.get("/readyz").await?;
-                client.get("/api/v1/namespaces/default").await
-            };
-            probe.await.map_err(|error| format!("{error:#}"))
+            let mut client = self.connect(0).await?;
+            client.get("/readyz").await?;
+            client.get("/api/v1/namespaces/default").await
         })
         .await?;
         try_join_all((0..CLIENTS).map(|number| self.connect(number))).await
@@ -242,8 +239,7 @@ impl Client {
         while Instant::now() < kill_at + AFTER_KILL {
             let started = Instant::now();
             wait::until(TIMEOUT, "an update succeeds", async || {
-                let updated = self.update(&path).await;
-                updated
+                self.update(&path).await
             })
             .await?;
             if Instant::now() > kill_at {

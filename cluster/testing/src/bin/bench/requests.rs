@@ -49,16 +49,7 @@ pub enum Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.pad(match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::GetLocal => "get-local",
-            Self::Empty => "empty",
-            Self::Batch => "batch",
-            Self::KeepAlive => "keep-alive",
-            Self::Cas => "cas",
-            Self::Watch => "watch",
-        })
+        out.pad(self.to_possible_value().ok_or(fmt::Error)?.get_name())
     }
 }
 

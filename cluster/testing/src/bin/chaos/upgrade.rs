@@ -36,9 +36,7 @@ pub struct Arguments {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let previous_release = arguments.before.canonicalize().context("--before")?;
-    let flags = ["--shutdown-delay", SHUTDOWN_DELAY]
-        .map(ToOwned::to_owned)
-        .to_vec();
+    let flags = ["--shutdown-delay", SHUTDOWN_DELAY];
     let mut cluster = Cluster::prepare(Options::default().flags(flags))?;
     for i in 0..3 {
         cluster.set_program(i, Some(&previous_release));

@@ -12,7 +12,7 @@ use hearth_testing::cli;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::{range, start};
+use super::{delete_range, range, start};
 use crate::fixture::{assert_contains, next_event};
 
 fn put(key: &[u8], value: &[u8]) -> PutRequest {
@@ -205,13 +205,9 @@ async fn http_api_identifies_binary_keys_exactly() {
         .unwrap();
     let error = String::from_utf8(export.stderr).unwrap();
     assert!(!export.status.success() && export.stdout.is_empty());
-    assert_contains(&error, [r"p/\x80a"]);
-    assert_contains(&error, ["hearth backup save"]);
+    assert_contains(&error, [r"p/\x80a", "hearth backup save"]);
 
-    let delete = DeleteRangeRequest {
-        key: keys[1].into(),
-        ..DeleteRangeRequest::default()
-    };
+    let delete = delete_range(keys[1], "");
     clients[0].delete_range(delete).await.unwrap();
     assert_eq!(exact_key(&next_event(&mut events).await.data), keys[1]);
 }

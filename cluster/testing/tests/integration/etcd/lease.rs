@@ -10,10 +10,9 @@ use hearth_etcd::proto::{
 use hearth_etcd::{Client, Code, Status};
 use hearth_testing::Options;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hyper::Method;
 
 use super::{range, start, start_with};
-use crate::fixture::{assert_contains, wait_until};
+use crate::fixture::{ApiClient, assert_contains, other_nodes, wait_until};
 
 async fn grant(client: &Client, id: i64, ttl: i64) -> Result<(i64, i64), Status> {
     let granted = client.lease_grant(LeaseGrantRequest { id, ttl }).await?;
@@ -112,20 +111,14 @@ async fn lease_with_chosen_id_is_a_session() {
 #[tokio::test]
 async fn lease_does_not_revive_an_ended_http_session() {
     let (cluster, clients) = start(1).await;
-    let http = async |method, path: &str| {
-        let client = &cluster.node(0).client;
-        let reply = client.request(method, path, &[], String::new()).await;
-        reply.unwrap()
-    };
-    let opened = http(Method::POST, "/v1/sessions?ttl=1h").await;
-    let id = opened.json().unwrap()["session"].as_i64().unwrap();
-    let session = format!("/v1/sessions/{id}");
-    let keepalive = format!("{session}/keepalive");
-    assert_eq!(http(Method::POST, &keepalive).await.status, 204);
-    assert_eq!(http(Method::DELETE, &session).await.status, 204);
+    let http = ApiClient::admin(cluster.node(0));
+    let id = http.open_session().await.cast_signed();
+    let keepalive = format!("POST /v1/sessions/{id}/keepalive");
+    assert_eq!(http.status(&keepalive).await, 204);
+    assert_eq!(http.status(&format!("DELETE /v1/sessions/{id}")).await, 204);
 
     grant(&clients[0], id, 600).await.unwrap();
-    assert_eq!(http(Method::POST, &keepalive).await.status, 404);
+    assert_eq!(http.status(&keepalive).await, 404);
     assert_eq!(renew(&clients[0], vec![id]).await.unwrap(), [(id, 600)]);
 }
 
@@ -133,7 +126,7 @@ async fn lease_does_not_revive_an_ended_http_session() {
 async fn only_the_latest_ttl_of_an_id_applies_also_after_a_failover() {
     let (mut cluster, clients) = start_with(Options::new(3)).await;
     let leader = cluster.leader().await.unwrap();
-    let survivors = [(leader + 1) % 3, (leader + 2) % 3];
+    let survivors = other_nodes(leader);
     let client = &clients[survivors[0]];
     let wait_expired = async |id| {
         let is_gone = async || inspect(client, id).await.is_ok_and(|lease| lease.ttl == -1);
@@ -175,10 +168,8 @@ async fn restricted_client_reaches_no_foreign_lease_or_key() {
     })
     .await;
     let http = &cluster.node(0).client;
-    let token = r#"{"name":"app","role":"write","prefixes":["app/"]}"#.to_owned();
-    let created = http.request(Method::POST, "/v1/tokens", &[], token).await;
-    let created = created.unwrap().json().unwrap();
-    let [admin, app] = [http.token(), created["token"].as_str()]
+    let tenant = ApiClient::admin(cluster.node(0)).create_tenant("app").await;
+    let [admin, app] = [http.token(), tenant.client.token()]
         .map(|token| clients[0].clone().with_token(token.unwrap()).unwrap());
     grant(&admin, 1, 600).await.unwrap();
     grant(&app, 200, 600).await.unwrap();

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use hearth_etcd::proto::{
-    DeleteRangeRequest, ImportRequest, KeyValue, LeaseGrantRequest, LeaseLeasesRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
+    ImportRequest, KeyValue, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, PutRequest,
 };
 use hearth_etcd::{Client, Code};
 use hearth_testing::process::{Process, log_tail};
@@ -11,7 +11,7 @@ use hearth_testing::{Cluster, Options, binary, cli};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::range;
+use super::{delete_range, range};
 use crate::fixture::{WAIT_TIMEOUT, assert_contains, start_cluster, wait_for_text};
 
 /// A cluster of one node.
@@ -44,10 +44,7 @@ impl Store {
     }
 
     async fn delete(&self, key: impl Into<Bytes>) {
-        let request = DeleteRangeRequest {
-            key: key.into(),
-            ..DeleteRangeRequest::default()
-        };
+        let request = delete_range(key, "");
         self.client.delete_range(request).await.unwrap();
     }
 

@@ -9,7 +9,7 @@ mod watch;
 
 use bytes::Bytes;
 use hearth_etcd::Client;
-use hearth_etcd::proto::RangeRequest;
+use hearth_etcd::proto::{DeleteRangeRequest, RangeRequest};
 use hearth_testing::cluster::Cluster;
 use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
 
@@ -40,5 +40,13 @@ fn range(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> RangeRequest {
         key: key.into(),
         range_end: range_end.into(),
         ..RangeRequest::default()
+    }
+}
+
+fn delete_range(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> DeleteRangeRequest {
+    DeleteRangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        prev_kv: false,
     }
 }

@@ -17,10 +17,10 @@ use hearth_testing::cluster::{Cluster, READY_TIMEOUT};
 use hearth_testing::http::raw;
 use hearth_testing::{credentials, wait};
 use http::{Method, Request};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{range, start, start_with};
-use crate::fixture::{assert_contains, read_log, wait_for};
+use crate::fixture::{ApiClient, assert_contains, read_log, wait_for, wait_until};
 
 fn put(key: &'static str, value_bytes: usize) -> PutRequest {
     PutRequest {
@@ -246,11 +246,9 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
     let (cluster, clients) = start_with(single_node(&["--http-body-timeout=1s"])).await;
     let node = cluster.node(0);
     let wait_for_streams = async |count| {
-        let check = async || match node.client.metric("hearth_watch_streams").await.unwrap() {
-            open if open == count => Ok(()),
-            open => Err(format!("{open} streams")),
-        };
-        wait_for("the stream count", check).await;
+        let is_reached =
+            async || node.client.metric("hearth_watch_streams").await.unwrap() == count;
+        wait_until("the stream count", is_reached).await;
     };
     let mut gateway = raw::connect(node.etcd_address()).unwrap();
     let request = raw::format_request(
@@ -303,15 +301,8 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
     };
     let (cluster, clients) = start_with(options).await;
     let (anonymous, http) = (&clients[0], &cluster.node(0).client);
-    let body = json!({ "name": "app", "role": "write", "prefixes": ["app/"] }).to_string();
-    let created = http
-        .request(Method::POST, "/v1/tokens", &[], body)
-        .await
-        .unwrap();
-    let secret = created.json().unwrap()["token"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let tenant = ApiClient::admin(cluster.node(0)).create_tenant("app").await;
+    let secret = tenant.client.token().unwrap().to_owned();
     let login = |name: &str, password: &str| {
         let (name, password) = (name.to_owned(), password.to_owned());
         anonymous.authenticate(AuthenticateRequest { name, password })
@@ -422,10 +413,8 @@ async fn accepts_client_certificates_over_tls() {
     let url = format!("https://{address}");
     let tls = credentials::client_certificate_tls(&dir, "admin").unwrap();
     let admin = wait::until(READY_TIMEOUT, "a write over TLS", async || {
-        let client = Client::connect(&url, Some(tls.clone())).await;
-        let client = client?;
-        let written = client.put(put("a", 1)).await;
-        written.map(|_| client)
+        let client = Client::connect(&url, Some(tls.clone())).await?;
+        client.put(put("a", 1)).await.map(|_| client)
     });
     let list = admin
         .await

@@ -4,19 +4,18 @@ use std::time::Duration;
 
 use futures_util::stream;
 use hearth_etcd::proto::{
-    CompactionRequest, DeleteRangeRequest, EventType, FilterType, PutRequest, RangeRequest,
-    RequestOp, TxnRequest, TxnRequestOp, WatchCancelRequest, WatchCommand, WatchCreateRequest,
-    WatchProgressRequest, WatchRequest, WatchResponse,
+    CompactionRequest, EventType, FilterType, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    TxnRequestOp, WatchCancelRequest, WatchCommand, WatchCreateRequest, WatchProgressRequest,
+    WatchRequest, WatchResponse,
 };
 use hearth_etcd::{Client, Code, Status, Streaming};
 use hearth_testing::cluster::options::Options;
-use hyper::Method;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::start_with;
-use crate::fixture::assert_contains;
+use super::{delete_range, start_with};
+use crate::fixture::{ApiClient, assert_contains, other_nodes};
 
 /// Maximum time to wait for a response that must arrive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -144,11 +143,7 @@ async fn put(client: &Client, keys: impl IntoIterator<Item = impl ToString>, val
 }
 
 async fn delete(client: &Client, key: &'static str, range_end: &'static str) -> i64 {
-    let request = DeleteRangeRequest {
-        key: key.into(),
-        range_end: range_end.into(),
-        ..DeleteRangeRequest::default()
-    };
+    let request = delete_range(key, range_end);
     let response = client.delete_range(request).await.unwrap();
     response.header.unwrap().revision
 }
@@ -246,14 +241,12 @@ async fn watches_see_no_forbidden_or_internal_key_and_report_progress() {
     );
 
     // A token is stored under an internal key.
-    let body = json!({ "name": "reader", "role": "read", "prefixes": ["a/"] }).to_string();
-    let headers = [("content-type", "application/json")];
-    let created = http.request(Method::POST, "v1/tokens", &headers, body);
-    let created = created.await.unwrap().json().unwrap();
+    let token = json!({ "name": "reader", "role": "read", "prefixes": ["a/"] });
+    let reader = ApiClient::admin(cluster.node(0)).create_token(token).await;
     let revision = put(&admin, ["b"], "1").await;
     assert_eq!(stream.read_up_to(revision).await, ["0 b=1", "1 b=1"]);
 
-    let token = created["token"].as_str().unwrap();
+    let token = reader.client.token().unwrap();
     let reader = clients[0].clone().with_token(token).unwrap();
     let mut stream = Stream::open(&reader).await;
     assert_eq!(
@@ -340,7 +333,7 @@ async fn progress_is_exact_under_writes_and_watches_resume_after_the_leader_is_k
     const WATCHES: usize = 20;
     let (mut cluster, clients) = start_with(Options::default()).await;
     let leader = cluster.leader().await.unwrap();
-    let survivors = [(leader + 1) % 3, (leader + 2) % 3];
+    let survivors = other_nodes(leader);
     let survivor = &clients[survivors[0]];
     let first = put(survivor, ["k"], "").await;
     let mut stream = Stream::open(&clients[leader]).await;

@@ -155,8 +155,7 @@ impl PopulatedCluster {
 
     /// Measures the checkpoint time per changed key.
     async fn measure_checkpoint(&self) -> Result<f64> {
-        let clients: Vec<_> = self.cluster.clients();
-        let checkpoints = CheckpointMonitor::start(&clients);
+        let checkpoints = CheckpointMonitor::start(&self.cluster.clients());
         checkpoints.wait_checkpointed(SETTLE_TIMEOUT).await?;
         let before = checkpoints.completed().len();
         let batches = self.key_numbers.min(CHANGED_BATCHES);

@@ -204,13 +204,7 @@ fn measured_row(first: &Round, rounds: &[&Round]) -> Vec<String> {
     let mut medians = METRICS
         .iter()
         .zip(medians(rounds))
-        .map(|((.., decimals), value)| {
-            if *decimals == 0 {
-                format!("{value:.0}")
-            } else {
-                format!("{value:.decimals$}")
-            }
-        });
+        .map(|((.., decimals), value)| format!("{value:.decimals$}"));
     row.extend(medians.next());
     row.push(format!("{min:.0}..{max:.0}"));
     row.extend(medians);

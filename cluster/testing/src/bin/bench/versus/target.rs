@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use hearth_testing::address::process_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::etcd::EtcdCluster;
@@ -118,11 +118,11 @@ impl TargetCluster {
                     }
                     Backend::Etcd(etcd) => etcd.members[i].is_leader().await,
                 };
-                if is_leader.map_err(|error| format!("{error:#}"))? {
+                if is_leader? {
                     return Ok(i);
                 }
             }
-            Err(format!("{} has no leader", self.system))
+            bail!("{} has no leader", self.system)
         })
         .await
     }
@@ -262,11 +262,8 @@ async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result
                     cluster.node(i).name
                 )));
             }
-            if !returns_ok(cluster.node(i).http, tls, "/readyz")
-                .await
-                .map_err(|error| format!("{error:#}"))?
-            {
-                return Err(format!("{} is not ready", cluster.node(i).name));
+            if !returns_ok(cluster.node(i).http, tls, "/readyz").await? {
+                bail!("{} is not ready", cluster.node(i).name);
             }
         }
         Ok(Ok(()))

@@ -68,8 +68,9 @@ impl Round {
     pub async fn start(program: &Path, nodes: usize, seed: u64) -> Result<Self> {
         let directory = TempDir::with_prefix("hearth-differential-")?;
         let options = Options {
+            nodes,
             etcd_api: true,
-            ..Options::new(nodes).flags(STABLE_LEADER_FLAGS)
+            ..Options::stable_leader()
         };
         let (reference, cluster) = tokio::try_join!(
             EtcdCluster::start_without_durability(program, directory.path()),

@@ -195,7 +195,7 @@ async fn run_trial(
 ) -> Result<()> {
     let options = Options {
         power_loss: Some(semantics),
-        ..Options::default().flags(flags.to_vec())
+        ..Options::default().flags(flags)
     };
     let mut trial = Trial::new(options, seed::rng(1000 + cluster as u64))?;
     for injection in injections {
