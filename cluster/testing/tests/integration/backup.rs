@@ -86,9 +86,9 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
         .wait_acknowledged(&[0, 1, 2], 10)
         .await
         .unwrap();
-    let dir = cluster.directory().to_owned();
-    let saved = hearth(&cluster, &dir, &["backup", "save", "b", "-o", "json"]);
-    let header: Value = serde_json::from_str(&expect_success(&saved)).unwrap();
+
+    let header = save_backup(&cluster);
+
     workload_during
         .wait_acknowledged(&[0, 1, 2], 10)
         .await
@@ -105,7 +105,7 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     );
 
     let mut restored = prepare_single_node();
-    expect_success(&restore(&restored, &dir.join("b")));
+    expect_success(&restore(&restored, &cluster.directory().join("b")));
     restored.restart_all().await.unwrap();
     let client = &restored.node(0).client;
     let (_, hash) = client.applied_index_and_hash().await.unwrap();
@@ -147,13 +147,12 @@ async fn restores_backup_into_five_node_cluster() {
     let clients = cluster.clients();
     let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "w");
     writes.wait_acknowledged(&[0, 1, 2], 30).await.unwrap();
-    let dir = cluster.directory().to_owned();
-    let saved = hearth(&cluster, &dir, &["backup", "save", "b", "-o", "json"]);
+
+    let header = save_backup(&cluster);
     writes.stop().await.unwrap();
-    let header: Value = serde_json::from_str(&expect_success(&saved)).unwrap();
 
     let mut restored = Cluster::prepare(Options::new(5)).unwrap();
-    expect_success(&restore(&restored, &dir.join("b")));
+    expect_success(&restore(&restored, &cluster.directory().join("b")));
     let first = restored.node(0).peer;
     (1..5).for_each(|i| restored.add_flag(i, format!("--join={first}")));
     restored.restart_all().await.unwrap();
@@ -228,11 +227,7 @@ async fn killed_restore_does_not_leave_partial_node() {
             .assert_put(&format!("k{number}"), &value)
             .await;
     }
-    expect_success(&hearth(
-        &cluster,
-        cluster.directory(),
-        &["backup", "save", "b"],
-    ));
+    save_backup(&cluster);
     let file = cluster.directory().join("b");
     let mut restored = prepare_single_node();
     let data_dir = restored.node(0).data_dir.clone();
@@ -492,4 +487,11 @@ async fn uploaded_backup_is_deleted_only_if_it_is_corrupt() {
         let is_deleted = was_sent("DELETE ") || was_sent("?delete");
         assert_eq!(is_deleted, is_corrupt, "{requests:?}");
     }
+}
+
+/// Saves a backup to the file `b` in the directory of `cluster`, and returns its header.
+fn save_backup(cluster: &Cluster) -> Value {
+    let arguments = ["backup", "save", "b", "-o", "json"];
+    let saved = hearth(cluster, cluster.directory(), &arguments);
+    serde_json::from_str(&expect_success(&saved)).unwrap()
 }

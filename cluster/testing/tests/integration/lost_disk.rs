@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
-use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::data_files::copy_directory;
 use hearth_testing::http::Outcome;
 use hearth_testing::membership::{remove_member, wait_removed};
 use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, seed, wait};
+use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
 
 use crate::fixture::{
@@ -148,12 +147,13 @@ async fn rolled_back_data_directory_prevents_start() {
     cluster.wipe_data_dir(victim).unwrap();
     copy_directory(&old, &data_dir).unwrap();
     cluster.spawn(victim).unwrap();
-    let exit = wait::until(READY_TIMEOUT, "the node exits", async || {
+    let exit = wait_for("the node exits", async || {
         cluster
             .exit_status(victim)
             .ok_or_else(|| "still running".to_owned())
-    });
-    assert_eq!(exit.await.unwrap().code(), Some(1));
+    })
+    .await;
+    assert_eq!(exit.code(), Some(1));
     cluster.kill(victim).unwrap();
     // The next start fails immediately.
     cluster.spawn(victim).unwrap();

@@ -337,11 +337,8 @@ impl Machine {
             .context("the node is not running")?
             .signal(Signal::HUP)?;
         let reloaded = async || {
-            if reloads() > before {
-                Ok(())
-            } else {
-                Err(log_tail(&self.log_path()))
-            }
+            ensure!(reloads() > before, log_tail(&self.log_path()));
+            Ok(())
         };
         wait::until(READY_TIMEOUT, "the node reloads its files", reloaded).await
     }

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hearth_testing::workload::{Workload, WriteMix, put_until_acknowledged};
+use hearth_testing::workload::{Workload, WriteHistory, WriteMix, put_until_acknowledged};
 use hearth_testing::{Cluster, Options, cli};
 
 use crate::fixture::{
@@ -17,9 +17,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 async fn recovers_cluster_from_single_survivor() {
     let mut cluster = start_cluster(Options::default()).await;
     let clients = cluster.clients();
-    let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "old");
-    writes.wait_acknowledged(&[0, 1, 2], 40).await.unwrap();
-    let write_history = writes.stop().await.unwrap();
+    let write_history = write_varied_data(&cluster).await;
     let last_index = cluster.wait_converged().await.unwrap();
     let last_revision = clients[0].revision().await.unwrap();
     let (_, hash) = clients[0].applied_index_and_hash().await.unwrap();
@@ -110,9 +108,7 @@ async fn recovers_cluster_from_single_survivor() {
 async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     let mut cluster = start_cluster(Options::default()).await;
     let clients = cluster.clients();
-    let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "old");
-    writes.wait_acknowledged(&[0, 1, 2], 40).await.unwrap();
-    let write_history = writes.stop().await.unwrap();
+    let write_history = write_varied_data(&cluster).await;
     cluster.wait_converged().await.unwrap();
     let victim = (cluster.leader().await.unwrap() + 1) % 3;
     let data_dir = cluster.node(victim).data_dir.clone();
@@ -157,4 +153,10 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     put_until_acknowledged(&clients[victim], "after", "value", WAIT_TIMEOUT)
         .await
         .unwrap();
+}
+
+async fn write_varied_data(cluster: &Cluster) -> WriteHistory {
+    let writes = Workload::start_with_mix(WriteMix::Varied, &cluster.clients(), 2, "old");
+    writes.wait_acknowledged(&[0, 1, 2], 40).await.unwrap();
+    writes.stop().await.unwrap()
 }

@@ -129,20 +129,12 @@ impl SecureCluster {
     async fn update_and_reload(&self, step: impl Fn(&Path, &Path)) {
         for i in 0..3 {
             let log = self.directory.path().join(format!("n{}.log", i + 1));
-            let reload_count = || {
-                std::fs::read_to_string(&log)
-                    .unwrap()
-                    .matches("reloaded certificates")
-                    .count()
-            };
+            let reload_count = || read_text(&log).matches("reloaded certificates").count();
             let before = reload_count();
             step(&self.node_dir("first", i), &self.node_dir("second", i));
             self.processes[i].signal(Signal::HUP).unwrap();
             wait_for("the node reloads its files", async || {
-                ensure!(
-                    reload_count() > before,
-                    std::fs::read_to_string(&log).unwrap()
-                );
+                ensure!(reload_count() > before, read_text(&log));
                 Ok(())
             })
             .await;

@@ -326,7 +326,7 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
     // When all nodes stop at once, the leader has no transfer target and must not wait for one.
     // Retry, because the machine may stall before every node has received the signal.
     retry(async |_| {
-        let logs = cluster.nodes().iter().map(|node| read_log(node));
+        let logs = cluster.nodes().iter().map(read_log);
         let before: Vec<usize> = logs.map(|log| log.lines().count()).collect();
         for node in cluster.nodes() {
             node.process().unwrap().signal(Signal::TERM).unwrap();

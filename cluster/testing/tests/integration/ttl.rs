@@ -4,9 +4,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::http::Client;
-use hearth_testing::{Options, binary, wait, wall_clock};
+use hearth_testing::{Options, binary, wall_clock};
 use hyper::Method;
 
 use crate::fixture::{assert_contains, other_nodes, retry, start_cluster, wait_for, wait_until};
@@ -54,10 +53,7 @@ async fn put(client: &Client, key: &str, ttl: Duration) -> ExpiringKey {
 
 /// Reads a key, retrying until there is a leader.
 async fn read_key(client: &Client, key: &str) -> Option<String> {
-    let found = wait::until(READY_TIMEOUT, "a linearizable read", async || {
-        client.get_key(key).await
-    });
-    found.await.unwrap()
+    wait_for("a linearizable read", async || client.get_key(key).await).await
 }
 
 impl ExpiringKey {

@@ -12,10 +12,10 @@ use hearth_etcd::proto::{
     WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use hearth_etcd::{Client, Code, Status, Streaming, path};
+use hearth_testing::cluster::Cluster;
 use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
-use hearth_testing::cluster::{Cluster, READY_TIMEOUT};
+use hearth_testing::credentials;
 use hearth_testing::http::raw;
-use hearth_testing::{credentials, wait};
 use http::{Method, Request};
 use serde_json::Value;
 
@@ -369,7 +369,7 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
         "app etcd Watch denied",
         "(anonymous) etcd Put denied",
     ];
-    let log = wait::until(READY_TIMEOUT, "the audit lines", async || {
+    let log = wait_for("the audit lines", async || {
         let log = read_log(cluster.node(0));
         let found: Vec<String> = log
             .lines()
@@ -382,8 +382,9 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
             .collect();
         ensure!(found == expected, "{found:#?}");
         Ok(log)
-    });
-    assert!(!log.await.unwrap().contains(&secret));
+    })
+    .await;
+    assert!(!log.contains(&secret));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -412,15 +413,12 @@ async fn accepts_client_certificates_over_tls() {
 
     let url = format!("https://{address}");
     let tls = credentials::client_certificate_tls(&dir, "admin").unwrap();
-    let admin = wait::until(READY_TIMEOUT, "a write over TLS", async || {
+    let admin = wait_for("a write over TLS", async || {
         let client = Client::connect(&url, Some(tls.clone())).await?;
         client.put(put("a", 1)).await.map(|_| client)
-    });
-    let list = admin
-        .await
-        .unwrap()
-        .member_list(MemberListRequest::default())
-        .await;
+    })
+    .await;
+    let list = admin.member_list(MemberListRequest::default()).await;
     assert_eq!(list.unwrap().members[0].client_urls, [url.as_str()]);
     let tls = credentials::client_tls(&dir.join("ca.crt")).unwrap();
     let anonymous = Client::connect(&url, Some(tls.config().clone()))
