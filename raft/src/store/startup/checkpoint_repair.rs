@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -57,8 +57,13 @@ const DISCOVERY_ELECTION_TIMEOUTS: u32 = 4;
 /// Maximum number of members to ask.
 const MEMBERS_MAX: usize = 256;
 
-/// The peer addresses of the other members, by ID.
-type Addresses = Mutex<BTreeMap<u64, String>>;
+/// What is known about the other members.
+struct Members {
+    /// The peer addresses, by ID.
+    addresses: Mutex<BTreeMap<u64, String>>,
+    /// When a member first accepted a connection or, if it is damaged too, made one.
+    first_contact: OnceLock<Instant>,
+}
 
 /// The outcome of a repair.
 enum Repair {
@@ -111,11 +116,14 @@ impl CheckpointLoader<'_> {
             error = %damage,
             "the data on disk is corrupt; looking for a member that can replace the checkpoint"
         );
-        let addresses = Mutex::new(self.known_addresses());
-        let record_caller = |caller| record_caller(caller, &addresses);
+        let others = Members {
+            addresses: Mutex::new(self.known_addresses()),
+            first_contact: OnceLock::new(),
+        };
+        let record_caller = |caller| record_caller(caller, &others);
         let own = self.identity.handshake_identity();
         let repair = tokio::select! {
-            repaired = self.repair(&addresses, &damage) => repaired.map_err(OpenError::Storage)?,
+            repaired = self.repair(&others, &damage) => repaired.map_err(OpenError::Storage)?,
             never = serve_handshakes_with(self.listener, &own, self.registry, record_caller) => {
                 match never {}
             }
@@ -165,9 +173,9 @@ impl CheckpointLoader<'_> {
     }
 
     /// Replaces or rebuilds the checkpoint.
-    async fn repair(&self, addresses: &Addresses, damage: &io::Error) -> io::Result<Repair> {
+    async fn repair(&self, others: &Members, damage: &io::Error) -> io::Result<Repair> {
         let members = || {
-            let addresses = addresses.lock();
+            let addresses = others.addresses.lock();
             let mut members: Vec<_> = addresses.clone().into_iter().collect();
             // The last known leader probably has the newest checkpoint.
             let leader = self.log.current_vote().get().node_id;
@@ -195,13 +203,13 @@ impl CheckpointLoader<'_> {
                 && verify::has_intact_index(&dir)
         });
         let can_rebuild = can_rebuild.await?;
-        let (mut last_warning, mut first_contact) = (Instant::now(), None);
+        let mut last_warning = Instant::now();
         while !is_complete() {
             let mut reasons = Vec::new();
             for (id, address) in members() {
                 let fetch = async {
                     let connection = self.connect(id, &address).await?;
-                    first_contact.get_or_insert_with(Instant::now);
+                    others.first_contact.get_or_init(Instant::now);
                     self.fetch(id, connection, &copy, can_rebuild).await
                 };
                 match fetch.await {
@@ -212,6 +220,7 @@ impl CheckpointLoader<'_> {
             if !is_complete() && last_warning.elapsed() >= WAIT_LOG_INTERVAL {
                 last_warning = Instant::now();
                 // A member that has just started may need a moment to write a suitable checkpoint.
+                let first_contact = others.first_contact.get();
                 if can_rebuild && first_contact.is_some_and(|at| at.elapsed() >= discovery) {
                     match self.rebuild(&copy).await {
                         Ok(numbers) => return Ok(Repair::Rebuilt(numbers)),
@@ -310,13 +319,14 @@ impl CheckpointLoader<'_> {
 
 /// Records the address of a member that connects, which may have joined or moved since the last
 /// readable membership.
-async fn record_caller(mut caller: InboundConnection, addresses: &Addresses) -> io::Result<()> {
+async fn record_caller(mut caller: InboundConnection, others: &Members) -> io::Result<()> {
     // On the other channels, the handshake has proved that the caller knows the cluster ID.
     if caller.handshake.channel == Channel::Bootstrap {
         return Ok(());
     }
     let address = caller.read_node_info().await?.peer;
-    let mut addresses = addresses.lock();
+    others.first_contact.get_or_init(Instant::now);
+    let mut addresses = others.addresses.lock();
     if !address.is_empty() && addresses.len() < MEMBERS_MAX {
         addresses.insert(caller.handshake.from, address);
     }
