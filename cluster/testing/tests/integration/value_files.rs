@@ -292,6 +292,34 @@ async fn nodes_that_are_all_damaged_at_startup_repair_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_does_not_replace_the_last_copy_of_a_value() {
+    let mut cluster = stopped_cluster_with(3, &["k"]).await;
+    for i in 0..2 {
+        damage(cluster.node(i), "<k>");
+        cluster.add_flag(i, "--raft-log-keep-bytes=0");
+        cluster.add_flag(i, "--storage-checkpoint-interval=300ms");
+    }
+    cluster.spawn(0).unwrap();
+    cluster.restart(1).await.unwrap();
+    // The replaced files have valid hashes, so they can be sent.
+    for node in cluster.running_nodes() {
+        wait_until("the damaged file is replaced", async || {
+            node.client.get_key("k").await.unwrap_err();
+            let log = fs::read_to_string(&node.log).unwrap();
+            log.contains("replaced a damaged value file")
+        })
+        .await;
+    }
+    let admin = ApiClient::admin(cluster.node(0));
+    admin.send_ok("PUT /v1/kv/other", "").await;
+    let index = cluster.wait_converged().await.unwrap();
+    cluster.wait_purged_past(&[0, 1], index - 1).await.unwrap();
+    cluster.restart(2).await.unwrap();
+    cluster.wait_converged().await.unwrap();
+    assert!(admin.client.get_key("k").await.unwrap() == Some(value_of("k")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replay_fetches_values_from_members_that_are_starting_too() {
     let keys = ["k0", "k1", "k2"];
     let mut cluster = stopped_cluster_with(3, &keys).await;

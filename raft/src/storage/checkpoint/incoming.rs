@@ -204,7 +204,7 @@ impl IncomingSnapshot {
 
 /// A complete snapshot, loaded from durable files that are not live yet. Dropping it removes them.
 pub struct ReceivedSnapshot {
-    pub(crate) view: View,
+    view: View,
     /// Has local numbers for bases and value files, but still the sender's for journals.
     manifest: ManifestV3,
     /// The base directories and value files.

@@ -20,6 +20,7 @@ use openraft::raft::SnapshotResponse;
 use crate::codec;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::snapshot_sender::with_keepalives;
+use crate::state::contents::State;
 use crate::storage::checkpoint::incoming::IncomingSnapshot;
 use crate::store::rpc_server::RpcServer;
 use crate::store::snapshot_stream::{
@@ -34,6 +35,8 @@ use crate::transport::rpc::message::{RequestV1, ResponseV1, StreamAppendV1, snap
 use crate::transport::socket::stream::PeerWriter;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::raft::{SnapshotMeta, TypeConfig, Vote};
+use crate::value_log::ValueRef;
+use crate::value_log::segment::OpenFile;
 
 /// Delay before log entries are refused, because the leader sends them again at once.
 const REFUSAL_DELAY: Duration = Duration::from_millis(500);
@@ -208,7 +211,12 @@ impl RpcServer {
         incoming: IncomingSnapshot,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
         let checkpoints = Arc::clone(&self.checkpoints);
-        let received = blocking(move || checkpoints.load_received(incoming)).await??;
+        let own = self.state.with_state(State::clone);
+        let received = blocking(move || {
+            let received = checkpoints.load_received(incoming)?;
+            check_no_value_is_lost(&own, received.view()).map(|()| received)
+        });
+        let received = received.await??;
         if received.view().snapshot_meta() != meta {
             return Err(invalid_data(
                 "the snapshot's contents do not match its header",
@@ -223,4 +231,31 @@ impl RpcServer {
             .await
             .map_err(io::Error::other)
     }
+}
+
+/// Fails if `snapshot` lacks a value that `own` can still read, because that may be the last copy.
+/// The sender's repair requests it, and a later snapshot has it. Blocks on disk I/O.
+fn check_no_value_is_lost(own: &State, snapshot: &State) -> io::Result<()> {
+    let open_file = &mut OpenFile::default();
+    let mut is_readable = |state: &State, value: ValueRef| {
+        let segment = state.history.log.segment_at(value.address);
+        segment.is_some_and(|segment| segment.read_value_uncached(value, open_file).is_ok())
+    };
+    for (key, record) in &own.keys {
+        if let Some(own_value) = record.stored_value()
+            && let Some(same) = snapshot
+                .get(key)
+                .filter(|it| it.revision == record.revision)
+            && let Some(value) = same.stored_value()
+            && !is_readable(snapshot, value)
+            && is_readable(own, own_value)
+        {
+            return Err(io::Error::other(format!(
+                "the snapshot lacks the value of {:?}, which its receiver still has. If the sender \
+                 does not repair it within a minute, read the key and write it again",
+                key.to_string_lossy()
+            )));
+        }
+    }
+    Ok(())
 }

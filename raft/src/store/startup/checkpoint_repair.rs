@@ -372,7 +372,7 @@ async fn receive(
         blocking(move || {
             let received = copy.load_received(incoming)?;
             if must_be_intact {
-                verify_values(&received.view)?;
+                verify_values(received.view())?;
             }
             copy.install(received)
         })
