@@ -117,7 +117,7 @@ fn read_error(error: io::Error) -> ReadError {
 /// the latter.
 fn check_revision(view: &View, revision: Option<u64>, oldest: u64) -> Result<bool, ReadError> {
     let newest = view.revision();
-    // The leader compacts lost history, but perhaps not yet or not as far as this node has lost it.
+    // The leader compacts lost history, but only if it has lost some itself.
     let oldest = revision.map_or(oldest, |_| oldest.max(view.history.log.lost_revision()));
     match revision.unwrap_or(newest) {
         requested if requested < oldest => Err(ReadError::Compacted {

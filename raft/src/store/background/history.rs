@@ -82,8 +82,12 @@ pub(crate) async fn compact(
         let compacted_revision = history.compacted_revision;
         let memory_bytes_max = history_allowance_bytes(capacity.memory_bytes_max());
         let bytes_max = bytes_max.min(size_limit(&history, memory_bytes_max));
-        // Clients know how to recover from a compaction, but not from history that is unreadable.
-        let mut revision = revision_by_size(&history, bytes_max).max(history.log.lost_revision());
+        let mut revision = revision_by_size(&history, bytes_max);
+        // Clients can recover from a compaction, but not from unreadable history. The other members
+        // are damaged too, and may have lost later changes than this one.
+        if history.log.lost_revision() > compacted_revision {
+            revision = current;
+        }
         // The downtime before this start may be an error of the wall clock, and no watcher could
         // catch up during it, so it does not age the history.
         if started_at.elapsed() >= retention
