@@ -30,8 +30,9 @@ use crate::value_log::{Deletion, Segment, ValueRef};
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a failed repair is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause before lost values are requested again.
-const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum pause before lost values are requested again. The pauses are shorter after a start,
+/// because the member that has the values may be starting too.
+const LOST_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Maximum time that one repair spends on requests that fail.
 const FAILED_FETCHES_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -52,8 +53,10 @@ impl Repairer {
             state, checkpoints, ..
         } = &*self.collector;
         let (mut failed, mut lost_requested_at) = (BTreeSet::new(), tokio::time::Instant::now());
+        let started_at = lost_requested_at;
         loop {
-            let retries_lost = lost_requested_at.elapsed() >= LOST_RETRY_INTERVAL;
+            let interval = LOST_RETRY_INTERVAL_MAX.min(started_at.elapsed() / 4);
+            let retries_lost = lost_requested_at.elapsed() >= interval;
             let needs_repair = |segment: &&Arc<Segment>| {
                 let file = segment.file();
                 file.is_some_and(|it| {
