@@ -57,7 +57,7 @@ const DISCOVERY_ELECTION_TIMEOUTS: u32 = 4;
 /// Maximum number of members to ask.
 const MEMBERS_MAX: usize = 256;
 
-/// What is known about the other members.
+/// The addresses and the reachability of the other members.
 struct Members {
     /// The peer addresses, by ID.
     addresses: Mutex<BTreeMap<u64, String>>,
