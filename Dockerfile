@@ -29,7 +29,7 @@ WORKDIR /src
 RUN apt-get update && apt-get install -y --no-install-recommends make && rm -rf /var/lib/apt/lists/*
 COPY --from=skeleton /skeleton .
 ARG PROFILE
-ENV CARGO_INCREMENTAL=0
+ENV CARGO_INCREMENTAL=0 CARGO_PROFILE_RELEASE_DEBUG=line-tables-only
 RUN cargo build --profile $PROFILE --locked
 
 FROM dependencies AS build
