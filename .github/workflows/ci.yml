@@ -17,7 +17,7 @@ jobs:
       fail-fast: false
       matrix:
         # Without arguments, .ci/run runs every required step.
-        steps: ['', 'advisories loki platforms']
+        steps: ['', deployment, 'advisories loki platforms']
     steps:
       - uses: actions/checkout@v5
       - uses: dtolnay/rust-toolchain@1.95.0
