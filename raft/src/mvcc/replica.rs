@@ -6,6 +6,7 @@
 //! | `Value` | the value |
 //! | `Record` | a [`RecordV1`] |
 //! | `Changes` | a list of [`ChangeV1`], and the position up to which the history was scanned |
+//! | `Unreadable` | a list of keys |
 
 use std::io;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ const EVENTS_MAX: u32 = 256;
 pub(crate) fn respond(state: &State, request: &ReplicaRequestV1) -> io::Result<Option<Bytes>> {
     let (ReplicaRequestV1::Value { revision, .. }
     | ReplicaRequestV1::Record { revision, .. }
-    | ReplicaRequestV1::Changes { revision, .. }) = *request;
+    | ReplicaRequestV1::Changes { revision, .. }
+    | ReplicaRequestV1::Unreadable { revision, .. }) = *request;
     if revision > state.revision() {
         let reason = format!("it has not applied revision {revision} yet");
         return Err(io::Error::new(io::ErrorKind::WouldBlock, reason));
@@ -76,6 +78,14 @@ fn read(state: &State, request: &ReplicaRequestV1) -> io::Result<Option<Bytes>> 
             let batch = reader.events(range, after, *revision, events_max)?;
             let changes: Vec<_> = batch.events.iter().map(to_change).collect();
             Some(codec::encode_v2("changes", &(changes, batch.scanned.parts()))?.into())
+        }
+        ReplicaRequestV1::Unreadable { records, .. } => {
+            let unreadable = records.iter().filter(|(key, revision)| {
+                let current = state.pin(key).filter(|it| it.revision == *revision);
+                current.is_some_and(|record| record.read_uncached().is_err())
+            });
+            let keys: Vec<_> = unreadable.map(|(key, _)| key).collect();
+            Some(codec::encode("keys", &keys)?.into())
         }
         ReplicaRequestV1::Record { .. } => None,
     })

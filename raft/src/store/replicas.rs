@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec;
+use crate::command::key::Key;
 use crate::consensus::state_machine::StateHandle;
 use crate::mvcc::replica;
 use crate::state::contents::State;
@@ -45,6 +47,10 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of requests in flight, and of reads on behalf of other members.
 pub(super) const CONCURRENCY_MAX: usize = 16;
+/// Limits of the values that a member reads for one request of [`check_values_exist`]. A rotating
+/// disk, which needs 10 ms per seek, must read them within [`TIMEOUT`].
+const CHECK_RECORDS_MAX: usize = 64;
+const CHECK_BYTES_MAX: usize = 4 << 20;
 
 /// Delivers `calls` until the future is dropped.
 pub(super) async fn deliver(
@@ -73,7 +79,8 @@ async fn fetch(
         let response = if id == peers.node_id {
             respond(state, reads, &payload).await?
         } else {
-            ask(peers, id, member, &payload).await?
+            let response = ask(peers, id, member, &payload).await;
+            response.map_err(|error| error.to_string())?
         };
         codec::decode::<Option<Bytes>>("replica response", &response).map_err(|it| it.to_string())
     };
@@ -106,12 +113,12 @@ fn is_valid(request: &ReplicaRequestV1, response: &[u8]) -> bool {
             let received = ValueRef::new(0, response);
             (received.bytes, received.digest) == (bytes, digest)
         }
-        ReplicaRequestV1::Record { .. } | ReplicaRequestV1::Changes { .. } => true,
+        _ => true,
     }
 }
 
 /// Returns one member's response to the encoded request `payload`.
-async fn ask(peers: &Peers, id: u64, member: &Member, payload: &[u8]) -> Result<Bytes, String> {
+async fn ask(peers: &Peers, id: u64, member: &Member, payload: &[u8]) -> Result<Bytes, CallError> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match call(peers, id, member, TOPIC, payload).await {
@@ -122,10 +129,75 @@ async fn ask(peers: &Peers, id: u64, member: &Member, payload: &[u8]) -> Result<
             {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            Ok(other) => return Err(format!("{other:?}")),
-            Err(error) => return Err(error.to_string()),
+            Ok(other) => return Err(CallError::NoResponse(format!("{other:?}"))),
+            Err(error) => return Err(error),
         }
     }
+}
+
+/// Verifies that `member` can read, or has overwritten, every value that `own` can read. Otherwise
+/// `own` may have the last copy, and must not be discarded. A failed read makes the member repair
+/// its file, so a later call succeeds.
+///
+/// # Errors
+/// Names the first such key, or fails if the member does not respond. A member of an older release
+/// passes: it cannot fetch a value, and does not send a damaged file.
+pub(super) async fn check_values_exist(
+    own: State,
+    peers: &Peers,
+    id: u64,
+    member: &Member,
+) -> io::Result<()> {
+    let mut after = Bound::Unbounded;
+    loop {
+        let (view, start) = (own.clone(), after.clone());
+        let records = blocking(move || next_stored_records(&view, start)).await?;
+        let Some((last, _)) = records.last() else {
+            return Ok(());
+        };
+        after = Bound::Excluded(last.clone());
+        let revision = own.revision();
+        let request = ReplicaRequestV1::Unreadable { records, revision };
+        let payload = codec::encode("replica request", &request)?;
+        let response = match ask(peers, id, member, &payload).await {
+            Err(CallError::UnsupportedByPeer(_)) => return Ok(()),
+            response => response.map_err(io::Error::other)?,
+        };
+        let name = &member.name;
+        let response: Option<Bytes> = codec::decode("replica response", &response)?;
+        let response = response.ok_or_else(|| io::Error::other(format!("{name} has no state")))?;
+        let (view, keys): (_, Vec<Key>) = (own.clone(), codec::decode("keys", &response)?);
+        let is_readable =
+            move |key: &Key| view.pin(key).is_some_and(|it| it.read_uncached().is_ok());
+        if let Some(key) = blocking(move || keys.into_iter().find(is_readable)).await? {
+            return Err(last_copy_error(name, &key));
+        }
+    }
+}
+
+/// Returns the keys and revisions of the next records with a stored value, for one request.
+fn next_stored_records(state: &State, start: Bound<Key>) -> Vec<(Key, u64)> {
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    for (key, record) in state.keys.range::<_, Key>((start, Bound::Unbounded)) {
+        let Some(value) = record.stored_value() else {
+            continue;
+        };
+        records.push((key.clone(), record.revision));
+        bytes += value.bytes as usize;
+        if records.len() == CHECK_RECORDS_MAX || bytes >= CHECK_BYTES_MAX {
+            break;
+        }
+    }
+    records
+}
+
+/// Returns the reason why this node keeps its state, although `holder` offers a newer one.
+pub(super) fn last_copy_error(holder: &str, key: &Key) -> io::Error {
+    io::Error::other(format!(
+        "{holder} lacks the value of {:?}, of which this node may have the last copy. If that is \
+         not repaired within a minute, read the key and write it again",
+        key.to_string_lossy()
+    ))
 }
 
 /// Returns a member's report, or `None` if it is unreachable, slow or of an older release.
@@ -206,21 +278,26 @@ pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peer
         // A node without a state accepts no entries, so a quorum must remain without it.
         let has_quorum = |voters: &BTreeSet<u64>| 2 * (voters & &applied_by).len() > voters.len();
         let mut voter_sets = membership.membership().get_joint_config().iter();
-        if !voter_sets.all(has_quorum) || collector.state.blocked_index() != Some(index) {
+        if !voter_sets.all(has_quorum) {
             continue;
         }
-        let collector = Arc::clone(&collector);
-        let discard = blocking(move || {
-            collector
-                .state
-                .discard(&collector.checkpoints, &collector.watches)
-        });
-        match discard.await.map_err(io::Error::other).flatten() {
-            Ok(()) => tracing::warn!(
-                index,
-                "discarded a state that cannot advance; awaiting a snapshot"
-            ),
-            Err(error) => tracing::warn!(%error, "failed to discard the state; will retry"),
+        let discard = async {
+            for (id, member) in membership.nodes().filter(|(id, _)| applied_by.contains(id)) {
+                let own = collector.state.with_state(State::clone);
+                check_values_exist(own, &peers, *id, member).await?;
+            }
+            if collector.state.blocked_index() == Some(index) {
+                let it = Arc::clone(&collector);
+                blocking(move || it.state.discard(&it.checkpoints, &it.watches)).await??;
+                tracing::warn!(
+                    index,
+                    "discarded a state that cannot advance; awaiting a snapshot"
+                );
+            }
+            io::Result::Ok(())
+        };
+        if let Err(error) = discard.await {
+            tracing::warn!(%error, "failed to discard the state; will retry");
         }
     }
 }
@@ -250,6 +327,10 @@ mod tests {
             revision,
             events_max: 3,
         };
+        let unreadable = ReplicaRequestV1::Unreadable {
+            records: vec![(key(), 1)],
+            revision,
+        };
         let report = RepairReport {
             repairs: 1,
             lost_values: 2,
@@ -258,6 +339,7 @@ mod tests {
             ("value", codec::encode("", &value)),
             ("record", codec::encode("", &record)),
             ("changes", codec::encode("", &changes)),
+            ("unreadable", codec::encode("", &unreadable)),
             ("response", codec::encode("", &Some(Bytes::from("v")))),
             ("report", codec::encode("", &report)),
         ];

@@ -14,7 +14,7 @@ use crate::codec;
 use crate::value_log::file::{DATA_OFFSET, FileWriter};
 use crate::value_log::index::SegmentIndex;
 use crate::value_log::segment::BLOCK_BYTES;
-use crate::value_log::{Deletion, Segment, ValueFile};
+use crate::value_log::{Deletion, Segment};
 
 /// The unit in which unreadable bytes are given up: one page.
 const PAGE_BYTES: usize = 4096;
@@ -44,9 +44,11 @@ impl Segment {
         let mut writer = FileWriter::new(&input.directory);
         writer.handle.mark_obsolete();
         let (mut block, end) = (vec![0; BLOCK_BYTES], input.descriptor().index_offset);
+        let read =
+            |buffer: &mut [u8], offset| input.read_at(&input.open_for_reading()?, buffer, offset);
         for start in (DATA_OFFSET..end).step_by(BLOCK_BYTES) {
             block.truncate(usize::try_from(end - start).unwrap_or(usize::MAX));
-            read_block(input, &mut block, start, &may_discard)?;
+            read_block(read, &mut block, start, &may_discard)?;
             for (offset, value) in &patches {
                 patch(&mut block, start, value, *offset);
             }
@@ -63,13 +65,11 @@ impl Segment {
 }
 
 fn read_block(
-    input: &ValueFile,
+    read: impl Fn(&mut [u8], u64) -> io::Result<()>,
     block: &mut [u8],
     start: u64,
     may_discard: impl Fn(&io::Error) -> bool,
 ) -> io::Result<()> {
-    let read =
-        |buffer: &mut [u8], offset| input.read_at(&input.open_for_reading()?, buffer, offset);
     match read(block, start) {
         Err(error) if may_discard(&error) => {}
         result => return result,
@@ -91,5 +91,25 @@ fn patch(block: &mut [u8], block_offset: u64, value: &[u8], value_offset: u64) {
     {
         let bytes = target.len().min(source.len());
         target[..bytes].copy_from_slice(&source[..bytes]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bad_sector_costs_one_page_and_only_with_permission() {
+        let read = |buffer: &mut [u8], offset: u64| {
+            buffer.fill(1);
+            if (offset..offset + buffer.len() as u64).contains(&5000) {
+                return Err(rustix::io::Errno::IO.into());
+            }
+            Ok(())
+        };
+        let mut block = [0; 3 * PAGE_BYTES];
+        read_block(read, &mut block, 0, |_| false).unwrap_err();
+        read_block(read, &mut block, 0, |_| true).unwrap();
+        assert!(block[..] == [1, 0, 1].map(|byte| [byte; PAGE_BYTES]).concat());
     }
 }

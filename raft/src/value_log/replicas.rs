@@ -35,6 +35,12 @@ pub(crate) enum ReplicaRequestV1 {
         revision: u64,
         events_max: u32,
     },
+    /// Which of `records`, each a key and the revision that wrote it, are still current but have an
+    /// unreadable value. The member must have applied `revision`.
+    Unreadable {
+        records: Vec<(Key, u64)>,
+        revision: u64,
+    },
 }
 
 /// A request, and the destination of its result.

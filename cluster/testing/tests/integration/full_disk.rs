@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
+use hearth_testing::data_files::value_files;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
@@ -13,6 +14,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::fixture::{value_file_bytes, wait_reclaimed, wait_until};
+use crate::value_files::{damage, stop_all, value_of, wait_logged};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const MIB: u64 = 1 << 20;
@@ -516,11 +518,7 @@ async fn deleting_small_values_frees_full_disk() {
         assert_eq!(reply.await.unwrap().status, 200);
     }
     fill_leaving(&cluster, 0, 0);
-    wait_until("a checkpoint does not fit", async || {
-        let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
-        log.contains("not enough disk space for a checkpoint")
-    })
-    .await;
+    wait_logged(cluster.node(0), "not enough disk space for a checkpoint").await;
     delete_prefix(&client, "s").await;
     wait_until("puts are accepted", async || {
         client.put_key("after", "v").await == Outcome::Acknowledged
@@ -569,6 +567,7 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
         "--storage-disk-free-min=4MiB",
         "--raft-log-keep-bytes=0",
         "--storage-checkpoint-interval=500ms",
+        "--storage-cache-bytes=8MiB",
     ];
     let mut cluster = Cluster::start(Options {
         flags: flags.map(str::to_owned).to_vec(),
@@ -581,6 +580,9 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
     let leader = cluster.leader().await.unwrap();
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let clients = cluster.clients();
+    let only = value_of("only");
+    let put = put_until_acknowledged(&clients[leader], "only", &only, WAIT_TIMEOUT);
+    put.await.unwrap();
     put_megabytes(&clients[leader], 0..30, "a").await;
     cluster.wait_converged().await.unwrap();
     assert!(cluster.terminate(follower).await.unwrap().success());
@@ -594,6 +596,9 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
     wait_reclaimed(cluster.node(leader), 32 * MIB).await;
     wait_reclaimed(cluster.node(other), 32 * MIB).await;
     fill_leaving(&cluster, follower, 24 * MIB);
+    // The follower must hand over its copy before it discards it.
+    damage(cluster.node(leader), "<only>");
+    damage(cluster.node(other), "<only>");
 
     // At this rate, the transfer would take minutes.
     let delay = (
@@ -625,4 +630,31 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
         let value = clients[follower].get_key_local(&format!("k{number}")).await;
         assert!(value.unwrap() == Some("b".repeat(1_000_000)), "k{number}");
     }
+    assert!(clients[follower].get_key("only").await.unwrap() == Some(only));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a tmpfs"]
+async fn damaged_node_without_room_for_a_checkpoint_keeps_its_last_copies() {
+    let flags = ["--storage-disk-free-min=4MiB"];
+    let mut cluster = start_on_volumes(3, 256, &flags).await;
+    let (client, only) = (cluster.node(0).client.clone(), value_of("only"));
+    let put = put_until_acknowledged(&client, "only", &only, WAIT_TIMEOUT);
+    put.await.unwrap();
+    put_megabytes(&client, 0..30, "a").await;
+    stop_all(&mut cluster).await;
+    cluster.restart_all().await.unwrap();
+    put_megabytes(&client, 30..31, "a").await;
+    stop_all(&mut cluster).await;
+
+    let files = value_files(&cluster.node(0).data_dir).unwrap();
+    std::fs::remove_file(files.keys().max().unwrap()).unwrap();
+    fill_leaving(&cluster, 0, 24 * MIB);
+    damage(cluster.node(1), "<only>");
+    damage(cluster.node(2), "<only>");
+    cluster.spawn(1).unwrap();
+    cluster.restart(2).await.unwrap();
+    cluster.restart(0).await.unwrap();
+    assert!(client.get_key("only").await.unwrap() == Some(only));
+    assert!(client.get_key("k30").await.unwrap() == Some("a".repeat(1_000_000)));
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -39,7 +40,7 @@ async fn largest_value_is_replicated_and_watched() {
 }
 
 /// Returns a stored value that is easy to find in a file.
-fn value_of(key: &str) -> String {
+pub(crate) fn value_of(key: &str) -> String {
     format!("<{key}>{}", "v".repeat(3000))
 }
 
@@ -56,10 +57,15 @@ fn find(node: &Node, text: &str) -> Option<(PathBuf, u64)> {
 }
 
 /// Changes the first byte of `text` in the value files of `node`.
-fn damage(node: &Node, text: &str) {
+pub(crate) fn damage(node: &Node, text: &str) {
     let (path, offset) = find(node, text).unwrap();
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(b"#", offset).unwrap();
+}
+
+pub(crate) async fn wait_logged(node: &Node, text: &str) {
+    let is_logged = async || fs::read_to_string(&node.log).unwrap().contains(text);
+    wait_until(text, is_logged).await;
 }
 
 /// Starts a cluster that does not scrub, sets each of `keys` in turn, and stops all nodes. They write
@@ -84,7 +90,7 @@ async fn stopped_cluster_with(nodes: usize, keys: &[&str]) -> Cluster {
 }
 
 /// Stops the nodes once they have applied every write.
-async fn stop_all(cluster: &mut Cluster) {
+pub(crate) async fn stop_all(cluster: &mut Cluster) {
     for node in cluster.nodes() {
         ApiClient::admin(node).revision().await;
     }
@@ -231,11 +237,7 @@ async fn file_that_vanishes_with_the_last_copy_does_not_prevent_a_restart() {
         503,
         "read_failed",
     );
-    wait_until("the file is replaced", async || {
-        let log = fs::read_to_string(&cluster.node(0).log).unwrap();
-        log.contains("replaced a damaged value file")
-    })
-    .await;
+    wait_logged(cluster.node(0), "replaced a damaged value file").await;
     admin.send_ok("PUT /v1/kv/intact", "v").await;
     cluster.kill(0).unwrap();
     cluster.restart(0).await.unwrap();
@@ -342,9 +344,15 @@ async fn replay_fetches_values_from_members_that_are_starting_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_takes_a_snapshot_if_a_deciding_value_is_gone() {
-    let mut cluster = stopped_cluster_with(3, &["k"]).await;
+async fn blocked_leader_hands_over_its_last_copies_and_takes_a_snapshot() {
+    let mut cluster = stopped_cluster_with(3, &["k", "only"]).await;
     damage(cluster.node(2), "<k>");
+    for i in 0..3 {
+        cluster.add_flag(i, STABLE_LEADER_FLAGS[0]);
+        cluster.add_flag(i, STABLE_LEADER_FLAGS[1]);
+        // Only a discarded state makes the leader hand over.
+        cluster.add_flag(i, "--storage-stall-timeout=1h");
+    }
     cluster.spawn(0).unwrap();
     cluster.restart(1).await.unwrap();
     let admin = ApiClient::admin(cluster.node(1));
@@ -352,17 +360,51 @@ async fn follower_takes_a_snapshot_if_a_deciding_value_is_gone() {
     admin.send_ok("PUT /v1/kv/k", "new").await;
     admin.send_ok("PUT /v1/kv/last", "").await;
     admin.client.compact().await.unwrap();
+    cluster.wait_converged().await.unwrap();
+
+    // The node waits for the value for as long as a member is down, and is elected meanwhile.
+    assert!(cluster.terminate(0).await.unwrap().success());
     cluster.spawn(2).unwrap();
-    wait_until("the follower is current", async || {
-        let value = cluster.node(2).client.get_key_local("k").await;
+    wait_logged(cluster.node(2), "a transaction is waiting for a value").await;
+    wait_until("the blocked node leads", async || {
+        let body = json!({ "to": "n3" });
+        admin.send("POST /v1/cluster/leader", &[], body).await;
+        let is_leader = cluster.node(2).client.metric("hearth_raft_is_leader");
+        is_leader.await.is_ok_and(|it| it == 1)
+    })
+    .await;
+    damage(cluster.node(0), "<only>");
+    damage(cluster.node(1), "<only>");
+    cluster.spawn(0).unwrap();
+    wait_logged(cluster.node(2), "because the state was discarded").await;
+    let client = &cluster.node(2).client;
+    wait_until("the node is current", async || {
+        let value = client.get_key_local("k").await;
         value.is_ok_and(|value| value.as_deref() == Some("new"))
     })
     .await;
-    let installs = cluster
-        .node(2)
-        .client
-        .metric("hearth_raft_snapshot_installs_total");
-    assert_eq!(installs.await.unwrap(), 1);
+    assert!(client.get_key("only").await.unwrap() == Some(value_of("only")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocked_nodes_keep_their_state_unless_a_majority_is_ahead() {
+    let mut cluster = stopped_cluster_with(3, &["k"]).await;
+    cluster.restart_all().await.unwrap();
+    let admin = ApiClient::admin(cluster.node(0));
+    admin.send_ok("POST /v1/txn", compare_txn("k")).await;
+    cluster.kill_all().unwrap();
+    for i in 0..3 {
+        damage(cluster.node(i), "<k>");
+        cluster.spawn(i).unwrap();
+    }
+    for node in cluster.nodes() {
+        wait_logged(node, "no other member has a copy").await;
+    }
+    // A node considers a discard every 2 s.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    for node in cluster.nodes() {
+        assert!(node.data_dir.join("state/manifest").exists());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

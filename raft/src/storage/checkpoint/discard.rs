@@ -10,6 +10,8 @@
 //!   because no member has a value that the entry needs. A majority without this node must have
 //!   applied that entry.
 //!
+//! Both first call `check_values_exist`, because the other copies of a value may be damaged.
+//!
 //! **Crashes.** The commit point is the renaming of the manifest, which needs no free space. A
 //! directory with only the renamed manifest loads as a [placeholder](State::placeholder), until the
 //! installation of a snapshot writes a manifest again. Earlier releases refuse such a directory,

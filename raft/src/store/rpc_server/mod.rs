@@ -50,12 +50,13 @@ use crate::transport::handshake::message::{
     AdmissionV1, Channel, HANDSHAKE_TIMEOUT, HandshakeRejection, HandshakeV1,
 };
 use crate::transport::handshake::registry;
-use crate::transport::handshake::registry::{ConnectionPermit, PeerRegistry};
+use crate::transport::handshake::registry::ConnectionPermit;
 use crate::transport::handshake::server::{
     ACCEPT_RETRY_DELAY, InboundConnection, UNIDENTIFIED_CONNECTIONS_MAX, accept_handshake,
     log_rejection,
 };
 use crate::transport::metrics::PeerMetrics;
+use crate::transport::peers::Peers;
 use crate::transport::rpc::admin::AdminDispatcher;
 use crate::transport::rpc::message::{
     RequestV1, ResponseV1, WriteRejectionV1, transfer_leader_request,
@@ -112,6 +113,7 @@ pub(crate) async fn serve(listener: TcpListener, service: Arc<RpcServer>) {
         {
             oldest.task.abort();
             if service
+                .peers
                 .registry
                 .log_throttle
                 .should_log("unidentified peers".to_owned())
@@ -145,7 +147,7 @@ pub(crate) struct RpcServer {
     pub(super) sessions: Arc<SessionManager>,
     pub(super) clock: Arc<Clock>,
     pub(super) status: Arc<StatusReporter>,
-    pub(super) registry: Arc<PeerRegistry>,
+    pub(super) peers: Arc<Peers>,
     /// The store into which snapshots are received.
     pub(super) checkpoints: Arc<Checkpoints>,
     pub(super) watches: Arc<Watches>,
@@ -163,7 +165,7 @@ impl RpcServer {
         stream: TcpStream,
         is_member: &AtomicBool,
     ) -> io::Result<()> {
-        let registry = &self.registry;
+        let registry = &self.peers.registry;
         let accepted =
             accept_handshake(stream, &self.identity.handshake_identity(), registry).await?;
         let Some(mut caller) = accepted else {
@@ -243,7 +245,10 @@ impl RpcServer {
             }));
         }
         let probe = registry::probe_handshake(local.cluster_id, local.node_id, &local.name, id);
-        self.registry.admit(id, &member, &node_info, &probe).await
+        self.peers
+            .registry
+            .admit(id, &member, &node_info, &probe)
+            .await
     }
 
     /// Returns whether `id` is a member. Called for every message from a leader.
@@ -293,7 +298,7 @@ impl RpcServer {
     pub(crate) async fn check_leader(&self, from: u64, vote: VoteV1) -> io::Result<()> {
         registry::check_leader(from, vote, self.read_index.current_vote())?;
         self.check_unknown_sender(from, vote).await?;
-        self.registry.clear_rejections();
+        self.peers.registry.clear_rejections();
         Ok(())
     }
 

@@ -22,6 +22,7 @@ use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::snapshot_sender::with_keepalives;
 use crate::state::contents::State;
 use crate::storage::checkpoint::incoming::IncomingSnapshot;
+use crate::store::replicas::{check_values_exist, last_copy_error};
 use crate::store::rpc_server::RpcServer;
 use crate::store::snapshot_stream::{
     Reader, error_response, read_manifest, receive_chunks, respond, respond_and_close,
@@ -104,7 +105,7 @@ impl RpcServer {
             match blocking(move || checkpoints.begin_receiving(&offered)).await? {
                 Err(error) if is_disk_full_error(&error) => {
                     // The leader's next attempt finds the space.
-                    self.make_room(&meta, manifest).await?;
+                    self.make_room(from, &meta, manifest).await?;
                     Err(error)
                 }
                 begun => begun,
@@ -132,24 +133,27 @@ impl RpcServer {
     }
 
     /// Discards this node's state if that makes room for the snapshot and is safe.
-    async fn make_room(&self, meta: &SnapshotMeta, manifest: Bytes) -> io::Result<()> {
+    async fn make_room(&self, from: u64, meta: &SnapshotMeta, manifest: Bytes) -> io::Result<()> {
         // Otherwise this node may be part of the majority that holds the snapshot's last entry.
-        let last_index = self.status.log.last_log_id().map(|id| id.index);
-        if meta.last_log_id.map(|id| id.index) <= last_index {
+        let is_behind = || {
+            let last_index = self.status.log.last_log_id().map(|id| id.index);
+            last_index < meta.last_log_id.map(|id| id.index)
+        };
+        let checkpoints = Arc::clone(&self.checkpoints);
+        if !is_behind() || !blocking(move || checkpoints.fits_only_in_place(&manifest)).await?? {
             return Ok(());
         }
-        let (checkpoints, watches) = (Arc::clone(&self.checkpoints), Arc::clone(&self.watches));
-        let state = self.state.clone();
-        // One closure, so that the end of the connection cannot separate the two steps.
-        let discard = move || {
-            if !checkpoints.fits_only_in_place(&manifest)? {
-                return Ok(());
-            }
-            state.discard(&checkpoints, &watches)?;
+        let sender = meta.last_membership.membership().get_node(&from);
+        let sender = sender.ok_or_else(|| invalid_data("the snapshot does not list its sender"))?;
+        let own = self.state.with_state(State::clone);
+        check_values_exist(own, &self.peers, from, sender).await?;
+        if is_behind() {
+            let (checkpoints, watches) = (Arc::clone(&self.checkpoints), Arc::clone(&self.watches));
+            let state = self.state.clone();
+            blocking(move || state.discard(&checkpoints, &watches)).await??;
             tracing::warn!("discarded this node's outdated state to make room for a snapshot");
-            Ok(())
-        };
-        blocking(discard).await?
+        }
+        Ok(())
     }
 
     /// Responds to the first request of a replication session without appending anything. A
@@ -250,11 +254,7 @@ fn check_no_value_is_lost(own: &State, snapshot: &State) -> io::Result<()> {
             && !is_readable(snapshot, value)
             && is_readable(own, own_value)
         {
-            return Err(io::Error::other(format!(
-                "the snapshot lacks the value of {:?}, which its receiver still has. If the sender \
-                 does not repair it within a minute, read the key and write it again",
-                key.to_string_lossy()
-            )));
+            return Err(last_copy_error("the snapshot", key));
         }
     }
     Ok(())

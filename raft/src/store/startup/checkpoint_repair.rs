@@ -3,12 +3,12 @@
 //! **Safety.** The node keeps its ID, its vote and its log, and Raft does not run until the repair
 //! is complete. The copy must reach the start of the log, so that the node again has every entry
 //! that it acknowledged. The corrupt files are deleted only when the copy is durable and loads, or
-//! when a leader offers a copy that would not fit beside them.
+//! when they cannot be rebuilt and a leader offers a copy that would not fit beside them.
 //!
 //! **No intact member.** If only value files are damaged, this node may have the last copy of a
 //! value, so it accepts only a checkpoint whose values are all intact. If the members that are up
-//! supply none, it [rebuilds](load::rebuild) its own files and starts. The members then repair each
-//! other value by value.
+//! supply none, or it does not fit, the node [rebuilds](load::rebuild) its own files and starts. The
+//! members then repair each other value by value.
 //!
 //! **Crashes.** The copy is received into `state.part/`. Until that directory is renamed, every
 //! start finds the corruption again and continues the repair.
@@ -276,7 +276,7 @@ impl CheckpointLoader<'_> {
     }
 
     /// Installs the checkpoint of member `id` in `copy`. If `must_be_intact` is set, rejects it unless
-    /// all of its values are readable.
+    /// all of its values are readable, and keeps this node's own files.
     async fn fetch(
         &self,
         id: u64,
@@ -309,7 +309,8 @@ impl CheckpointLoader<'_> {
         drop(respond_and_close(&mut connection.reader, &mut connection.writer, &response).await);
         let is_full = matches!(&received, Err(error) if error.kind() == io::ErrorKind::StorageFull);
         let state_dir = self.options.data_dir.join(STATE_DIR);
-        if is_full && vote.committed && vote.node_id == id && state_dir.exists() {
+        let is_leader = vote.committed && vote.node_id == id;
+        if is_full && is_leader && !must_be_intact && state_dir.exists() {
             tracing::warn!("deleting the corrupt checkpoint to make space for the leader's");
             blocking(move || remove_dir_if_exists(&state_dir)).await??;
         }

@@ -115,7 +115,7 @@ impl Store {
             sessions: Arc::clone(&self.sessions),
             clock: Arc::clone(&self.clock),
             status: Arc::clone(&self.reporter),
-            registry: Arc::clone(&self.router.peers.registry),
+            peers: Arc::clone(&self.router.peers),
             checkpoints: Arc::clone(&self.checkpoints),
             watches: Arc::clone(&self.watches),
             snapshot_slot: SnapshotSlot::new(),
