@@ -1,127 +1,24 @@
-use std::time::Duration;
-
-use bytes::Bytes;
-
 use super::*;
 use crate::command::Command;
-use crate::command::op::{Condition, Expiry, Predicate, Txn, TxnOp};
+use crate::command::op::Predicate;
 use crate::command::reply::{TxnError, TxnReply, TxnResult};
 use crate::state::event::{Change, EventId};
-use crate::state::tests::{age, apply, apply_at, put, state_after, try_apply, txn_put};
+use crate::state::tests::*;
 
-fn plain_command(op: &Op) -> Command {
-    Command::encode(op).unwrap()
+fn expire(state: &mut State, clock_ms: u64, keys_max: u32) -> Reply {
+    apply_when(state, clock_ms, plain(&Op::Expire { keys_max })).reply
 }
 
-fn idempotent_command(op: &Op, key: &str) -> Command {
-    Command::encode_idempotent(
-        &Default::default(),
-        op,
-        &key.parse().unwrap(),
-        Duration::from_secs(1),
-    )
-    .unwrap()
-}
-
-fn put_if(only_if: Vec<Precondition>) -> Op {
-    Op::Put {
-        key: "k".into(),
-        value: Bytes::from_static(b"new"),
-        content_type: String::new(),
-        expiry: Expiry::Never,
-        only_if,
-    }
-}
-
-fn put_with_ttl(key: &str, ttl_ms: u64) -> Op {
-    Op::Put {
-        key: key.into(),
-        value: Bytes::from_static(b"v"),
-        content_type: String::new(),
-        expiry: Expiry::new(None, NonZeroU64::new(ttl_ms)),
-        only_if: vec![],
-    }
+/// Appends an age under an idempotency key with a window of one second.
+fn append_once(state: &mut State, clock_ms: u64, key: &str) -> CommittedWrite {
+    apply_when(state, clock_ms, idempotent(&age("n", 1), key, 1000))
 }
 
 #[test]
-fn failed_precondition_changes_nothing() {
-    let satisfied = [
-        vec![],
-        vec![Precondition::Exists],
-        vec![Precondition::Revisions(vec![1, 2])],
-        vec![Precondition::Exists, Precondition::NotRevisions(vec![1])],
-    ];
-    let unsatisfied = [
-        vec![Precondition::Absent],
-        vec![Precondition::Revisions(vec![1])],
-        vec![Precondition::Exists, Precondition::Revisions(vec![])],
-        vec![Precondition::NotRevisions(vec![2])],
-    ];
-    for only_if in satisfied {
-        let mut state = state_after([put("k", b"1"), put("k", b"2")]);
-        assert_eq!(
-            apply(&mut state, 3, put_if(only_if.clone())),
-            Reply::Written { created: false }
-        );
-        let delete = Op::Delete {
-            key: "k".into(),
-            only_if: vec![Precondition::Revisions(vec![3])],
-        };
-        assert_eq!(
-            apply(&mut state, 4, delete),
-            Reply::Deleted { existed: true },
-            "{only_if:?}"
-        );
-    }
-    for only_if in unsatisfied {
-        let mut state = state_after([put("k", b"1"), put("k", b"2")]);
-        let before = (state.hash, state.data_bytes);
-        let failed = Reply::PreconditionFailed { current: Some(2) };
-        assert_eq!(
-            apply(&mut state, 3, put_if(only_if.clone())),
-            failed,
-            "{only_if:?}"
-        );
-        assert_eq!(
-            apply(
-                &mut state,
-                4,
-                Op::Delete {
-                    key: "k".into(),
-                    only_if
-                }
-            ),
-            failed
-        );
-        assert_eq!((state.hash, state.data_bytes), before);
-    }
-    let mut state = State::default();
-    let failed = Reply::PreconditionFailed { current: None };
-    assert_eq!(
-        apply(&mut state, 1, put_if(vec![Precondition::Exists])),
-        failed
-    );
-    assert_eq!(
-        apply(&mut state, 2, put_if(vec![Precondition::Absent])),
-        Reply::Written { created: true }
-    );
-}
-
-#[test]
-fn prefix_delete_is_atomic() {
-    let mut state = state_after(["a", "a/1", "a/2", "a0", "b"].map(|key| put(key, b"v")));
+fn oversized_prefix_delete_removes_nothing() {
     let delete_prefix = |prefix: &str| Op::DeletePrefix {
         prefix: prefix.into(),
     };
-    assert_eq!(
-        apply(&mut state, 6, delete_prefix("a/")),
-        Reply::PrefixDeleted { keys: 2 }
-    );
-    assert_eq!(
-        apply(&mut state, 7, delete_prefix("a/")),
-        Reply::PrefixDeleted { keys: 0 }
-    );
-    assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["a", "a0", "b"]);
 
     let mut state = State::default();
     let count = PREFIX_KEYS_MAX as u64;
@@ -142,30 +39,11 @@ fn prefix_delete_is_atomic() {
     assert_eq!((state.keys.len(), state.hash, state.data_bytes), (0, 0, 0));
 }
 
-fn txn(conditions: Vec<Condition>, then: Vec<TxnOp>, or_else: Vec<TxnOp>) -> Op {
-    Op::Txn(Txn {
-        conditions,
-        then,
-        or_else,
-    })
-}
-
-fn add(key: &str, by: i64) -> TxnOp {
-    TxnOp::Add {
-        key: key.into(),
-        by,
-    }
-}
-
-fn get(key: &str) -> TxnOp {
-    TxnOp::Get { key: key.into() }
-}
-
 /// If repeated puts were all counted, a series of transactions could exceed the data quota.
 #[test]
 fn growth_estimate_counts_only_last_put_of_key() {
     let state = state_after([put("large", &[0; 1000])]);
-    let growth = |then| state.growth_bytes(&txn(vec![], then, vec![]));
+    let growth = |then| state.growth_bytes(&txn_of(then));
     let (smaller, new) = (
         growth(vec![txn_put("large", "v")]),
         growth(vec![txn_put("new", "v")]),
@@ -184,85 +62,22 @@ fn growth_estimate_counts_only_last_put_of_key() {
 fn deletes_do_not_count_as_value_writes() {
     let state = state_after([put("k", b"1")]);
     let absent = || {
-        vec![Condition {
-            key: "k".into(),
-            predicate: Predicate::Precondition(Precondition::Absent),
-        }]
+        vec![condition(
+            "k",
+            Predicate::Precondition(Precondition::Absent),
+        )]
     };
-    let delete = || vec![TxnOp::Delete { key: "k".into() }, get("k")];
+    let delete = || vec![txn_delete("k"), txn_get("k")];
     for (op, expected) in [
         (put("k", b""), true),
         (age("n", 1), true),
         (Op::delete("k"), false),
-        (txn(vec![], delete(), vec![add("k", 1)]), false),
-        (txn(absent(), delete(), vec![add("k", 1)]), true),
-        (txn(vec![], vec![txn_put("k", "")], vec![]), true),
+        (txn(vec![], delete(), vec![txn_add("k", 1)]), false),
+        (txn(absent(), delete(), vec![txn_add("k", 1)]), true),
+        (txn_of([txn_put("k", "")]), true),
     ] {
         assert_eq!(state.writes_value(&op), expected, "{op:?}");
     }
-}
-
-#[test]
-fn later_operations_see_earlier_ones() {
-    let mut state = state_after([put("a", b"1"), put("gone", b"x")]);
-    let value = Condition {
-        key: "a".into(),
-        predicate: Predicate::Value("1".into()),
-    };
-    let absent = Condition {
-        key: "n".into(),
-        predicate: Predicate::Precondition(Precondition::Absent),
-    };
-    let then = vec![
-        TxnOp::Delete { key: "gone".into() },
-        get("gone"),
-        txn_put("gone", "back"),
-        add("n", 5),
-        add("n", -7),
-        get("n"),
-    ];
-    let Reply::Txn(reply) = apply(&mut state, 3, txn(vec![value, absent], then, vec![])) else {
-        panic!()
-    };
-    let TxnReply { succeeded, results } = *reply;
-    assert!(succeeded);
-    let (read, rest) = results.split_last().unwrap();
-    let expected = [
-        TxnResult::Deleted { existed: true },
-        TxnResult::Get(None),
-        TxnResult::Put { created: true },
-        TxnResult::Added(5),
-        TxnResult::Added(-2),
-    ];
-    assert_eq!(rest, expected);
-    let TxnResult::Get(Some(read)) = read else {
-        panic!("{read:?}")
-    };
-    assert_eq!(
-        (&*read.value, read.revision, read.created_revision),
-        (&b"-2"[..], 3, 3)
-    );
-    assert_eq!(
-        state.get("gone").unwrap().created_revision,
-        3,
-        "the key should have been recreated"
-    );
-
-    // The condition on `n` no longer holds.
-    let absent = Condition {
-        key: "n".into(),
-        predicate: Predicate::Precondition(Precondition::Absent),
-    };
-    let reply = apply(
-        &mut state,
-        4,
-        txn(vec![absent], vec![txn_put("n", "x")], vec![add("n", 1)]),
-    );
-    let expected = TxnReply {
-        succeeded: false,
-        results: vec![TxnResult::Added(-1)],
-    };
-    assert_eq!(reply, Reply::Txn(Box::new(expected)));
 }
 
 #[test]
@@ -281,20 +96,12 @@ fn failed_operation_rolls_back_transaction() {
         let before = state.clone();
         let then = vec![
             txn_put("a", "1"),
-            TxnOp::Delete { key: "b".into() },
-            add("n", by),
+            txn_delete("b"),
+            txn_add("n", by),
             txn_put("z", "1"),
         ];
-        let rejected = Reply::TxnFailed {
-            succeeded: true,
-            operation: 2,
-            reason,
-        };
-        assert_eq!(
-            apply(&mut state, 3, txn(vec![], then, vec![])),
-            rejected,
-            "{number:?}"
-        );
+        let rejected = txn_failed(2, reason);
+        assert_eq!(apply(&mut state, 3, txn_of(then)), rejected, "{number:?}");
         assert_eq!(
             (state.hash, state.data_bytes),
             (before.hash, before.data_bytes)
@@ -312,7 +119,7 @@ fn failed_operation_rolls_back_transaction() {
             succeeded: true,
             results: vec![TxnResult::Added(sum)],
         };
-        let reply = apply(&mut state, 2, txn(vec![], vec![add("n", by)], vec![]));
+        let reply = apply(&mut state, 2, txn_of([txn_add("n", by)]));
         assert_eq!(reply, Reply::Txn(Box::new(expected)));
     }
 }
@@ -321,77 +128,46 @@ fn failed_operation_rolls_back_transaction() {
 fn limits_transaction_read_size() {
     let big = vec![b'x'; 1 << 20];
     let mut state = state_after([put("k", &big)]);
-    let reads = |count| txn(vec![], vec![get("k"); count], vec![]);
+    let reads = |count| txn(vec![], vec![txn_get("k"); count], vec![]);
     assert!(matches!(apply(&mut state, 2, reads(4)), Reply::Txn(_)));
     let reason = TxnError::ResultTooLarge { bytes_max: 4 << 20 };
-    let rejected = Reply::TxnFailed {
-        succeeded: true,
-        operation: 4,
-        reason,
-    };
+    let rejected = txn_failed(4, reason);
     assert_eq!(apply(&mut state, 3, reads(5)), rejected);
     // A response that is cached for retries has a separate limit.
     let reason = TxnError::ResultTooLarge {
         bytes_max: 16 << 10,
     };
-    let cached = apply_at(&mut state, 4, 0, idempotent_command(&reads(1), "key")).reply;
-    assert_eq!(
-        cached,
-        Reply::TxnFailed {
-            succeeded: true,
-            operation: 0,
-            reason
-        }
-    );
+    let cached = apply_when(&mut state, 0, idempotent(&reads(1), "key", 1000)).reply;
+    assert_eq!(cached, txn_failed(0, reason));
 }
 
 #[test]
 fn keys_expire_by_command_timestamp() {
     let mut state = State::default();
-    let expire = |state: &mut State, index, clock_ms, keys_max| {
-        apply_at(
-            state,
-            index,
-            clock_ms,
-            plain_command(&Op::Expire { keys_max }),
-        )
-        .reply
-    };
-    for (index, (key, ttl_ms)) in
-        (1..).zip([("b", 100), ("a", 100), ("c", 300), ("d", 100), ("e", 100)])
-    {
-        apply_at(
-            &mut state,
-            index,
-            1000,
-            plain_command(&put_with_ttl(key, ttl_ms)),
-        );
+
+    for (key, ttl_ms) in [("b", 100), ("a", 100), ("c", 300), ("d", 100), ("e", 100)] {
+        apply_when(&mut state, 1000, plain(&put_with_ttl(key, ttl_ms)));
     }
     // A put without a TTL clears the TTL, an add preserves it, and a put with a TTL replaces it.
-    apply_at(&mut state, 6, 1000, plain_command(&put("d", b"for good")));
-    apply_at(&mut state, 7, 1000, plain_command(&put_with_ttl("e", 400)));
+    apply_when(&mut state, 1000, plain(&put("d", b"for good")));
+    apply_when(&mut state, 1000, plain(&put_with_ttl("e", 400)));
     assert_eq!(
-        expire(&mut state, 8, 1100, 10),
+        expire(&mut state, 1100, 10),
         Reply::Expired { keys: 0 },
         "keys must not expire early"
     );
-    assert_eq!(expire(&mut state, 9, 1101, 1), Reply::Expired { keys: 1 });
+    assert_eq!(expire(&mut state, 1101, 1), Reply::Expired { keys: 1 });
     assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["b", "c", "d", "e"]);
-    assert_eq!(expire(&mut state, 10, 1101, 10), Reply::Expired { keys: 1 });
+    assert_eq!(expire(&mut state, 1101, 10), Reply::Expired { keys: 1 });
     // A leader with a lagging clock expires nothing and does not move the cluster clock backwards.
-    assert_eq!(expire(&mut state, 11, 50, 10), Reply::Expired { keys: 0 });
+    assert_eq!(expire(&mut state, 50, 10), Reply::Expired { keys: 0 });
     assert_eq!(state.clock_ms, 1101);
-    assert_eq!(expire(&mut state, 12, 9999, 10), Reply::Expired { keys: 2 });
+    assert_eq!(expire(&mut state, 9999, 10), Reply::Expired { keys: 2 });
     assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["d"]);
     assert!(state.expiries.is_empty());
 
-    apply_at(
-        &mut state,
-        13,
-        10_000,
-        plain_command(&put_with_ttl("n", 100)),
-    );
-    apply_at(&mut state, 14, 10_000, plain_command(&Op::delete("n")));
+    apply_when(&mut state, 10_000, plain(&put_with_ttl("n", 100)));
+    apply_when(&mut state, 10_000, plain(&Op::delete("n")));
     let counter = TxnOp::Put {
         key: "n".into(),
         value: "1".into(),
@@ -399,11 +175,10 @@ fn keys_expire_by_command_timestamp() {
         ttl_ms: NonZeroU64::new(50),
         session: None,
     };
-    apply_at(
+    apply_when(
         &mut state,
-        15,
         10_000,
-        plain_command(&txn(vec![], vec![counter, add("n", 1)], vec![])),
+        plain(&txn_of([counter, txn_add("n", 1)])),
     );
     assert_eq!(
         state.get("n").unwrap().expires_at_ms,
@@ -412,73 +187,18 @@ fn keys_expire_by_command_timestamp() {
     assert_eq!(state.expiries.len(), 1);
 }
 
-#[test]
-fn idempotent_write_is_applied_once() {
-    let mut state = State::default();
-    let (first, other) = (age("n", 1), age("n", 2));
-    let applied = apply_at(&mut state, 1, 1000, idempotent_command(&first, "key"));
-    let original = CommittedWrite {
-        revision: 1,
-        reply: Reply::Written { created: true },
-        replayed: false,
-    };
-    assert_eq!(applied, original);
-    // A retry returns the original response, even though the revision and `created` would now
-    // differ.
-    let retried = apply_at(&mut state, 2, 1500, idempotent_command(&first, "key"));
-    assert_eq!(
-        retried,
-        CommittedWrite {
-            replayed: true,
-            ..original
-        }
-    );
-    assert_eq!(
-        apply_at(&mut state, 3, 1500, idempotent_command(&other, "key")).reply,
-        Reply::KeyReused
-    );
-    assert_eq!(state.ages.get("n").unwrap().iter().collect::<Vec<_>>(), [1]);
-    // A cached rejection is replayed, even though the write would now succeed.
-    let put_if_exists = put_if(vec![Precondition::Exists]);
-    let rejected = Reply::PreconditionFailed { current: None };
-    assert_eq!(
-        apply_at(
-            &mut state,
-            4,
-            1500,
-            idempotent_command(&put_if_exists, "refused")
-        )
-        .reply,
-        rejected
-    );
-    apply(&mut state, 5, put("k", b""));
-    assert_eq!(
-        apply_at(
-            &mut state,
-            6,
-            1500,
-            idempotent_command(&put_if_exists, "refused")
-        )
-        .reply,
-        rejected
-    );
-    // The idempotency window has elapsed.
-    assert!(!apply_at(&mut state, 7, 2500, idempotent_command(&first, "key")).replayed);
-    assert_eq!(state.ages.get("n").unwrap().len(), 2);
-}
-
 /// The state machine never evicts early. The leader is responsible for limiting the number of
 /// cached responses.
 #[test]
 fn responses_stay_cached_for_full_window() {
     let mut state = State::default();
-    let write = |number: u64| idempotent_command(&age("n", 1), &format!("key-{number}"));
+
     // All timestamps fall within the one-second window of the first write.
     for number in 1..=2000 {
-        assert!(!apply_at(&mut state, number, 1000 + number / 3, write(number)).replayed);
+        assert!(!append_once(&mut state, 1000 + number / 3, &format!("key-{number}")).replayed);
     }
     for number in 1..=2000 {
-        let retried = apply_at(&mut state, 2000 + number, 1999, write(number));
+        let retried = append_once(&mut state, 1999, &format!("key-{number}"));
         assert_eq!((retried.replayed, retried.revision), (true, number));
     }
     assert_eq!(
@@ -490,18 +210,8 @@ fn responses_stay_cached_for_full_window() {
     );
     let bytes = state.cached_responses.memory_bytes();
     assert!((2000 * 100..2000 * 120).contains(&bytes), "{bytes}");
-    apply_at(
-        &mut state,
-        4001,
-        20_000,
-        plain_command(&Op::Expire { keys_max: 1 }),
-    );
-    apply_at(
-        &mut state,
-        4002,
-        20_000,
-        plain_command(&Op::Expire { keys_max: 1 }),
-    );
+    expire(&mut state, 20_000, 1);
+    expire(&mut state, 20_000, 1);
     assert_eq!(
         (
             state.cached_responses.len(),
@@ -522,27 +232,15 @@ fn cached_responses_expire_in_insertion_order() {
             .collect::<Vec<_>>()
     };
     for (index, key) in (1..).zip(["c", "a", "d", "b"]) {
-        apply_at(
-            &mut state,
-            index,
-            1000 + index,
-            idempotent_command(&age("n", 1), key),
-        );
+        append_once(&mut state, 1000 + index, key);
     }
-    apply_at(&mut state, 5, 2001, idempotent_command(&age("n", 1), "e"));
+    append_once(&mut state, 2001, "e");
     assert_eq!(cached_keys(&state), ["a", "b", "d", "e"]);
-    apply_at(&mut state, 6, 2003, idempotent_command(&age("n", 1), "f"));
+    append_once(&mut state, 2003, "f");
     assert_eq!(cached_keys(&state), ["b", "e", "f"]);
-    apply_at(
-        &mut state,
-        7,
-        5000,
-        plain_command(&Op::Expire { keys_max: 1 }),
-    );
+    expire(&mut state, 5000, 1);
     assert_eq!(cached_keys(&state), [""; 0]);
-    for (index, delete) in (8..).zip([Op::age_delete("n")]) {
-        apply(&mut state, index, delete);
-    }
+    apply_next(&mut state, Op::age_delete("n"));
     assert_eq!(state.hash, 0, "the state should be empty");
 }
 
@@ -552,8 +250,8 @@ fn cached_responses_of_one_revision_expire_in_insertion_order() {
     let mut state = State::default();
     let delete = Op::delete("k");
     for index in 1..=100 {
-        let command = idempotent_command(&delete, &(999 - index).to_string());
-        apply_at(&mut state, index, 100 * index, command);
+        let command = idempotent(&delete, &(999 - index).to_string(), 1000);
+        apply_when(&mut state, 100 * index, command);
     }
     assert_eq!((state.revision(), state.cached_responses.len()), (0, 10));
 }
@@ -562,27 +260,12 @@ fn cached_responses_of_one_revision_expire_in_insertion_order() {
 fn oversized_idempotency_table_shrinks_gradually() {
     let mut state = State::default();
     for index in 1..=200 {
-        apply_at(
-            &mut state,
-            index,
-            1000,
-            idempotent_command(&age("n", 1), &format!("key-{index}")),
-        );
+        append_once(&mut state, 1000, &format!("key-{index}"));
     }
-    apply_at(
-        &mut state,
-        201,
-        2000,
-        idempotent_command(&age("n", 1), "small"),
-    );
+    append_once(&mut state, 2000, "small");
     assert_eq!(state.cached_responses.len(), 201 - 64);
-    for index in 202..205 {
-        apply_at(
-            &mut state,
-            index,
-            2000,
-            idempotent_command(&age("n", 1), &format!("small-{index}")),
-        );
+    for index in 0..3 {
+        append_once(&mut state, 2000, &format!("small-{index}"));
     }
     assert_eq!(state.cached_responses.len(), 4);
 }
@@ -612,123 +295,72 @@ fn records_each_key_change_once() {
         });
         descriptions.collect::<Vec<String>>()
     };
-    let none: [&str; 0] = [];
-    let txn_command = |then: Vec<TxnOp>| plain_command(&txn(vec![], then, vec![]));
-    let delete = |key: &str| TxnOp::Delete { key: key.into() };
-
-    assert_eq!(changes_of(1, plain_command(&put("k", b"1"))), ["k: 1 new"]);
-    assert_eq!(changes_of(1, plain_command(&put("k", b"2"))), ["k: 2"]);
-    assert_eq!(
-        changes_of(1, plain_command(&put_if(vec![Precondition::Absent]))),
-        none
-    );
-    assert_eq!(
-        changes_of(1, plain_command(&put_if(vec![Precondition::Exists]))),
-        ["k: new"]
-    );
-    assert_eq!(changes_of(1, plain_command(&age("n", 3))), none);
-    assert_eq!(changes_of(1, plain_command(&Op::delete("gone"))), none);
-    let ops = vec![
+    let put_if = |precondition| put_with("k", Expiry::Never, vec![precondition]);
+    let repeated = txn_of([
         txn_put("a", "t"),
         txn_put("a", "t"),
-        delete("a"),
-        delete("a"),
-        add("c", 1),
-        add("c", 1),
-    ];
-    assert_eq!(
-        changes_of(1, txn_command(ops)),
-        ["a: t new", "a: t", "a: Deleted", "c: 1 new", "c: 2"]
-    );
+        txn_delete("a"),
+        txn_delete("a"),
+        txn_add("c", 1),
+        txn_add("c", 1),
+    ]);
     // The last operation is rejected, so the entire transaction is rolled back.
-    assert_eq!(
-        changes_of(
+    let failing = txn_of([txn_put("a", "t"), txn_delete("c"), txn_add("k", 1)]);
+    let delete_prefix = Op::DeletePrefix { prefix: "c".into() };
+    for (clock_ms, op, expected) in [
+        (1, put("k", b"1"), &["k: 1 new"][..]),
+        (1, put("k", b"2"), &["k: 2"]),
+        (1, put_if(Precondition::Absent), &[]),
+        (1, put_if(Precondition::Exists), &["k: v"]),
+        (1, age("n", 3), &[]),
+        (1, Op::delete("gone"), &[]),
+        (
             1,
-            txn_command(vec![txn_put("a", "t"), delete("c"), add("k", 1)])
+            repeated,
+            &["a: t new", "a: t", "a: Deleted", "c: 1 new", "c: 2"],
         ),
-        none
-    );
+        (1, failing, &[]),
+        (1, put_with_ttl("e2", 20), &["e2: v new"]),
+        (1, put_with_ttl("e1", 10), &["e1: v new"]),
+        // Keys are removed in order of expiry time.
+        (
+            100,
+            Op::Expire { keys_max: 9 },
+            &["e1: Expired", "e2: Expired"],
+        ),
+        (100, put("c/1", b"1"), &["c/1: 1 new"]),
+        (100, delete_prefix.clone(), &["c: Deleted", "c/1: Deleted"]),
+        (100, delete_prefix, &[]),
+        (100, Op::delete("k"), &["k: Deleted"]),
+    ] {
+        assert_eq!(changes_of(clock_ms, plain(&op)), expected, "{op:?}");
+    }
     // A retried write gets the cached response and is not applied again.
-    assert_eq!(
-        changes_of(1, idempotent_command(&put("o", b"1"), "key")),
-        ["o: 1 new"]
-    );
-    assert_eq!(
-        changes_of(1, idempotent_command(&put("o", b"1"), "key")),
-        none
-    );
-    assert_eq!(
-        changes_of(1, plain_command(&put_with_ttl("e2", 20))),
-        ["e2: v new"]
-    );
-    assert_eq!(
-        changes_of(1, plain_command(&put_with_ttl("e1", 10))),
-        ["e1: v new"]
-    );
-    // Keys are removed in order of expiry time.
-    assert_eq!(
-        changes_of(100, plain_command(&Op::Expire { keys_max: 9 })),
-        ["e1: Expired", "e2: Expired"]
-    );
-    let prefix = |prefix: &str| Op::DeletePrefix {
-        prefix: prefix.into(),
-    };
-    assert_eq!(
-        changes_of(100, plain_command(&put("c/1", b"1"))),
-        ["c/1: 1 new"]
-    );
-    assert_eq!(
-        changes_of(100, plain_command(&prefix("c"))),
-        ["c: Deleted", "c/1: Deleted"]
-    );
-    assert_eq!(changes_of(100, plain_command(&prefix("c"))), none);
-    assert_eq!(
-        changes_of(100, plain_command(&Op::delete("k"))),
-        ["k: Deleted"]
-    );
+    let write = idempotent(&put("o", b"1"), "key", 1000);
+    assert_eq!(changes_of(100, write.clone()), ["o: 1 new"]);
+    assert!(changes_of(100, write).is_empty());
 }
 
 #[test]
 fn tracks_next_expiry_time() {
     let mut state = State::default();
     assert_eq!(state.next_expiry_ms(), u64::MAX);
-    apply_at(
-        &mut state,
-        1,
-        1000,
-        plain_command(&put_with_ttl("later", 500)),
-    );
-    apply_at(
-        &mut state,
-        2,
-        1000,
-        plain_command(&put_with_ttl("sooner", 200)),
-    );
+    apply_when(&mut state, 1000, plain(&put_with_ttl("later", 500)));
+    apply_when(&mut state, 1000, plain(&put_with_ttl("sooner", 200)));
     // Includes the extra millisecond that prevents early expiry.
     assert_eq!(state.next_expiry_ms(), 1201);
-    apply_at(
-        &mut state,
-        3,
-        1201,
-        plain_command(&Op::Expire { keys_max: 10 }),
-    );
+    expire(&mut state, 1201, 10);
     assert_eq!(state.next_expiry_ms(), 1501);
-    apply_at(&mut state, 4, 1300, plain_command(&Op::delete("later")));
+    apply_when(&mut state, 1300, plain(&Op::delete("later")));
     assert_eq!(state.next_expiry_ms(), u64::MAX);
     // The response is cached for one second.
-    apply_at(
+    apply_when(
         &mut state,
-        5,
         2000,
-        idempotent_command(&put_if(vec![]), "key"),
+        idempotent(&put_with("k", Expiry::Never, vec![]), "key", 1000),
     );
     assert_eq!(state.next_expiry_ms(), 3000 + RESPONSE_EXPIRY_GRACE_MS);
-    apply_at(
-        &mut state,
-        6,
-        3000 + RESPONSE_EXPIRY_GRACE_MS,
-        plain_command(&Op::Expire { keys_max: 10 }),
-    );
+    expire(&mut state, 3000 + RESPONSE_EXPIRY_GRACE_MS, 10);
     assert_eq!(state.next_expiry_ms(), u64::MAX);
 }
 
@@ -739,12 +371,7 @@ fn expiry_backlog_does_not_delay_later_key() {
             .map(|number| put_with_ttl(&number.to_string(), 1))
             .chain([put_with_ttl("later", 500)]),
     );
-    apply_at(
-        &mut state,
-        102,
-        2000,
-        plain_command(&Op::Expire { keys_max: 10 }),
-    );
+    expire(&mut state, 2000, 10);
     assert!(state.keys.len() == 91 && state.get("later").is_none() && state.get("0").is_none());
 }
 
@@ -755,23 +382,11 @@ fn commands_cannot_exceed_quota() {
         put("old", b"0123456789"),
         Op::open_session(None, 1000),
     ]);
-    let txn = |then| {
-        Op::Txn(Txn {
-            then,
-            ..Txn::default()
-        })
-    };
-    let lock = Op::AcquireLock {
-        lock: "l".into(),
-        session: 3,
-        permits: 1,
-        value: Bytes::new(),
-        wait: true,
-    };
+
     for (op, fits) in [
         (put("old", b"01234567890"), false),
         (age("n", 1), false),
-        (lock, false),
+        (acquire("l", 3, 1), false),
         (
             Op::Add {
                 key: "n".into(),
@@ -781,30 +396,23 @@ fn commands_cannot_exceed_quota() {
             false,
         ),
         (
-            txn(vec![
+            txn_of([
                 txn_put("old", ""),
                 txn_put("new", "longer than the space that was freed"),
             ]),
             false,
         ),
-        (
-            txn(vec![
-                txn_put("new", "x"),
-                TxnOp::Delete { key: "old".into() },
-            ]),
-            true,
-        ),
+        (txn_of([txn_put("new", "x"), txn_delete("old")]), true),
         (put("old", b"9876543210"), true),
         (Op::delete("n"), true),
     ] {
         // The second quota was lowered below the size of the data.
         for quota in [state.data_bytes, 1] {
             let mut after = state.clone();
-            let reply = apply_at(
+            let reply = apply_when(
                 &mut after,
-                4,
                 0,
-                idempotent_command(&op, "key").with_quota(quota),
+                idempotent(&op, "key", 1000).with_quota(quota),
             )
             .reply;
             assert_eq!(

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::*;
 use crate::command::Command;
-use crate::command::op::{Expiry, Txn, TxnOp};
-use crate::state::tests::{apply, apply_at, create_token, principal_context, put, state_after};
+use crate::command::op::TxnOp;
+use crate::state::tests::*;
 
 const OPEN_SESSION: Op = Op::OpenSession {
     id: None,
@@ -14,9 +14,8 @@ const OPEN_SESSION: Op = Op::OpenSession {
 };
 
 fn apply_as(state: &mut State, name: &str, op: &Op) -> Reply {
-    apply_at(
+    apply_when(
         state,
-        state.applied_index() + 1,
         0,
         Command::encode_with_context(&principal_context(name), op).unwrap(),
     )
@@ -31,16 +30,6 @@ fn state_with_tokens() -> State {
     ])
 }
 
-fn acquire(session: u64) -> Op {
-    Op::AcquireLock {
-        lock: "l".into(),
-        session,
-        permits: 1,
-        value: Bytes::new(),
-        wait: true,
-    }
-}
-
 /// Revokes the token `b` and lets `short` expire.
 fn invalidate_tokens(state: &mut State) {
     apply_as(
@@ -50,12 +39,7 @@ fn invalidate_tokens(state: &mut State) {
             name_or_id: "b".into(),
         },
     );
-    apply_at(
-        state,
-        state.applied_index() + 1,
-        10_000,
-        Command::encode(&Op::Expire { keys_max: 9 }).unwrap(),
-    );
+    apply_when(state, 10_000, plain(&Op::Expire { keys_max: 9 }));
 }
 
 #[test]
@@ -66,12 +50,12 @@ fn invalid_token_cannot_write_or_replay() {
         let command =
             Command::encode_idempotent(&principal_context(name), &put(name, b""), &key, window)
                 .unwrap();
-        apply_at(state, state.applied_index() + 1, 0, command).reply
+        apply_when(state, 0, command).reply
     };
     for name in ["a", "b", "short"] {
         assert_eq!(
             write(&mut state, name),
-            Reply::Written { created: true },
+            CREATED,
             "keys are scoped to principals"
         );
     }
@@ -95,7 +79,7 @@ fn restricted_principal_can_use_only_own_sessions() {
     let mut state = state_with_tokens();
     apply_as(&mut state, "a", &OPEN_SESSION);
     let session = state.revision();
-    let attach = TxnOp::Put {
+    let attach_in_txn = TxnOp::Put {
         key: "k".into(),
         value: Bytes::new(),
         content_type: String::new(),
@@ -103,18 +87,9 @@ fn restricted_principal_can_use_only_own_sessions() {
         session: Some(session),
     };
     for op in [
-        Op::Put {
-            key: "k".into(),
-            value: Bytes::new(),
-            content_type: String::new(),
-            expiry: Expiry::Session(session),
-            only_if: vec![],
-        },
-        Op::Txn(Txn {
-            or_else: vec![attach],
-            ..Txn::default()
-        }),
-        acquire(session),
+        attach("k", session),
+        txn(vec![], vec![], vec![attach_in_txn]),
+        acquire("l", session, 1),
         Op::ReleaseLock {
             lock: "l".into(),
             session,
@@ -138,7 +113,7 @@ fn revocation_drops_lock_waiters_but_keeps_holders() {
     let sessions = ["b", "b", "short", "a"].map(|name| {
         apply_as(&mut state, name, &OPEN_SESSION);
         let session = state.revision();
-        apply_as(&mut state, name, &acquire(session));
+        apply_as(&mut state, name, &acquire("l", session, 1));
         session
     });
     let queue = |state: &State| -> Vec<_> {
@@ -165,20 +140,14 @@ fn one_principal_cannot_exhaust_session_limit() {
     let mut state = state_with_tokens();
     for (name, already_open, limit) in [("a", 74_999, 75_000), ("b", 24_999, 100_000)] {
         state.sessions.usage.add(name, already_open);
-        assert_eq!(
-            apply_as(&mut state, name, &OPEN_SESSION),
-            Reply::Written { created: true }
-        );
+        assert_eq!(apply_as(&mut state, name, &OPEN_SESSION), CREATED);
         assert_eq!(
             apply_as(&mut state, name, &OPEN_SESSION),
             Reply::Rejected(Rejection::TooManySessions(limit))
         );
     }
     apply_as(&mut state, "a", &Op::end_session(4));
-    assert_eq!(
-        apply_as(&mut state, "a", &OPEN_SESSION),
-        Reply::Written { created: true }
-    );
+    assert_eq!(apply_as(&mut state, "a", &OPEN_SESSION), CREATED);
 }
 
 #[test]
@@ -199,10 +168,7 @@ fn expired_tokens_release_name_and_capacity() {
         apply(&mut state, 2001, create("x")),
         Reply::Rejected(Rejection::TooManyTokens(1000))
     );
-    assert_eq!(
-        apply(&mut state, 9000, create("7")),
-        Reply::Written { created: true }
-    );
+    assert_eq!(apply(&mut state, 9000, create("7")), CREATED);
     assert!(state.tokens().count() == TOKENS_MAX && state.token("0").is_none());
     assert_eq!(
         state.check_token("7", state.clock_ms),

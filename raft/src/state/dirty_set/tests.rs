@@ -1,16 +1,12 @@
-use std::time::Duration;
-
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;
-use crate::command::Command;
+
 use crate::command::op::Op;
 use crate::state::contents::State;
-use crate::state::tests::{
-    age, apply, apply_at, dump_state, open_checkpoints, put, sample_state, state_after,
-};
+use crate::state::tests::*;
 use crate::storage::checkpoint::Checkpoints;
 use crate::testing::seed::seed;
 
@@ -49,12 +45,8 @@ fn checkpoint_captures_all_changes() {
             let command = match rng.random_range(0..3) {
                 // Use few keys and a short window, so that responses are constantly replaced and
                 // evicted.
-                0 => {
-                    let key = format!("i{}", rng.random_range(0..8)).parse().unwrap();
-                    let window = Duration::from_millis(20);
-                    Command::encode_idempotent(&Default::default(), &op, &key, window).unwrap()
-                }
-                _ => Command::encode(&op).unwrap(),
+                0 => idempotent(&op, &format!("i{}", rng.random_range(0..8)), 20),
+                _ => plain(&op),
             };
             apply_at(&mut state, index, 1000 + index, command);
         }

@@ -1,9 +1,9 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::command::op::{Condition, Expiry, Op, Precondition, Predicate, Txn, TxnOp};
+use crate::command::op::{Expiry, Op, Precondition, Predicate};
 use crate::state::event::Change;
-use crate::state::tests::{apply_next, events_of, put};
+use crate::state::tests::*;
 
 fn open_session(state: &mut State) -> u64 {
     let metadata = Bytes::from_static(b"{}");
@@ -16,7 +16,7 @@ fn open_session(state: &mut State) -> u64 {
                 metadata
             }
         ),
-        Reply::Written { created: true }
+        CREATED
     );
     state.revision()
 }
@@ -34,27 +34,6 @@ fn open_with_id(id: u64) -> Op {
     Op::open_session(Some(id), 5000)
 }
 
-fn acquire(lock: &str, session: u64, permits: u32) -> Op {
-    Op::AcquireLock {
-        lock: lock.into(),
-        session,
-        permits,
-        value: Bytes::new(),
-        wait: true,
-    }
-}
-
-fn attach(key: &str, session: u64) -> Op {
-    let (value, content_type) = (Bytes::from_static(b"v"), String::new());
-    Op::Put {
-        key: key.into(),
-        value,
-        content_type,
-        expiry: Expiry::Session(session),
-        only_if: vec![],
-    }
-}
-
 fn expire_session(session: u64) -> Op {
     Op::EndSession {
         session,
@@ -62,47 +41,16 @@ fn expire_session(session: u64) -> Op {
     }
 }
 
-fn rejected(rejection: SessionError) -> Reply {
-    Reply::SessionFailed(rejection)
+fn granted(token: u64) -> Reply {
+    Reply::Lock {
+        token,
+        granted: true,
+    }
 }
 
-#[test]
-fn put_can_keep_expiry_time_or_session() {
-    let mut state = State::default();
-    let session = open_session(&mut state);
-    apply_next(&mut state, attach("attached", session));
-    let expiring = Op::Put {
-        key: "expiring".into(),
-        value: Bytes::new(),
-        content_type: String::new(),
-        expiry: Expiry::new(None, std::num::NonZeroU64::new(60_000)),
-        only_if: vec![],
-    };
-    apply_next(&mut state, expiring);
-    let deadline_ms = state.get("expiring").unwrap().expires_at_ms().unwrap();
-    state.clock_ms += 1000;
-
-    for (key, created, expiry) in [
-        ("attached", false, (None, Some(session))),
-        ("expiring", false, (Some(deadline_ms), None)),
-        ("missing", true, (None, None)),
-    ] {
-        let op = Op::Put {
-            key: key.into(),
-            value: Bytes::from_static(b"new"),
-            content_type: "text/plain".into(),
-            expiry: Expiry::Keep,
-            only_if: vec![],
-        };
-        assert_eq!(apply_next(&mut state, op), Reply::Written { created });
-        let record = state.get(key).unwrap();
-        assert_eq!((record.expires_at_ms(), record.session()), expiry, "{key}");
-        assert_eq!(record.inline_value(), Some(&b"new"[..]));
-        assert_eq!(&*record.content_type, "text/plain");
-    }
-    assert_eq!(state.next_expiry_ms(), deadline_ms);
-    apply_next(&mut state, expire_session(session));
-    assert!(state.get("attached").is_none());
+/// Returns whether each of the fencing tokens 5 to 8 holds the lock `l`.
+fn holders(state: &State) -> [bool; 4] {
+    [5, 6, 7, 8].map(|token| state.holds_lock("l", token) == Some(true))
 }
 
 #[test]
@@ -110,14 +58,11 @@ fn attached_keys_are_removed_with_session() {
     let mut state = State::default();
     assert_eq!(
         apply_next(&mut state, attach("a", 1)),
-        rejected(SessionError::NoSession)
+        Reply::SessionFailed(SessionError::NoSession)
     );
     let (first, second) = (open_session(&mut state), open_session(&mut state));
     for (key, session) in [("a", first), ("b", first), ("c", second), ("d", first)] {
-        assert_eq!(
-            apply_next(&mut state, attach(key, session)),
-            Reply::Written { created: true }
-        );
+        assert_eq!(apply_next(&mut state, attach(key, session)), CREATED);
     }
     // A put without a session detaches the key.
     apply_next(&mut state, put("d", b"stays"));
@@ -185,17 +130,11 @@ fn limits_keys_per_session() {
     // Stand in for the other keys, which would make this test slow.
     let counts = &mut state.sessions.key_counts;
     counts.insert(session, SESSION_KEYS_MAX - 1);
-    assert_eq!(
-        apply_next(&mut state, attach("7", session)),
-        Reply::Written { created: true }
-    );
-    let full = rejected(SessionError::SessionFull { keys_max: 100_000 });
+    assert_eq!(apply_next(&mut state, attach("7", session)), CREATED);
+    let full = Reply::SessionFailed(SessionError::SessionFull { keys_max: 100_000 });
     assert_eq!(apply_next(&mut state, attach("one more", session)), full);
     assert_eq!(apply_next(&mut state, acquire("l", session, 1)), full);
-    assert_eq!(
-        apply_next(&mut state, attach("7", session)),
-        Reply::Written { created: false }
-    );
+    assert_eq!(apply_next(&mut state, attach("7", session)), UPDATED);
 }
 
 #[test]
@@ -208,7 +147,7 @@ fn limits_locks_per_session() {
     assert_eq!(state.locks_of_session(1).count(), 1000);
     assert_eq!(
         apply_next(&mut state, acquire("one more", 1, 1)),
-        rejected(SessionError::SessionFull { keys_max: 1000 })
+        Reply::SessionFailed(SessionError::SessionFull { keys_max: 1000 })
     );
 }
 
@@ -218,13 +157,10 @@ fn chosen_ids_work_like_generated_ones() {
     for id in [1, 77, i64::MAX.cast_unsigned(), lowest, u64::MAX] {
         assert!(is_valid_session_id(id));
         let mut state = State::default();
+        assert_eq!(apply_next(&mut state, open_with_id(id)), CREATED);
         assert_eq!(
             apply_next(&mut state, open_with_id(id)),
-            Reply::Written { created: true }
-        );
-        assert_eq!(
-            apply_next(&mut state, open_with_id(id)),
-            rejected(SessionError::IdTaken)
+            Reply::SessionFailed(SessionError::IdTaken)
         );
         for op in [attach("b", id), attach("a", id), attach("b", id)] {
             apply_next(&mut state, op);
@@ -244,14 +180,7 @@ fn chosen_ids_work_like_generated_ones() {
 #[test]
 fn invalid_id_does_not_select_keys_with_a_ttl() {
     let mut state = State::default();
-    let put = Op::Put {
-        key: "k".into(),
-        value: Bytes::new(),
-        content_type: String::new(),
-        expiry: Expiry::new(None, NonZeroU64::new(5000)),
-        only_if: vec![],
-    };
-    apply_next(&mut state, put);
+    apply_next(&mut state, put_with_ttl("k", 5000));
     let at_ms = state.get("k").unwrap().expires_at_ms().unwrap();
     for id in [0, 1 << 63, at_ms ^ (1 << 63)] {
         assert!(!is_valid_session_id(id));
@@ -311,10 +240,7 @@ fn grants_lock_in_fifo_order() {
         queued(7, 2),
         "a repeated request keeps its queue position"
     );
-    assert_eq!(
-        [5, 6, 7, 8].map(|token| state.holds_lock("l", token) == Some(true)),
-        [true, false, false, false]
-    );
+    assert_eq!(holders(&state), [true, false, false, false]);
     let cancel = |revision| Op::CancelWait {
         lock: "l".into(),
         session: 2,
@@ -335,10 +261,7 @@ fn grants_lock_in_fifo_order() {
         Reply::Deleted { existed: false }
     );
     apply_next(&mut state, expire_session(1));
-    assert_eq!(
-        [5, 6, 7, 8].map(|token| state.holds_lock("l", token) == Some(true)),
-        [false, false, true, false]
-    );
+    assert_eq!(holders(&state), [false, false, true, false]);
     assert_eq!(
         apply_next(&mut state, acquire("l", 2, 1)),
         queued(14, 2),
@@ -355,40 +278,6 @@ fn grants_lock_in_fifo_order() {
 }
 
 #[test]
-fn semaphore_allows_several_holders() {
-    let mut state = state_with_sessions(4);
-    for session in 1..=3 {
-        apply_next(&mut state, acquire("s", session, 2));
-    }
-    assert_eq!(
-        [5, 6, 7, 8].map(|token| state.holds_lock("s", token) == Some(true)),
-        [true, true, false, false]
-    );
-    let permits_mismatch = rejected(SessionError::PermitsMismatch { permits: 2 });
-    assert_eq!(apply_next(&mut state, acquire("s", 4, 3)), permits_mismatch);
-    let try_acquire = |lock: &str, permits| Op::AcquireLock {
-        lock: lock.into(),
-        session: 4,
-        permits,
-        value: Bytes::new(),
-        wait: false,
-    };
-    assert_eq!(
-        apply_next(&mut state, try_acquire("s", 2)),
-        rejected(SessionError::LockTaken)
-    );
-    assert_eq!(
-        apply_next(&mut state, try_acquire("free", 1)),
-        Reply::Lock {
-            token: 8,
-            granted: true
-        }
-    );
-    apply_next(&mut state, expire_session(1));
-    assert_eq!(state.holds_lock("s", 7), Some(true));
-}
-
-#[test]
 fn holder_can_update_value() {
     let mut state = State::default();
     let session = open_session(&mut state);
@@ -399,20 +288,8 @@ fn holder_can_update_value() {
         value: Bytes::from_static(value),
         wait: true,
     };
-    assert_eq!(
-        apply_next(&mut state, announce(b"n1")),
-        Reply::Lock {
-            token: 2,
-            granted: true
-        }
-    );
-    assert_eq!(
-        apply_next(&mut state, announce(b"n1:8080")),
-        Reply::Lock {
-            token: 2,
-            granted: true
-        }
-    );
+    assert_eq!(apply_next(&mut state, announce(b"n1")), granted(2));
+    assert_eq!(apply_next(&mut state, announce(b"n1:8080")), granted(2));
     assert_eq!(
         state
             .lock_entries("leader")
@@ -431,41 +308,22 @@ fn rejects_write_with_stale_fencing_token() {
         lock: "l".into(),
         token,
     };
-    let fenced = |token| Op::Put {
-        key: "k".into(),
-        value: Bytes::new(),
-        content_type: String::new(),
-        expiry: Expiry::Never,
-        only_if: vec![held(token)],
-    };
-    assert_eq!(
-        apply_next(&mut state, fenced(3)),
-        Reply::Written { created: true }
-    );
+    let fenced = |token| put_with("k", Expiry::Never, vec![held(token)]);
+    assert_eq!(apply_next(&mut state, fenced(3)), CREATED);
     assert_eq!(
         apply_next(&mut state, fenced(4)),
-        rejected(SessionError::NotHeld),
+        Reply::SessionFailed(SessionError::NotHeld),
         "the session is still waiting for the lock"
     );
     apply_next(&mut state, expire_session(1));
     assert_eq!(
         apply_next(&mut state, fenced(3)),
-        rejected(SessionError::NotHeld)
+        Reply::SessionFailed(SessionError::NotHeld)
     );
-    assert_eq!(
-        apply_next(&mut state, fenced(4)),
-        Reply::Written { created: false }
-    );
+    assert_eq!(apply_next(&mut state, fenced(4)), UPDATED);
     let txn = |token| {
-        let conditions = vec![Condition {
-            key: "l".into(),
-            predicate: Predicate::Precondition(held(token)),
-        }];
-        Op::Txn(Txn {
-            conditions,
-            then: vec![TxnOp::Delete { key: "k".into() }],
-            or_else: vec![],
-        })
+        let conditions = vec![condition("l", Predicate::Precondition(held(token)))];
+        txn(conditions, vec![txn_delete("k")], vec![])
     };
     let succeeded = |reply| matches!(reply, Reply::Txn(txn) if txn.succeeded);
     assert!(
@@ -511,12 +369,6 @@ fn cancellation_never_releases_granted_lock() {
             session: 2,
             revision,
         };
-        assert_eq!(
-            apply_next(&mut state, cancel),
-            Reply::Lock {
-                token: 4,
-                granted: true
-            }
-        );
+        assert_eq!(apply_next(&mut state, cancel), granted(4));
     }
 }

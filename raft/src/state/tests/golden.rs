@@ -1,15 +1,13 @@
 //! Golden bytes of commands and of the rows of a checkpoint.
 
-use std::time::Duration;
-
 use super::import::{entry, import};
 use super::ranges::{compare, delete_range, set};
 use super::*;
 use crate::command::context::Fence;
 use crate::command::key::KeyRange;
-use crate::command::op::{Attachment, Condition, Precondition, Predicate};
+use crate::command::op::Attachment;
 use crate::command::query::{Operand, Operator, RangeQuery, RangeResult, SortKey};
-use crate::command::reply::{TxnError, TxnReply, TxnResult};
+use crate::command::reply::{TxnReply, TxnResult};
 use crate::state::idempotency_table::CachedResponse;
 use crate::state::record::RecordV1;
 use crate::storage::snapshot::items::{CachedResponseV2, MetaV3};
@@ -28,32 +26,23 @@ fn all_preconditions() -> Vec<Precondition> {
 }
 
 /// Returns a transaction with conditions and operations on single keys.
-fn full_txn() -> Txn {
-    let (key, value) = (Key::from("a"), Bytes::from_static(b"v"));
-    let test = |test| Condition {
+fn full_txn() -> Op {
+    let conditions = vec![
+        condition("a", Predicate::Precondition(Precondition::Exists)),
+        condition("a", Predicate::Value("v".into())),
+    ];
+    let put = TxnOp::Put {
         key: "a".into(),
-        predicate: test,
+        value: "v".into(),
+        content_type: "t".into(),
+        ttl_ms: NonZeroU64::new(258),
+        session: None,
     };
-    Txn {
-        conditions: vec![
-            test(Predicate::Precondition(Precondition::Exists)),
-            test(Predicate::Value(value.clone())),
-        ],
-        then: vec![
-            TxnOp::Put {
-                key: key.clone(),
-                value,
-                content_type: "t".into(),
-                ttl_ms: NonZeroU64::new(258),
-                session: None,
-            },
-            TxnOp::Delete { key: key.clone() },
-        ],
-        or_else: vec![
-            TxnOp::Get { key: key.clone() },
-            TxnOp::Add { key, by: -258 },
-        ],
-    }
+    txn(
+        conditions,
+        vec![put, txn_delete("a")],
+        vec![txn_get("a"), txn_add("a", -258)],
+    )
 }
 
 /// Returns a transaction with every kind of comparison, set and range operation.
@@ -96,27 +85,26 @@ fn range_txn() -> Txn {
     }
 }
 
-/// Covers every on-disk format of this crate, except those that have golden bytes next to their own
-/// code.
-#[test]
-fn golden_bytes_on_disk() {
-    let state = sample_state();
-    let mut written: Vec<(String, Vec<u8>)> = Vec::new();
-    let mut add_case = |name: &str, bytes: Vec<u8>| written.push((name.to_owned(), bytes));
-    let ops = [
+fn typed_put(expiry: Expiry, only_if: Vec<Precondition>) -> Op {
+    Op::Put {
+        key: "a".into(),
+        value: "v".into(),
+        content_type: "t".into(),
+        expiry,
+        only_if,
+    }
+}
+
+/// Returns an operation for each wire layout, with its name in the golden file.
+pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
+    vec![
         ("put", put("a/b", b"\0\xff")),
         ("delete", Op::delete("a")),
         ("age append", age("n", 9)),
         ("age delete", Op::age_delete("n")),
         (
             "put with",
-            Op::Put {
-                key: "a".into(),
-                value: Bytes::from_static(b"v"),
-                content_type: "t".into(),
-                expiry: Expiry::new(None, NonZeroU64::new(258)),
-                only_if: all_preconditions(),
-            },
+            typed_put(Expiry::new(None, NonZeroU64::new(258)), all_preconditions()),
         ),
         (
             "delete if",
@@ -126,7 +114,7 @@ fn golden_bytes_on_disk() {
             },
         ),
         ("delete prefix", Op::DeletePrefix { prefix: "a".into() }),
-        ("txn", Op::Txn(full_txn())),
+        ("txn", full_txn()),
         ("txn with ranges", Op::Txn(range_txn())),
         (
             "import",
@@ -142,16 +130,13 @@ fn golden_bytes_on_disk() {
         ),
         (
             "put in session",
-            Op::Put {
-                key: "a".into(),
-                value: Bytes::from_static(b"v"),
-                content_type: "t".into(),
-                expiry: Expiry::Session(258),
-                only_if: vec![Precondition::LockHeld {
+            typed_put(
+                Expiry::Session(258),
+                vec![Precondition::LockHeld {
                     lock: "l".into(),
                     token: 258,
                 }],
-            },
+            ),
         ),
         (
             "open session",
@@ -218,25 +203,27 @@ fn golden_bytes_on_disk() {
         ("compact", Op::Compact { revision: 258 }),
         (
             "put keeping expiry",
-            Op::Put {
-                key: "a".into(),
-                value: Bytes::from_static(b"v"),
-                content_type: "t".into(),
-                expiry: Expiry::Keep,
-                only_if: vec![Precondition::Exists],
-            },
+            typed_put(Expiry::Keep, vec![Precondition::Exists]),
         ),
         (
             "txn with version",
-            Op::Txn(Txn {
-                conditions: vec![Condition {
-                    key: "a".into(),
-                    predicate: Predicate::Version(258),
-                }],
-                ..Txn::default()
-            }),
+            txn(
+                vec![condition("a", Predicate::Version(258))],
+                vec![],
+                vec![],
+            ),
         ),
-    ];
+    ]
+}
+
+/// Covers every on-disk format of this crate, except those that have golden bytes next to their own
+/// code.
+#[test]
+fn golden_bytes_on_disk() {
+    let state = sample_state();
+    let mut written: Vec<(String, Vec<u8>)> = Vec::new();
+    let mut add_case = |name: &str, bytes: Vec<u8>| written.push((name.to_owned(), bytes));
+
     let key = "k".parse().unwrap();
     let context = WriteContext {
         fences: vec![Fence {
@@ -252,9 +239,9 @@ fn golden_bytes_on_disk() {
         "command idempotent",
         idempotent.with_clock(258).bytes().to_vec(),
     );
-    for (name, op) in ops {
-        // No wildcard arm: a new operation fails to compile here, as a reminder to add it to the
-        // list above.
+    for (name, op) in sample_ops() {
+        // No wildcard arm: a new operation fails to compile here, as a reminder to add it to
+        // `sample_ops`.
         match op {
             Op::Put { .. } | Op::Delete { .. } | Op::AgeAppend { .. } | Op::AgeDelete { .. } => {}
             Op::DeletePrefix { .. } | Op::Txn(_) | Op::Import { .. } | Op::Compact { .. } => {}
@@ -265,11 +252,7 @@ fn golden_bytes_on_disk() {
         }
         add_case(
             &format!("command {name}"),
-            Command::encode(&op)
-                .unwrap()
-                .with_clock(258)
-                .bytes()
-                .to_vec(),
+            plain(&op).with_clock(258).bytes().to_vec(),
         );
     }
     let mut later = state.clone();
@@ -282,12 +265,12 @@ fn golden_bytes_on_disk() {
         "meta row",
         encode_v2("meta row", &MetaV3::from(&later)).unwrap(),
     );
-    let reply = Reply::Written { created: true };
+
     let response = CachedResponse {
         fingerprint: 1,
         revision: 2,
         expires_at_ms: 3,
-        reply,
+        reply: CREATED,
     };
     add_case(
         "cached response row",

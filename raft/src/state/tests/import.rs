@@ -37,7 +37,7 @@ fn imported_keys_keep_their_revisions() {
         entry("b", b"b", 500, Some(7)),
     ];
     let op = import(100, entries.clone(), &["gone"]);
-    assert_eq!(apply_next(&mut state, op), Reply::Written { created: true });
+    assert_eq!(apply_next(&mut state, op), CREATED);
     assert_eq!((state.compacted_revision(), state.revision()), (501, 502));
     assert_eq!(
         state.attached_keys(7).collect::<Vec<_>>(),
@@ -88,8 +88,8 @@ fn delayed_import_does_not_overwrite_a_later_one() {
         deletes: Vec::new(),
     };
     let seen = state.revision();
-    let written = Reply::Written { created: false };
-    assert_eq!(apply_next(&mut state, attempt(b"new", seen)), written);
+
+    assert_eq!(apply_next(&mut state, attempt(b"new", seen)), UPDATED);
     let (before, current) = (dump_state(&state), Some(state.revision()));
     let reply = apply_next(&mut state, attempt(b"old", seen));
     assert_eq!(reply, Reply::PreconditionFailed { current });
@@ -114,7 +114,7 @@ fn failed_import_changes_nothing() {
             entry("a", &[2; 600], 50, None),
             entry("c", b"", 60, session),
         ];
-        let command = Command::encode(&import(100, puts, &["b"])).unwrap();
+        let command = plain(&import(100, puts, &["b"]));
         assert_eq!(
             apply_at(&mut state, 2, 0, command.with_quota(quota)).reply,
             reply
@@ -137,7 +137,7 @@ fn validates_imported_keys() {
         (import(0, vec![], &["k"; 1001]), "puts and deletes: 1001"),
         (import(u64::MAX, vec![], &[]), "revision_min: "),
     ] {
-        let error = Command::encode(&op).unwrap().check().unwrap_err();
+        let error = plain(&op).check().unwrap_err();
         assert!(error.to_string().starts_with(expected), "{error}");
     }
 }

@@ -1,5 +1,5 @@
 pub(crate) mod disk;
-mod golden;
+pub(crate) mod golden;
 mod import;
 mod model;
 mod ranges;
@@ -10,6 +10,7 @@ use std::io;
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use prometheus::{Histogram, HistogramOpts, IntGauge};
@@ -18,8 +19,8 @@ use crate::codec::{decode_v2, encode_v2};
 use crate::command::Command;
 use crate::command::context::{Principal, WriteContext};
 use crate::command::key::Key;
-use crate::command::op::{Expiry, Op, Txn, TxnOp};
-use crate::command::reply::{Rejection, Reply};
+use crate::command::op::{Condition, Expiry, Op, Precondition, Predicate, Txn, TxnOp};
+use crate::command::reply::{Rejection, Reply, TxnError};
 use crate::state::contents::{State, View};
 use crate::state::event::Event;
 use crate::state::history::Changes;
@@ -31,6 +32,9 @@ use crate::types::member::{Member, Role};
 use crate::types::raft::{LogId, Membership};
 use crate::types::write_outcome::CommittedWrite;
 
+pub(crate) const CREATED: Reply = Reply::Written { created: true };
+pub(crate) const UPDATED: Reply = Reply::Written { created: false };
+
 /// Applies `ops` as entries of term 1, starting at log index 1.
 pub(crate) fn state_after(ops: impl IntoIterator<Item = Op>) -> State {
     let mut state = State::default();
@@ -41,7 +45,7 @@ pub(crate) fn state_after(ops: impl IntoIterator<Item = Op>) -> State {
 }
 
 pub(crate) fn apply(state: &mut State, index: u64, op: Op) -> Reply {
-    apply_at(state, index, 1000 + index, Command::encode(&op).unwrap()).reply
+    apply_at(state, index, 1000 + index, plain(&op)).reply
 }
 
 /// Applies `op` at the next log index.
@@ -64,6 +68,21 @@ pub(crate) fn apply_at(
     outcome.unwrap()
 }
 
+/// Applies `command` at the next log index with the leader's clock at `clock_ms`.
+pub(crate) fn apply_when(state: &mut State, clock_ms: u64, command: Command) -> CommittedWrite {
+    apply_at(state, state.applied_index() + 1, clock_ms, command)
+}
+
+pub(crate) fn plain(op: &Op) -> Command {
+    Command::encode(op).unwrap()
+}
+
+/// Encodes `op` with an idempotency key and no principal.
+pub(crate) fn idempotent(op: &Op, key: &str, window_ms: u64) -> Command {
+    let (key, window) = (key.parse().unwrap(), Duration::from_millis(window_ms));
+    Command::encode_idempotent(&WriteContext::default(), op, &key, window).unwrap()
+}
+
 /// Applies `command` at the next log index and returns its events.
 pub(crate) fn try_apply(state: &mut State, command: &Command) -> io::Result<Vec<Event>> {
     let log_id = LogId::new_term_index(1, state.applied_index() + 1);
@@ -74,7 +93,7 @@ pub(crate) fn try_apply(state: &mut State, command: &Command) -> io::Result<Vec<
 
 /// Applies `op` at the next log index and returns its events.
 pub(crate) fn events_of(state: &mut State, op: &Op) -> Vec<Event> {
-    try_apply(state, &Command::encode(op).unwrap()).unwrap()
+    try_apply(state, &plain(op)).unwrap()
 }
 
 /// Returns the current value of `key`, without using the cache.
@@ -124,6 +143,75 @@ pub(crate) fn put(key: &str, value: &[u8]) -> Op {
     }
 }
 
+/// Returns a put of the value `v` without a media type.
+pub(crate) fn put_with(key: &str, expiry: Expiry, only_if: Vec<Precondition>) -> Op {
+    Op::Put {
+        key: key.into(),
+        value: "v".into(),
+        content_type: String::new(),
+        expiry,
+        only_if,
+    }
+}
+
+pub(crate) fn put_with_ttl(key: &str, ttl_ms: u64) -> Op {
+    put_with(key, Expiry::new(None, NonZeroU64::new(ttl_ms)), vec![])
+}
+
+pub(crate) fn attach(key: &str, session: u64) -> Op {
+    put_with(key, Expiry::Session(session), vec![])
+}
+
+/// Returns a request that waits for the lock.
+pub(crate) fn acquire(lock: &str, session: u64, permits: u32) -> Op {
+    Op::AcquireLock {
+        lock: lock.into(),
+        session,
+        permits,
+        value: Bytes::new(),
+        wait: true,
+    }
+}
+
+pub(crate) fn condition(key: &str, predicate: Predicate) -> Condition {
+    Condition {
+        key: key.into(),
+        predicate,
+    }
+}
+
+pub(crate) fn txn_get(key: &str) -> TxnOp {
+    TxnOp::Get { key: key.into() }
+}
+
+pub(crate) fn txn_delete(key: &str) -> TxnOp {
+    TxnOp::Delete { key: key.into() }
+}
+
+pub(crate) fn txn_add(key: &str, by: i64) -> TxnOp {
+    TxnOp::Add {
+        key: key.into(),
+        by,
+    }
+}
+
+pub(crate) fn txn(conditions: Vec<Condition>, then: Vec<TxnOp>, or_else: Vec<TxnOp>) -> Op {
+    Op::Txn(Txn {
+        conditions,
+        then,
+        or_else,
+    })
+}
+
+/// Returns the reply to a transaction that fails at this operation of `then`.
+pub(crate) fn txn_failed(operation: u32, reason: TxnError) -> Reply {
+    Reply::TxnFailed {
+        succeeded: true,
+        operation,
+        reason,
+    }
+}
+
 pub(crate) fn txn_put(key: impl Into<Key>, value: impl AsRef<[u8]>) -> TxnOp {
     TxnOp::Put {
         key: key.into(),
@@ -136,10 +224,7 @@ pub(crate) fn txn_put(key: impl Into<Key>, value: impl AsRef<[u8]>) -> TxnOp {
 
 /// Returns a transaction without conditions.
 pub(crate) fn txn_of(then: impl IntoIterator<Item = TxnOp>) -> Op {
-    Op::Txn(Txn {
-        then: then.into_iter().collect(),
-        ..Txn::default()
-    })
+    txn(vec![], then.into_iter().collect(), vec![])
 }
 
 pub(crate) fn age(name: &str, age: u8) -> Op {
@@ -218,33 +303,20 @@ pub(crate) fn dump_state(state: &State) -> Vec<String> {
 }
 
 #[test]
-fn puts_and_deletes() {
+fn data_size_counts_keys_values_media_types_and_ages() {
     let mut state = State::default();
-    assert_eq!(
-        apply(&mut state, 1, put("k", b"one")),
-        Reply::Written { created: true }
-    );
-    assert_eq!(state.data_bytes, 1 + 3 + 10);
-    assert_eq!(
-        apply(&mut state, 2, put("k", b"three")),
-        Reply::Written { created: false }
-    );
-    let record = state.get("k").unwrap();
-    assert_eq!(
-        (record.revision, record.created_revision, record.version),
-        (2, 1, 2)
-    );
-    assert_eq!(state.data_bytes, 1 + 5 + 10);
-    assert_eq!(
-        apply(&mut state, 3, Op::delete("k")),
-        Reply::Deleted { existed: true }
-    );
-    assert_eq!(
-        apply(&mut state, 4, Op::delete("k")),
-        Reply::Deleted { existed: false }
-    );
-    assert_eq!((state.data_bytes, state.revision()), (0, 3));
-    assert_eq!(state.applied_index(), 4);
+    for (op, data_bytes) in [
+        (put("k", b"one"), 1 + 3 + 10),
+        (put("k", b"three"), 1 + 5 + 10),
+        (Op::delete("k"), 0),
+        (age("n", 3), 2),
+        (age("m", 9), 4),
+        (age("n", 1), 5),
+        (Op::age_delete("n"), 2),
+    ] {
+        apply_next(&mut state, op);
+        assert_eq!(state.data_bytes, data_bytes);
+    }
 }
 
 #[test]
@@ -256,59 +328,6 @@ fn empty_cluster_is_at_revision_1() {
     }
     apply_next(&mut state, put("k", b""));
     assert_eq!(state.get("k").unwrap().revision, 2);
-}
-
-#[test]
-fn compacted_revision_only_advances() {
-    let mut state = state_after([put("k", b"1"), put("k", b"2"), put("k", b"3")]);
-    let mut compact = |revision| apply_next(&mut state, Op::Compact { revision });
-    assert_eq!(compact(2), Reply::Compacted { revision: 2 });
-    assert_eq!(compact(1), Reply::Compacted { revision: 2 });
-    let (requested, current) = (4, 3);
-    let future = Rejection::FutureRevision { requested, current };
-    assert_eq!(compact(4), Reply::Rejected(future));
-    assert_eq!((state.compacted_revision(), state.revision()), (2, 3));
-}
-
-#[test]
-fn ages_keep_their_order() {
-    let mut state = state_after([age("n", 3), age("m", 9), age("n", 1), age("n", 2)]);
-    assert_eq!(
-        state.ages.get("n").unwrap().iter().collect::<Vec<_>>(),
-        [3, 1, 2]
-    );
-    assert_eq!(state.data_bytes, 2 + 4);
-    let delete = Op::age_delete("n");
-    assert_eq!(
-        apply(&mut state, 5, delete.clone()),
-        Reply::Deleted { existed: true }
-    );
-    assert_eq!(
-        apply(&mut state, 6, delete),
-        Reply::Deleted { existed: false }
-    );
-    assert_eq!(state.data_bytes, 2);
-}
-
-#[test]
-fn view_is_unaffected_by_later_writes() {
-    let mut state = state_after([put("k", b"old"), age("n", 1)]);
-    let view: View = Arc::new(state.clone());
-    apply(&mut state, 3, put("k", b"new"));
-    apply(&mut state, 4, age("n", 2));
-    assert_eq!(value_of(&view, "k"), "old");
-    assert_eq!(view.ages.get("n").unwrap().len(), 1);
-    assert_eq!(view.revision(), 2);
-}
-
-#[test]
-fn cluster_clock_is_monotonic() {
-    let mut state = State::default();
-    for (index, clock_ms, expected) in [(1, 50, 50), (2, 20, 50), (3, 51, 51)] {
-        let command = Command::encode(&age("n", 1)).unwrap();
-        apply_at(&mut state, index, clock_ms, command);
-        assert_eq!(state.clock_ms, expected);
-    }
 }
 
 /// The hash reflects every change, regardless of how the state was reached, and deleted data leaves

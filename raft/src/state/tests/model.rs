@@ -1,15 +1,13 @@
 //! Model-based test: random operation sequences must produce the same replies, revisions and
 //! contents as a simple model, including across restores and checkpoints.
 
-use std::time::Duration;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::command::op::{Condition, Precondition, Predicate};
-use crate::command::reply::{SessionError, TxnError, TxnReply, TxnResult, TxnValue};
+
+use crate::command::reply::{SessionError, TxnReply, TxnResult, TxnValue};
 use crate::state::locks::{LockEntry, LockRequest};
 use crate::state::record::INLINE_VALUE_BYTES_MAX;
 
@@ -121,19 +119,19 @@ impl Model {
     }
 
     fn apply_op(&mut self, revision: u64, op: &Op, bytes_max: u64) -> Reply {
+        if let Some(rejection) = self.failed_precondition(op) {
+            return rejection;
+        }
         match op {
             Op::Put {
                 key,
                 value,
                 content_type,
                 expiry,
-                only_if,
+                ..
             } => {
                 let old = self.keys.get(key).cloned();
-                let current = old.as_ref().map(|old| old.revision);
-                if let Some(rejection) = self.failed_precondition(only_if, current) {
-                    return rejection;
-                }
+
                 if matches!(expiry, Expiry::Session(id) if !self.sessions.contains_key(id)) {
                     return Reply::SessionFailed(SessionError::NoSession);
                 }
@@ -148,15 +146,9 @@ impl Model {
                 }
                 Reply::Written { created }
             }
-            Op::Delete { key, only_if } => {
-                let current = self.keys.get(key).map(|v| v.revision);
-                if let Some(rejection) = self.failed_precondition(only_if, current) {
-                    return rejection;
-                }
-                Reply::Deleted {
-                    existed: self.keys.remove(key).is_some(),
-                }
-            }
+            Op::Delete { key, .. } => Reply::Deleted {
+                existed: self.keys.remove(key).is_some(),
+            },
             Op::DeletePrefix { prefix } => {
                 let before = self.keys.len();
                 self.keys.retain(|key, _| !key.starts_with(prefix));
@@ -172,38 +164,11 @@ impl Model {
                     created: list.len() == 1,
                 }
             }
-            Op::AgeDelete { name, only_if } => {
-                let current = self.ages.get(name).map(|_| self.age_revisions[name]);
-                if let Some(rejection) = self.failed_precondition(only_if, current) {
-                    return rejection;
-                }
-                Reply::Deleted {
-                    existed: self.ages.remove(name).is_some(),
-                }
-            }
+            Op::AgeDelete { name, .. } => Reply::Deleted {
+                existed: self.ages.remove(name).is_some(),
+            },
             Op::Txn(txn) => self.apply_txn(revision, txn, bytes_max),
-            Op::Expire { keys_max } => {
-                let mut expired: Vec<(u64, Key)> = self
-                    .keys
-                    .iter()
-                    .filter_map(|(key, v)| {
-                        v.expires_at_ms
-                            .filter(|expires_at| *expires_at <= self.clock_ms)
-                            .map(|expires_at| (expires_at, key.clone()))
-                    })
-                    .collect();
-                expired.sort();
-                while expired.len() > *keys_max as usize {
-                    expired.remove(keys_max.div_ceil(2) as usize);
-                }
-                for (_, key) in &expired {
-                    self.keys.remove(key);
-                }
-                self.evict_expired();
-                Reply::Expired {
-                    keys: expired.len() as u64,
-                }
-            }
+            Op::Expire { keys_max } => self.expire(*keys_max as usize),
             Op::OpenSession {
                 id: None, ttl_ms, ..
             } => {
@@ -243,33 +208,9 @@ impl Model {
                 queue.remove(index);
                 Reply::Deleted { existed: true }
             }
-            Op::Add { key, by, only_if } => {
-                if let Some(rejection) =
-                    self.failed_precondition(only_if, self.keys.get(key).map(|v| v.revision))
-                {
-                    return rejection;
-                }
-                let then = vec![TxnOp::Add {
-                    key: key.clone(),
-                    by: *by,
-                }];
-                match self.apply_txn(
-                    revision,
-                    &Txn {
-                        then,
-                        ..Txn::default()
-                    },
-                    0,
-                ) {
-                    Reply::Txn(_) => Reply::Added(
-                        str::from_utf8(&self.keys[key].bytes)
-                            .unwrap()
-                            .parse()
-                            .unwrap(),
-                    ),
-                    rejection => rejection,
-                }
-            }
+            Op::Add { key, by, .. } => self
+                .add(revision, key, *by)
+                .map_or_else(|reason| txn_failed(0, reason), Reply::Added),
             &Op::Compact {
                 revision: requested,
             } if requested > self.revision => {
@@ -282,17 +223,49 @@ impl Model {
                     revision: self.compacted_revision,
                 }
             }
-            Op::OpenSession { .. } | Op::ExpireSession { .. } | Op::HashCheck => {
-                unreachable!("not generated")
-            }
-            Op::CreateToken { .. } | Op::RevokeToken { .. } | Op::Import { .. } => {
+            Op::OpenSession { .. }
+            | Op::ExpireSession { .. }
+            | Op::HashCheck
+            | Op::CreateToken { .. }
+            | Op::RevokeToken { .. }
+            | Op::Import { .. } => {
                 unreachable!("not generated")
             }
         }
     }
 
+    fn expire(&mut self, keys_max: usize) -> Reply {
+        let mut expired: Vec<(u64, Key)> = self
+            .keys
+            .iter()
+            .filter_map(|(key, v)| Some((v.expires_at_ms?, key.clone())))
+            .filter(|(at_ms, _)| *at_ms <= self.clock_ms)
+            .collect();
+        expired.sort();
+        while expired.len() > keys_max {
+            expired.remove(keys_max.div_ceil(2));
+        }
+        for (_, key) in &expired {
+            self.keys.remove(key);
+        }
+        self.evict_expired();
+        Reply::Expired {
+            keys: expired.len() as u64,
+        }
+    }
+
     /// Returns the reply for the first failed precondition, if any.
-    fn failed_precondition(&self, only_if: &[Precondition], current: Option<u64>) -> Option<Reply> {
+    fn failed_precondition(&self, op: &Op) -> Option<Reply> {
+        let (only_if, current) = match op {
+            Op::Put { key, only_if, .. }
+            | Op::Delete { key, only_if }
+            | Op::Add { key, only_if, .. } => (only_if, self.keys.get(key).map(|v| v.revision)),
+            Op::AgeDelete { name, only_if } => (
+                only_if,
+                self.ages.get(name).map(|_| self.age_revisions[name]),
+            ),
+            _ => return None,
+        };
         only_if
             .iter()
             .find(|precondition| !self.precondition_holds(precondition, current))
@@ -392,117 +365,94 @@ impl Model {
     }
 
     fn apply_txn(&mut self, revision: u64, txn: &Txn, bytes_max: u64) -> Reply {
-        let succeeded = txn.conditions.iter().all(
-            |Condition {
-                 key,
-                 predicate: test,
-             }| {
-                let value = self.keys.get(key);
-                match test {
-                    Predicate::Precondition(precondition) => {
-                        self.precondition_holds(precondition, value.map(|v| v.revision))
-                    }
-                    Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
-                    Predicate::Version(expected) => value.map_or(0, |v| v.version) == *expected,
-                    Predicate::Compare(_) => unreachable!("not generated"),
+        let succeeded = txn.conditions.iter().all(|Condition { key, predicate }| {
+            let value = self.keys.get(key);
+            match predicate {
+                Predicate::Precondition(precondition) => {
+                    self.precondition_holds(precondition, value.map(|v| v.revision))
                 }
-            },
-        );
+                Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
+                Predicate::Version(expected) => value.map_or(0, |v| v.version) == *expected,
+                Predicate::Compare(_) => unreachable!("not generated"),
+            }
+        });
         let before = self.clone();
         let mut read_bytes = 0;
         let mut results = Vec::new();
-        for (index, op) in (0..).zip(if succeeded { &txn.then } else { &txn.or_else }) {
-            let result = match op {
-                TxnOp::Put {
-                    session: Some(id), ..
-                } if !self.sessions.contains_key(id) => {
-                    *self = before;
-                    return Reply::TxnFailed {
-                        succeeded,
-                        operation: index,
-                        reason: TxnError::Session(*id, SessionError::NoSession),
-                    };
-                }
-                TxnOp::Put {
-                    key,
-                    value,
-                    content_type,
-                    ttl_ms,
-                    session,
-                } => {
-                    let created = self.put(revision, key, value, content_type, *ttl_ms);
-                    self.keys.get_mut(key).unwrap().session = *session;
-                    TxnResult::Put { created }
-                }
-                TxnOp::Delete { key } => TxnResult::Deleted {
-                    existed: self.keys.remove(key).is_some(),
-                },
-                TxnOp::Get { key } => TxnResult::Get(self.keys.get(key).map(|v| {
-                    TxnValue {
-                        value: v.bytes.clone().into(),
-                        content_type: v.content_type.clone(),
-                        revision: v.revision,
-                        created_revision: v.created_revision,
-                        version: v.version,
-                        expires_in_ms: v
-                            .expires_at_ms
-                            .map(|expires_at| expires_at.saturating_sub(self.clock_ms)),
-                    }
-                })),
-                TxnOp::Set { .. } | TxnOp::DeleteRange { .. } | TxnOp::Range(_) | TxnOp::Txn(_) => {
-                    unreachable!("not generated")
-                }
-                TxnOp::Add { key, by } => {
-                    let old = self.keys.get(key).cloned();
-                    let text = old
-                        .as_ref()
-                        .map_or("0".into(), |v| String::from_utf8(v.bytes.clone()).unwrap());
-                    let sum = match text.parse::<i64>() {
-                        Ok(number) => number.checked_add(*by).ok_or(TxnError::Overflow),
-                        Err(_) => Err(TxnError::NotAnInteger),
-                    };
-                    match sum {
-                        Ok(sum) => {
-                            let content_type =
-                                old.as_ref().map_or("text/plain", |v| &v.content_type);
-                            self.put(
-                                revision,
-                                key,
-                                sum.to_string().as_bytes(),
-                                content_type,
-                                None,
-                            );
-                            let new = self.keys.get_mut(key).unwrap();
-                            (new.expires_at_ms, new.session) =
-                                old.map_or((None, None), |v| (v.expires_at_ms, v.session));
-                            TxnResult::Added(sum)
-                        }
-                        Err(reason) => {
-                            *self = before;
-                            return Reply::TxnFailed {
-                                succeeded,
-                                operation: index,
-                                reason,
-                            };
-                        }
-                    }
-                }
-            };
-            if let TxnResult::Get(Some(txn_value)) = &result {
-                read_bytes += txn_value.value.len() as u64;
+        for (operation, op) in (0..).zip(if succeeded { &txn.then } else { &txn.or_else }) {
+            let mut result = self.apply_txn_op(revision, op);
+            if let Ok(TxnResult::Get(Some(read))) = &result {
+                read_bytes += read.value.len() as u64;
                 if read_bytes > bytes_max {
+                    result = Err(TxnError::ResultTooLarge { bytes_max });
+                }
+            }
+            match result {
+                Ok(result) => results.push(result),
+                Err(reason) => {
                     *self = before;
-                    let reason = TxnError::ResultTooLarge { bytes_max };
                     return Reply::TxnFailed {
                         succeeded,
-                        operation: index,
+                        operation,
                         reason,
                     };
                 }
             }
-            results.push(result);
         }
         Reply::Txn(Box::new(TxnReply { succeeded, results }))
+    }
+
+    fn apply_txn_op(&mut self, revision: u64, op: &TxnOp) -> Result<TxnResult, TxnError> {
+        Ok(match op {
+            TxnOp::Put {
+                key,
+                value,
+                content_type,
+                ttl_ms,
+                session,
+            } => {
+                if let Some(id) = session.filter(|id| !self.sessions.contains_key(id)) {
+                    return Err(TxnError::Session(id, SessionError::NoSession));
+                }
+                let created = self.put(revision, key, value, content_type, *ttl_ms);
+                self.keys.get_mut(key).unwrap().session = *session;
+                TxnResult::Put { created }
+            }
+            TxnOp::Delete { key } => TxnResult::Deleted {
+                existed: self.keys.remove(key).is_some(),
+            },
+            TxnOp::Get { key } => TxnResult::Get(self.keys.get(key).map(|v| TxnValue {
+                value: v.bytes.clone().into(),
+                content_type: v.content_type.clone(),
+                revision: v.revision,
+                created_revision: v.created_revision,
+                version: v.version,
+                expires_in_ms: v.expires_at_ms.map(|at| at.saturating_sub(self.clock_ms)),
+            })),
+            TxnOp::Add { key, by } => TxnResult::Added(self.add(revision, key, *by)?),
+            _ => unreachable!("not generated"),
+        })
+    }
+
+    fn add(&mut self, revision: u64, key: &Key, by: i64) -> Result<i64, TxnError> {
+        let old = self.keys.get(key).cloned();
+        let text = old
+            .as_ref()
+            .map_or("0", |v| str::from_utf8(&v.bytes).unwrap());
+        let number: i64 = text.parse().map_err(|_| TxnError::NotAnInteger)?;
+        let sum = number.checked_add(by).ok_or(TxnError::Overflow)?;
+        let content_type = old.as_ref().map_or("text/plain", |v| &v.content_type);
+        self.put(
+            revision,
+            key,
+            sum.to_string().as_bytes(),
+            content_type,
+            None,
+        );
+        let new = self.keys.get_mut(key).unwrap();
+        (new.expires_at_ms, new.session) =
+            old.map_or((None, None), |v| (v.expires_at_ms, v.session));
+        Ok(sum)
     }
 
     fn assert_matches(&self, state: &State) {
@@ -839,12 +789,8 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                     _ => op,
                 };
                 let command = match &key {
-                    None => Command::encode(&op).unwrap(),
-                    Some(key) => {
-                        let (key, window) =
-                            (key.parse().unwrap(), Duration::from_millis(WINDOW_MS));
-                        Command::encode_idempotent(&Default::default(), &op, &key, window).unwrap()
-                    }
+                    None => plain(&op),
+                    Some(key) => idempotent(&op, key, WINDOW_MS),
                 };
                 assert_eq!(
                     apply_at(&mut state, index, clock_ms, command),

@@ -8,11 +8,11 @@ use super::disk::Disk;
 use super::*;
 use crate::command::key::KeyRange;
 use crate::command::nesting::TXN_DEPTH_MAX;
-use crate::command::op::{Attachment, Condition, PREFIX_KEYS_MAX, Predicate, VALUE_BYTES_MAX};
+use crate::command::op::{Attachment, PREFIX_KEYS_MAX, VALUE_BYTES_MAX};
 use crate::command::query::{
     Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, SortKey,
 };
-use crate::command::reply::{SessionError, TxnError, TxnReply, TxnResult};
+use crate::command::reply::{SessionError, TxnReply, TxnResult};
 use crate::mvcc::range::read_query;
 use crate::state::txn_budget::TxnBudget;
 
@@ -237,11 +237,7 @@ fn failed_transaction_changes_nothing() {
         let (op, before) = (txn_of(ops), dump_state(&state));
         let command = Command::encode_with_context(&context, &op).unwrap();
         let (index, clock_ms) = (state.applied_index(), state.clock_ms);
-        let failed = Reply::TxnFailed {
-            succeeded: true,
-            operation,
-            reason,
-        };
+        let failed = txn_failed(operation, reason);
         assert_eq!(
             apply_at(&mut state, index, clock_ms, command).reply,
             failed,
@@ -270,11 +266,7 @@ fn limits_apply_to_all_operations_together() {
     ] {
         let repeat = |times| txn_of((0..times).map(|_| op.clone()));
         results(apply_next(&mut state, repeat(repeats_max)));
-        let failed = Reply::TxnFailed {
-            succeeded: true,
-            operation: repeats_max,
-            reason,
-        };
+        let failed = txn_failed(repeats_max, reason);
         assert_eq!(apply_next(&mut state, repeat(repeats_max + 1)), failed);
     }
 }
@@ -282,8 +274,7 @@ fn limits_apply_to_all_operations_together() {
 #[test]
 fn validation_bounds_depth_and_size() {
     let check = |ops| {
-        Command::encode(&txn_of(ops))
-            .unwrap()
+        plain(&txn_of(ops))
             .check()
             .map_err(|error| error.to_string())
     };

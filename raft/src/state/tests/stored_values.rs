@@ -2,23 +2,17 @@
 
 use super::disk::{Disk, has_suspect_file, overwrite};
 use super::*;
-use crate::command::op::{Condition, Predicate};
-use crate::command::reply::{TxnError, TxnResult};
 
-fn get(key: &str) -> TxnOp {
-    TxnOp::Get { key: key.into() }
-}
+use crate::command::reply::TxnResult;
 
 /// Returns a transaction that sets `equal` if `k` has `value`, and `different` otherwise.
 fn compare(value: &[u8]) -> Op {
-    Op::Txn(Txn {
-        conditions: vec![Condition {
-            key: "k".into(),
-            predicate: Predicate::Value(Bytes::copy_from_slice(value)),
-        }],
-        then: vec![txn_put("equal", "")],
-        or_else: vec![txn_put("different", "")],
-    })
+    let is_equal = condition("k", Predicate::Value(Bytes::copy_from_slice(value)));
+    txn(
+        vec![is_equal],
+        vec![txn_put("equal", "")],
+        vec![txn_put("different", "")],
+    )
 }
 
 /// Returns two values with the same length and XXH3 hash. XXH3 multiplies the halves of each word,
@@ -49,7 +43,7 @@ fn condition_compares_bytes_despite_equal_digest() {
 
 #[test]
 fn corrupt_value_fails_apply_instead_of_changing_result() {
-    for op in [compare(&[7; 600]), txn_of([get("k")])] {
+    for op in [compare(&[7; 600]), txn_of([txn_get("k")])] {
         let (mut state, disk) = (state_after([put("k", &[7; 600])]), Disk::new());
         disk.persist(&mut state);
         let reference = state.get("k").unwrap().stored_value().unwrap();
@@ -57,7 +51,7 @@ fn corrupt_value_fails_apply_instead_of_changing_result() {
         // A different digest decides a condition without a read, as on a healthy replica.
         let events = events_of(&mut state, &compare(&[8; 600]));
         assert_eq!(events[0].key, "different");
-        let error = try_apply(&mut state, &Command::encode(&op).unwrap()).unwrap_err();
+        let error = try_apply(&mut state, &plain(&op)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
         assert!(has_suspect_file(&state.history.log));
     }
@@ -68,12 +62,12 @@ fn transaction_reads_each_value_that_it_wrote() {
     let (mut state, disk) = (state_after([put("k", &[1; 600])]), Disk::new());
     disk.persist(&mut state);
     let ops = [
-        get("k"),
+        txn_get("k"),
         txn_put("k", [2; 700]),
-        get("k"),
+        txn_get("k"),
         txn_put("k", [3; 800]),
-        get("k"),
-        TxnOp::Delete { key: "k".into() },
+        txn_get("k"),
+        txn_delete("k"),
     ];
     let Reply::Txn(reply) = apply_next(&mut state, txn_of(ops)) else {
         panic!("the transaction failed")
@@ -90,18 +84,11 @@ fn transaction_reads_each_value_that_it_wrote() {
 fn rollback_leaves_nothing_in_value_log() {
     let mut state = state_after([put("k", &[1; 600]), put("gone", b"")]);
     let before = (state.history.log.end(), state.hash, state.stored_bytes);
-    let writes = || {
-        let delete = TxnOp::Delete { key: "gone".into() };
-        vec![txn_put("k", [2; 9000]), get("k"), delete]
-    };
-    let (key, by) = ("k".into(), 1);
-    let failing = txn_of([writes(), vec![TxnOp::Add { key, by }]].concat());
-    let failed = Reply::TxnFailed {
-        succeeded: true,
-        operation: 3,
-        reason: TxnError::NotAnInteger,
-    };
-    let over_quota = Command::encode(&txn_of(writes())).unwrap().with_quota(1000);
+    let writes = || vec![txn_put("k", [2; 9000]), txn_get("k"), txn_delete("gone")];
+
+    let failing = txn_of([writes(), vec![txn_add("k", 1)]].concat());
+    let failed = txn_failed(3, TxnError::NotAnInteger);
+    let over_quota = plain(&txn_of(writes())).with_quota(1000);
     // The state machine uses the same buffers for all commands.
     let mut changes = Changes::default();
     let mut apply = |state: &mut State, command: &Command| {
@@ -110,16 +97,16 @@ fn rollback_leaves_nothing_in_value_log() {
         (outcome.revision, outcome.reply, changes.events.len())
     };
     for (command, reply) in [
-        (Command::encode(&failing).unwrap(), failed),
+        (plain(&failing), failed),
         (over_quota, Reply::Rejected(Rejection::QuotaExceeded(1000))),
     ] {
         assert_eq!(apply(&mut state, &command), (2, reply, 0));
         let after = (state.history.log.end(), state.hash, state.stored_bytes);
         assert_eq!((after, state.history.deletions.len()), (before, 0));
     }
-    let command = Command::encode(&put("next", &[3; 600])).unwrap();
-    let created = Reply::Written { created: true };
-    assert_eq!(apply(&mut state, &command), (3, created, 1));
+    let command = plain(&put("next", &[3; 600]));
+
+    assert_eq!(apply(&mut state, &command), (3, CREATED, 1));
     assert_eq!(value_of(&state, "k"), vec![1; 600]);
     assert_eq!(value_of(&state, "next"), vec![3; 600]);
 }
