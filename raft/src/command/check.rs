@@ -4,6 +4,7 @@
 //! An undecodable entry stops every node that applies it, again on each restart. Every command
 //! therefore enters the log through [`Command::check`], regardless of which node encoded it.
 
+use std::fmt::Display;
 use std::num::NonZeroU64;
 
 use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
@@ -12,14 +13,13 @@ use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::key::Key;
 use crate::command::level::LEVEL_OLDEST;
 use crate::command::op::{
-    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, EXPIRE_KEYS_MAX, IDEMPOTENCY_KEY_BYTES_MAX,
+    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX, IDEMPOTENCY_KEY_BYTES_MAX,
     IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey, KEY_BYTES_MAX,
-    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op, Precondition,
+    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op, Precondition, Predicate,
     SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_OPS_MAX,
-    TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, VALUE_BYTES_MAX, is_valid_session_id,
+    TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX, is_valid_session_id,
 };
 use crate::command::query::{KeyValue, Operand, RangeQuery};
-use crate::command::txn_wire::{ConditionV1, TxnOpV1, TxnV1};
 use crate::command::wire::OpV1;
 
 /// Maximum number of preconditions on one key, and of revisions in one precondition. The HTTP API
@@ -81,8 +81,9 @@ impl Command {
         context.check()?;
         idempotency.iter().try_for_each(Idempotency::check)?;
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
+        let (level, op) = (op.required_level(), op.into_op(self.bytes()));
         op.check()?;
-        Ok((op.required_level(), op.into_op(self.bytes())))
+        Ok((level, op))
     }
 }
 
@@ -96,7 +97,7 @@ impl WriteContext {
                 .try_for_each(|id| check_text("token_id", id, NAME_BYTES_MAX))?;
         }
         check_max("read_bytes_max", self.read_bytes_max, TXN_READ_BYTES_MAX)?;
-        check_max("fences", self.fences.len() as u64, FENCES_MAX as u64)?;
+        check_max("fences", self.fences.len(), FENCES_MAX)?;
         check_each("fences", &self.fences, |fence| check_lock_name(&fence.lock))
     }
 }
@@ -148,31 +149,26 @@ impl OpV1<'_> {
             | Self::Compact { .. } => LEVEL_OLDEST,
         }
     }
+}
 
+impl Op {
     fn check(&self) -> CheckResult {
         match self {
             Self::Put {
                 key,
                 value,
                 content_type,
-            } => check_put(key, value, content_type, None),
-            Self::Delete { key } => check_text("key", key, KEY_BYTES_MAX),
-            Self::AgeAppend { name, age } => {
-                check_text("name", name, NAME_BYTES_MAX)?;
-                check_max("age", u64::from(*age), u64::from(AGE_YEARS_MAX))
-            }
-            Self::AgeDelete { name } => check_text("name", name, NAME_BYTES_MAX),
-            Self::PutWith {
-                key,
-                value,
-                content_type,
-                ttl_ms,
+                expiry,
                 only_if,
             } => {
-                check_put(key, value, content_type, *ttl_ms)?;
+                check_put(key, value, content_type, expiry.ttl_ms())?;
                 check_preconditions(only_if)
             }
-            Self::DeleteIf { key, only_if } | Self::Add { key, only_if, .. } => {
+            Self::AgeAppend { name, age } => {
+                check_text("name", name, NAME_BYTES_MAX)?;
+                check_max("age", *age, AGE_YEARS_MAX)
+            }
+            Self::Delete { key, only_if } | Self::Add { key, only_if, .. } => {
                 check_text("key", key, KEY_BYTES_MAX)?;
                 check_preconditions(only_if)
             }
@@ -180,8 +176,8 @@ impl OpV1<'_> {
             Self::Txn(txn) => {
                 check_max(
                     "operations and conditions",
-                    txn.total_ops() as u64,
-                    TXN_TOTAL_OPS_MAX as u64,
+                    txn.total_ops(),
+                    TXN_TOTAL_OPS_MAX,
                 )?;
                 txn.check()
             }
@@ -194,46 +190,28 @@ impl OpV1<'_> {
                 check_max("revision_min", *revision_min, IMPORT_REVISION_MAX)?;
                 check_max("revision_max", *revision_max, i64::MAX.cast_unsigned())?;
                 let keys = puts.len() + deletes.len();
-                check_max("puts and deletes", keys as u64, IMPORT_KEYS_MAX as u64)?;
+                check_max("puts and deletes", keys, IMPORT_KEYS_MAX)?;
                 check_each("puts", puts, check_imported_entry)?;
                 check_each("deletes", deletes, check_imported_key)
             }
-            Self::AgeDeleteIf { name, only_if } => {
+            Self::AgeDelete { name, only_if } => {
                 check_text("name", name, NAME_BYTES_MAX)?;
                 check_preconditions(only_if)
             }
-            Self::Expire { keys_max } => {
-                check_max("keys_max", u64::from(*keys_max), u64::from(EXPIRE_KEYS_MAX))
-            }
-            Self::PutInSession {
-                key,
-                value,
-                content_type,
-                only_if,
-                ..
-            }
-            | Self::PutKeepingExpiry {
-                key,
-                value,
-                content_type,
-                only_if,
-            } => {
-                check_put(key, value, content_type, None)?;
-                check_preconditions(only_if)
-            }
-            Self::OpenSession { ttl_ms, metadata } => {
-                check_session_ttl(*ttl_ms)?;
-                check_max(
-                    "metadata",
-                    metadata.len() as u64,
-                    SESSION_METADATA_BYTES_MAX as u64,
-                )
-            }
-            Self::OpenSessionWithId { id, .. } if !is_valid_session_id(*id) => Err(
+            Self::Expire { keys_max } => check_max("keys_max", *keys_max, EXPIRE_KEYS_MAX),
+            Self::OpenSession { id: Some(id), .. } if !is_valid_session_id(*id) => Err(
                 InvalidCommand::new("id", format!("{id} is reserved; choose another ID")),
             ),
-            Self::OpenSessionWithId { ttl_ms, .. } => check_session_ttl(*ttl_ms),
-            Self::EndSession { .. } | Self::ExpireSession { .. } | Self::Compact { .. } => Ok(()),
+            Self::OpenSession {
+                ttl_ms, metadata, ..
+            } => {
+                check_session_ttl(*ttl_ms)?;
+                check_max("metadata", metadata.len(), SESSION_METADATA_BYTES_MAX)
+            }
+            Self::HashCheck
+            | Self::EndSession { .. }
+            | Self::ExpireSession { .. }
+            | Self::Compact { .. } => Ok(()),
             Self::AcquireLock {
                 lock,
                 permits,
@@ -244,8 +222,8 @@ impl OpV1<'_> {
                 if *permits == 0 {
                     return Err(InvalidCommand::new("permits", "must be at least 1"));
                 }
-                check_max("permits", u64::from(*permits), u64::from(LOCK_PERMITS_MAX))?;
-                check_max("value", value.len() as u64, LOCK_VALUE_BYTES_MAX as u64)
+                check_max("permits", *permits, LOCK_PERMITS_MAX)?;
+                check_max("value", value.len(), LOCK_VALUE_BYTES_MAX)
             }
             Self::ReleaseLock { lock, .. } | Self::CancelWait { lock, .. } => check_lock_name(lock),
             Self::CreateToken {
@@ -263,11 +241,11 @@ impl OpV1<'_> {
     }
 }
 
-impl TxnV1<'_> {
+impl Txn {
     /// Returns the number of conditions and operations at all levels.
     fn total_ops(&self) -> usize {
         let ops = self.then.iter().chain(&self.or_else).map(|op| match op {
-            TxnOpV1::Txn(nested) => 1 + nested.total_ops(),
+            TxnOp::Txn(nested) => 1 + nested.total_ops(),
             _ => 1,
         });
         self.conditions.len() + ops.sum::<usize>()
@@ -275,39 +253,37 @@ impl TxnV1<'_> {
 
     /// Decoding has already limited the depth.
     fn check(&self) -> CheckResult {
-        check_max("if", self.conditions.len() as u64, TXN_OPS_MAX as u64)?;
-        check_each("if", &self.conditions, ConditionV1::check)?;
+        check_max("if", self.conditions.len(), TXN_OPS_MAX)?;
+        check_each("if", &self.conditions, Condition::check)?;
         for (branch, ops) in [("then", &self.then), ("else", &self.or_else)] {
-            check_max(branch, ops.len() as u64, TXN_OPS_MAX as u64)?;
-            check_each(branch, ops, TxnOpV1::check)?;
+            check_max(branch, ops.len(), TXN_OPS_MAX)?;
+            check_each(branch, ops, TxnOp::check)?;
         }
         Ok(())
     }
 }
 
-impl ConditionV1<'_> {
+impl Condition {
     fn check(&self) -> CheckResult {
-        match self {
-            Self::Expect { key, expect } => {
-                check_text("key", key, KEY_BYTES_MAX)?;
-                check_preconditions(std::slice::from_ref(expect))
-            }
-            Self::Version { key, .. } => check_text("key", key, KEY_BYTES_MAX),
-            Self::Compare { key, comparison } => {
+        let key = &self.key;
+        if !matches!(self.predicate, Predicate::Compare(_)) {
+            check_text("key", key, KEY_BYTES_MAX)?;
+        }
+        match &self.predicate {
+            Predicate::Precondition(expect) => check_preconditions(std::slice::from_ref(expect)),
+            Predicate::Version(_) => Ok(()),
+            Predicate::Value(value) => check_max("value", value.len(), VALUE_BYTES_MAX),
+            Predicate::Compare(comparison) => {
                 if let Operand::Value(value) = &comparison.operand {
-                    check_max("value", value.len() as u64, VALUE_BYTES_MAX as u64)?;
+                    check_max("value", value.len(), VALUE_BYTES_MAX)?;
                 }
                 check_range(key, comparison.end.as_deref())
-            }
-            Self::Value { key, value } => {
-                check_text("key", key, KEY_BYTES_MAX)?;
-                check_max("value", value.len() as u64, VALUE_BYTES_MAX as u64)
             }
         }
     }
 }
 
-impl TxnOpV1<'_> {
+impl TxnOp {
     fn check(&self) -> CheckResult {
         match self {
             Self::Put {
@@ -328,7 +304,9 @@ impl TxnOpV1<'_> {
             Self::Delete { key } | Self::Get { key } | Self::Add { key, .. } => {
                 check_text("key", key, KEY_BYTES_MAX)
             }
-            Self::Set { key, value, .. } => check_put(key, value.unwrap_or_default(), "", None),
+            Self::Set { key, value, .. } => {
+                check_put(key, value.as_deref().unwrap_or_default(), "", None)
+            }
             Self::DeleteRange { range, .. } | Self::Range(RangeQuery { range, .. }) => {
                 check_range(&range.start, range.end.as_deref())
             }
@@ -339,9 +317,9 @@ impl TxnOpV1<'_> {
 
 /// The extra byte allows for the successor of the longest key.
 fn check_range(start: &[u8], end: Option<&[u8]>) -> CheckResult {
-    let bytes_max = KEY_BYTES_MAX as u64 + 1;
-    check_max("start", start.len() as u64, bytes_max)?;
-    check_max("end", end.unwrap_or_default().len() as u64, bytes_max)
+    let bytes_max = KEY_BYTES_MAX + 1;
+    check_max("start", start.len(), bytes_max)?;
+    check_max("end", end.unwrap_or_default().len(), bytes_max)
 }
 
 fn check_imported_key(key: &Key) -> CheckResult {
@@ -353,7 +331,7 @@ fn check_imported_key(key: &Key) -> CheckResult {
 
 fn check_imported_entry(entry: &KeyValue) -> CheckResult {
     check_imported_key(&entry.key)?;
-    check_max("value", entry.value.len() as u64, VALUE_BYTES_MAX as u64)?;
+    check_max("value", entry.value.len(), VALUE_BYTES_MAX)?;
     for (field, number, max) in [
         ("revision", entry.revision, IMPORT_REVISION_MAX),
         ("created_revision", entry.created_revision, entry.revision),
@@ -374,12 +352,8 @@ fn check_put(
     ttl_ms: Option<NonZeroU64>,
 ) -> CheckResult {
     check_text("key", key, KEY_BYTES_MAX)?;
-    check_max("value", value.len() as u64, VALUE_BYTES_MAX as u64)?;
-    check_max(
-        "content_type",
-        content_type.len() as u64,
-        CONTENT_TYPE_BYTES_MAX as u64,
-    )?;
+    check_max("value", value.len(), VALUE_BYTES_MAX)?;
+    check_max("content_type", content_type.len(), CONTENT_TYPE_BYTES_MAX)?;
     // The content type is returned as a header on every read.
     if !content_type
         .bytes()
@@ -393,7 +367,7 @@ fn check_put(
 fn check_text(field: &str, text: impl AsRef<[u8]>, bytes_max: usize) -> CheckResult {
     match text.as_ref().len() {
         0 => Err(InvalidCommand::new(field, "must not be empty")),
-        bytes => check_max(field, bytes as u64, bytes_max as u64),
+        bytes => check_max(field, bytes, bytes_max),
     }
 }
 
@@ -417,13 +391,13 @@ fn check_lock_name(name: &str) -> CheckResult {
 }
 
 fn check_preconditions(only_if: &[Precondition]) -> CheckResult {
-    check_max("only_if", only_if.len() as u64, PRECONDITIONS_MAX as u64)?;
+    check_max("only_if", only_if.len(), PRECONDITIONS_MAX)?;
     only_if
         .iter()
         .try_for_each(|precondition| match precondition {
             Precondition::Exists | Precondition::Absent => Ok(()),
             Precondition::Revisions(revisions) | Precondition::NotRevisions(revisions) => {
-                check_max("revisions", revisions.len() as u64, REVISIONS_MAX as u64)
+                check_max("revisions", revisions.len(), REVISIONS_MAX)
             }
             Precondition::LockHeld { lock, .. } => check_lock_name(lock),
         })
@@ -436,7 +410,7 @@ fn check_each<T>(list: &str, items: &[T], check: impl Fn(&T) -> CheckResult) -> 
     })
 }
 
-fn check_max(field: &str, value: u64, max: u64) -> CheckResult {
+fn check_max<T: PartialOrd + Display>(field: &str, value: T, max: T) -> CheckResult {
     if value <= max {
         Ok(())
     } else {
@@ -449,12 +423,14 @@ fn check_max(field: &str, value: u64, max: u64) -> CheckResult {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use bytes::Bytes;
 
     use super::*;
-    use crate::command::op::{Condition, Expiry, Op, Predicate, Txn, TxnOp};
+    use crate::command::op::Expiry;
+    use crate::state::tests::{
+        age, condition, idempotent, plain, txn, txn_add, txn_get, txn_of, txn_put,
+    };
 
     fn put(key_bytes: usize, value_bytes: usize, content_type: &str) -> Op {
         Op::Put {
@@ -466,52 +442,75 @@ mod tests {
         }
     }
 
-    fn check_result(op: &Op) -> String {
-        let idempotent = Command::encode_idempotent(
-            &Default::default(),
-            op,
-            &"key".parse().unwrap(),
-            Duration::from_secs(1),
-        )
-        .unwrap()
-        .check();
-        let plain = Command::encode(op).unwrap().check();
-        assert_eq!(idempotent, plain, "{op:?}");
-        plain.map_or_else(
-            |invalid| invalid.to_string(),
-            |(level, _)| format!("level {level}"),
-        )
+    fn assert_results(cases: impl IntoIterator<Item = (Op, &'static str)>) {
+        for (op, expected) in cases {
+            let result = plain(&op).check();
+            assert_eq!(idempotent(&op, "key", 1000).check(), result, "{op:?}");
+            let result = result.map_or_else(
+                |invalid| invalid.to_string(),
+                |(level, _)| format!("level {level}"),
+            );
+            assert_eq!(result, expected);
+        }
     }
 
     #[test]
-    fn checks_and_names_every_limit() {
-        let txn = |conditions: usize, then: usize, key: &str| {
-            let condition = Condition {
-                key: "a".into(),
-                predicate: Predicate::Value(Bytes::new()),
-            };
-            let mut then = vec![TxnOp::Get { key: "a".into() }; then];
-            then.push(TxnOp::Add {
-                key: key.into(),
-                by: 1,
-            });
-            Op::Txn(Txn {
-                conditions: vec![condition; conditions],
-                then,
-                or_else: vec![],
-            })
-        };
+    fn checks_limits_of_keys_and_ages() {
         let only_if = |only_if| Op::Delete {
             key: "k".into(),
             only_if,
         };
-        let has_version = |key: &str| {
-            let (key, predicate) = (key.into(), Predicate::Version(1));
-            Op::Txn(Txn {
-                conditions: vec![Condition { key, predicate }],
-                ..Txn::default()
-            })
+        let held = |lock: &str| {
+            only_if(vec![Precondition::LockHeld {
+                lock: lock.into(),
+                token: 1,
+            }])
         };
+        assert_results([
+            (put(1024, VALUE_BYTES_MAX, &"t".repeat(256)), "level 7"),
+            (put(0, 0, ""), "key: must not be empty"),
+            (put(1025, 0, ""), "key: 1025 exceeds the limit of 1024"),
+            (
+                put(1, VALUE_BYTES_MAX + 1, ""),
+                "value: 1572865 exceeds the limit of 1572864",
+            ),
+            (
+                put(1, 1, &"t".repeat(257)),
+                "content_type: 257 exceeds the limit of 256",
+            ),
+            (put(1, 1, "a\nb"), "content_type: must be visible ASCII"),
+            (age(&"n".repeat(256), 150), "level 7"),
+            (Op::age_delete("n"), "level 7"),
+            (Op::age_delete(""), "name: must not be empty"),
+            (
+                age(&"n".repeat(257), 150),
+                "name: 257 exceeds the limit of 256",
+            ),
+            (age("n", 151), "age: 151 exceeds the limit of 150"),
+            (
+                Op::DeletePrefix { prefix: "".into() },
+                "prefix: must not be empty",
+            ),
+            (
+                Op::Expire { keys_max: u32::MAX },
+                "keys_max: 4294967295 exceeds the limit of 1000",
+            ),
+            (held("l"), "level 7"),
+            (held(""), "lock: must not be empty"),
+            (
+                only_if(vec![Precondition::Exists; 17]),
+                "only_if: 17 exceeds the limit of 16",
+            ),
+            (
+                only_if(vec![Precondition::Revisions(vec![1; 1025])]),
+                "revisions: 1025 exceeds the limit of 1024",
+            ),
+            (Op::Compact { revision: u64::MAX }, "level 7"),
+        ]);
+    }
+
+    #[test]
+    fn checks_limits_of_sessions_and_locks() {
         let session = |ttl_ms, metadata_bytes| Op::OpenSession {
             id: None,
             ttl_ms,
@@ -525,62 +524,7 @@ mod tests {
             value: vec![0; value].into(),
             wait: true,
         };
-        for (op, expected) in [
-            (put(1024, VALUE_BYTES_MAX, &"t".repeat(256)), "level 7"),
-            (put(0, 0, ""), "key: must not be empty"),
-            (put(1025, 0, ""), "key: 1025 exceeds the limit of 1024"),
-            (
-                put(1, VALUE_BYTES_MAX + 1, ""),
-                "value: 1572865 exceeds the limit of 1572864",
-            ),
-            (
-                put(1, 1, &"t".repeat(257)),
-                "content_type: 257 exceeds the limit of 256",
-            ),
-            (put(1, 1, "a\nb"), "content_type: must be visible ASCII"),
-            (
-                Op::AgeAppend {
-                    name: "n".repeat(256),
-                    age: 150,
-                },
-                "level 7",
-            ),
-            (
-                Op::AgeDelete {
-                    name: "n".into(),
-                    only_if: vec![],
-                },
-                "level 7",
-            ),
-            (
-                Op::AgeDelete {
-                    name: String::new(),
-                    only_if: vec![],
-                },
-                "name: must not be empty",
-            ),
-            (
-                Op::AgeAppend {
-                    name: "n".repeat(257),
-                    age: 150,
-                },
-                "name: 257 exceeds the limit of 256",
-            ),
-            (
-                Op::AgeAppend {
-                    name: "n".into(),
-                    age: 151,
-                },
-                "age: 151 exceeds the limit of 150",
-            ),
-            (
-                Op::DeletePrefix { prefix: "".into() },
-                "prefix: must not be empty",
-            ),
-            (
-                Op::Expire { keys_max: u32::MAX },
-                "keys_max: 4294967295 exceeds the limit of 1000",
-            ),
+        assert_results([
             (
                 session(999, 0),
                 "ttl: 999 ms; must be 1000 to 9000000000000",
@@ -597,13 +541,7 @@ mod tests {
                 session(1000, 1025),
                 "metadata: 1025 exceeds the limit of 1024",
             ),
-            (
-                Op::EndSession {
-                    session: 1,
-                    expired: true,
-                },
-                "level 7",
-            ),
+            (Op::end_session(1), "level 7"),
             (acquire("l", 1000, 4096), "level 7"),
             (acquire("", 1, 0), "lock: must not be empty"),
             (acquire("a\0b", 1, 0), "lock: must not contain a NUL byte"),
@@ -623,58 +561,34 @@ mod tests {
                 },
                 "lock: 257 exceeds the limit of 256",
             ),
-            (
-                only_if(vec![Precondition::LockHeld {
-                    lock: "l".into(),
-                    token: 1,
-                }]),
-                "level 7",
-            ),
-            (
-                only_if(vec![Precondition::LockHeld {
-                    lock: String::new(),
-                    token: 1,
-                }]),
-                "lock: must not be empty",
-            ),
-            (
-                only_if(vec![Precondition::Exists; 17]),
-                "only_if: 17 exceeds the limit of 16",
-            ),
-            (
-                only_if(vec![Precondition::Revisions(vec![1; 1025])]),
-                "revisions: 1025 exceeds the limit of 1024",
-            ),
-            (txn(128, 127, "a"), "level 7"),
-            (txn(129, 0, "a"), "if: 129 exceeds the limit of 128"),
-            (txn(0, 128, "a"), "then: 129 exceeds the limit of 128"),
-            (txn(0, 2, ""), "then[2].key: must not be empty"),
+        ]);
+    }
+
+    #[test]
+    fn checks_limits_of_transactions() {
+        let sized = |conditions: usize, gets: usize, key: &str| {
+            let is_empty = condition("a", Predicate::Value(Bytes::new()));
+            let mut then = vec![txn_get("a"); gets];
+            then.push(txn_add(key, 1));
+            txn(vec![is_empty; conditions], then, vec![])
+        };
+        let has_version = |key| txn(vec![condition(key, Predicate::Version(1))], vec![], vec![]);
+        assert_results([
+            (sized(128, 127, "a"), "level 7"),
+            (sized(129, 0, "a"), "if: 129 exceeds the limit of 128"),
+            (sized(0, 128, "a"), "then: 129 exceeds the limit of 128"),
+            (sized(0, 2, ""), "then[2].key: must not be empty"),
             (has_version("k"), "level 7"),
             (has_version(""), "if[0].key: must not be empty"),
-            (Op::Compact { revision: u64::MAX }, "level 7"),
-        ] {
-            assert_eq!(check_result(&op), expected);
-        }
+        ]);
     }
 
     #[test]
     fn largest_command_fits_in_a_frame() {
         let command = |last: usize| {
-            let value = |bytes| Bytes::from(vec![0; bytes]);
-            let put = |value| TxnOp::Put {
-                key: "k".into(),
-                value,
-                content_type: String::new(),
-                ttl_ms: None,
-                session: None,
-            };
-            let mut then = vec![put(value(VALUE_BYTES_MAX)); 21];
-            then.push(put(value(last)));
-            Command::encode(&Op::Txn(Txn {
-                then,
-                ..Txn::default()
-            }))
-            .unwrap()
+            let mut then = vec![txn_put("k", vec![0; VALUE_BYTES_MAX]); 21];
+            then.push(txn_put("k", vec![0; last]));
+            plain(&txn_of(then))
         };
         let available = usize::try_from(COMMAND_BYTES_MAX).unwrap() - command(0).bytes().len();
         assert_eq!(command(available).check().unwrap().0, LEVEL_OLDEST);
@@ -688,14 +602,7 @@ mod tests {
     #[test]
     fn names_the_undecodable_part() {
         let corrupt = |at: usize, byte: u8| {
-            let op = Op::delete("k");
-            let command = Command::encode_idempotent(
-                &Default::default(),
-                &op,
-                &"key".parse().unwrap(),
-                Duration::from_secs(1),
-            )
-            .unwrap();
+            let command = idempotent(&Op::delete("k"), "key", 1000);
             let mut bytes = command.bytes().to_vec();
             let at = if at == 0 { bytes.len() - 13 } else { at };
             bytes[at] = byte;

@@ -257,135 +257,21 @@ impl fmt::Debug for Command {
 
 #[cfg(test)]
 mod tests {
-    use std::num::NonZeroU64;
 
     use super::*;
-    use crate::command::op::{Condition, Expiry, Precondition, Predicate, Txn, TxnOp};
+    use crate::command::op::{Expiry, Precondition, Predicate};
+    use crate::state::tests::golden::sample_ops;
+    use crate::state::tests::{
+        condition, plain, principal_context, txn, txn_add, txn_get, txn_put,
+    };
 
     fn ops() -> Vec<Op> {
-        vec![
-            Op::Put {
-                key: "a/b".into(),
-                value: Bytes::from_static(b"\0\xff"),
-                content_type: "x/y".into(),
-                expiry: Expiry::Never,
-                only_if: vec![],
-            },
-            Op::delete("ключ"),
-            Op::AgeAppend {
-                name: "Robert'); DROP TABLE ages;--".into(),
-                age: 31,
-            },
-            Op::age_delete("🔥"),
-            Op::Put {
-                key: "k".into(),
-                value: Bytes::from_static(b"v"),
-                content_type: String::new(),
-                expiry: Expiry::new(None, NonZeroU64::new(1500)),
-                only_if: vec![Precondition::Exists, Precondition::Revisions(vec![3])],
-            },
-            Op::Delete {
-                key: "k".into(),
-                only_if: vec![Precondition::Absent, Precondition::NotRevisions(vec![])],
-            },
-            Op::DeletePrefix {
-                prefix: "p/".into(),
-            },
-            Op::Txn(Txn {
-                conditions: vec![
-                    Condition {
-                        key: "a".into(),
-                        predicate: Predicate::Precondition(Precondition::Absent),
-                    },
-                    Condition {
-                        key: "b".into(),
-                        predicate: Predicate::Value(Bytes::from_static(b"\0")),
-                    },
-                ],
-                then: vec![
-                    TxnOp::Put {
-                        key: "a".into(),
-                        value: Bytes::from_static(b"1"),
-                        content_type: "t".into(),
-                        ttl_ms: None,
-                        session: Some(7),
-                    },
-                    TxnOp::Add {
-                        key: "n".into(),
-                        by: -1,
-                    },
-                ],
-                or_else: vec![
-                    TxnOp::Get { key: "a".into() },
-                    TxnOp::Delete { key: "b".into() },
-                ],
-            }),
-            Op::Expire { keys_max: 7 },
-            Op::HashCheck,
-            Op::AgeDelete {
-                name: "n".into(),
-                only_if: vec![Precondition::Revisions(vec![3])],
-            },
-            Op::Put {
-                key: "k".into(),
-                value: Bytes::from_static(b"v"),
-                content_type: "t".into(),
-                expiry: Expiry::Session(7),
-                only_if: vec![Precondition::LockHeld {
-                    lock: "l".into(),
-                    token: 9,
-                }],
-            },
-            Op::OpenSession {
-                id: None,
-                ttl_ms: 10_000,
-                metadata: Bytes::from_static(b"{}"),
-            },
-            Op::EndSession {
-                session: 7,
-                expired: true,
-            },
-            Op::AcquireLock {
-                lock: "l".into(),
-                session: 7,
-                permits: 2,
-                value: Bytes::from_static(b"v"),
-                wait: true,
-            },
-            Op::ReleaseLock {
-                lock: "l".into(),
-                session: 7,
-            },
-            Op::CancelWait {
-                lock: "l".into(),
-                session: 7,
-                revision: 8,
-            },
-            Op::Add {
-                key: "n".into(),
-                by: -1,
-                only_if: vec![Precondition::Exists],
-            },
-            Op::CreateToken {
-                id: "i".into(),
-                name: "n".into(),
-                ttl_ms: None,
-                data: Bytes::from_static(b"{}"),
-            },
-            Op::RevokeToken {
-                name_or_id: "n".into(),
-            },
-        ]
+        let ops = sample_ops().into_iter().map(|(_, op)| op);
+        ops.chain([Op::HashCheck]).collect()
     }
 
     fn idempotent(op: &Op) -> Command {
-        Command::encode_idempotent(
-            &Default::default(),
-            op,
-            &"order-1".parse().unwrap(),
-            Duration::from_secs(600),
-        )
-        .unwrap()
+        crate::state::tests::idempotent(op, "order-1", 600_000)
     }
 
     #[test]
@@ -393,7 +279,7 @@ mod tests {
         for op in ops() {
             let context = WriteContext {
                 bulk: true,
-                ..crate::state::tests::principal_context("app")
+                ..principal_context("app")
             };
             let command = Command::encode_with_context(&context, &op)
                 .unwrap()
@@ -421,10 +307,14 @@ mod tests {
     /// `testing/golden/disk.txt` has the bytes of every operation.
     #[test]
     fn golden_bytes() {
-        let put = Command::encode(&ops()[0])
-            .unwrap()
-            .with_clock(258)
-            .with_quota(9);
+        let put = Op::Put {
+            key: "a/b".into(),
+            value: Bytes::from_static(b"\0\xff"),
+            content_type: "x/y".into(),
+            expiry: Expiry::Never,
+            only_if: vec![],
+        };
+        let put = plain(&put).with_clock(258).with_quota(9);
         let mut expected = vec![
             4, 2, 1, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0,
         ];
@@ -436,20 +326,27 @@ mod tests {
 
     #[test]
     fn hash_check_is_encoded_as_an_expiry_of_no_keys() {
-        let command = Command::encode(&Op::HashCheck).unwrap();
+        let command = plain(&Op::HashCheck);
         assert_eq!(command.bytes()[HEADER_BYTES..], [1, 8, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     #[test]
     fn returned_values_decide_only_a_cached_reply() {
-        for op in ops() {
-            let ranges = match op {
-                Op::Txn(_) => vec![KeyRange::single("b"), KeyRange::single("a")],
-                _ => Vec::new(),
-            };
-            let compared = &ranges[..ranges.len().min(1)];
-            assert_eq!(Command::encode(&op).unwrap().deciding_ranges(), compared);
-            assert_eq!(idempotent(&op).deciding_ranges(), ranges);
+        let conditions = vec![
+            condition("a", Predicate::Precondition(Precondition::Absent)),
+            condition("b", Predicate::Value("v".into())),
+        ];
+        let op = txn(
+            conditions,
+            vec![txn_put("a", "1"), txn_add("n", -1)],
+            vec![txn_get("a")],
+        );
+        let ranges = ["b", "a"].map(KeyRange::single);
+        assert_eq!(plain(&op).deciding_ranges(), ranges[..1]);
+        assert_eq!(idempotent(&op).deciding_ranges(), ranges);
+        for op in ops().iter().filter(|op| !matches!(op, Op::Txn(_))) {
+            assert_eq!(plain(op).deciding_ranges(), []);
+            assert_eq!(idempotent(op).deciding_ranges(), []);
         }
     }
 
@@ -475,7 +372,7 @@ mod tests {
     fn rejects_truncated_commands() {
         let both = ops()
             .into_iter()
-            .flat_map(|op| [Command::encode(&op).unwrap(), idempotent(&op)]);
+            .flat_map(|op| [plain(&op), idempotent(&op)]);
         for bytes in both.map(|command| command.bytes().clone()) {
             for cut in 0..bytes.len() {
                 let truncated = Command::from_bytes(bytes.slice(..cut)).and_then(|c| c.decode());

@@ -600,26 +600,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn evaluates_preconditions() {
-        let cases = [
-            (Precondition::Exists, true, true, false),
-            (Precondition::Absent, false, false, true),
-            (Precondition::Revisions(vec![5, 7]), true, false, false),
-            (Precondition::Revisions(vec![]), false, false, false),
-            (Precondition::NotRevisions(vec![5, 7]), false, true, true),
-            (Precondition::NotRevisions(vec![]), true, true, true),
-        ];
-        for (precondition, at_7, at_8, if_absent) in cases {
-            let holds = |current| precondition.holds(current, |_, _| false);
-            let actual = (holds(Some(7)), holds(Some(8)), holds(None));
-            assert_eq!(actual, (at_7, at_8, if_absent), "{precondition:?}");
-        }
-    }
-
-    #[test]
     fn validates_idempotency_keys() {
         let longest = "k".repeat(128);
-        for good in ["a", "7a1c-…".trim_end_matches('…'), "!~\"", &longest] {
+        for good in ["a", "7a1c-", "!~\"", &longest] {
             assert_eq!(good.parse::<IdempotencyKey>().unwrap().as_str(), good);
         }
         for (bad, message) in [

@@ -13,11 +13,11 @@ use crate::command::query::{Comparison, Operand, RangeQuery};
 #[derive(Serialize, Deserialize)]
 pub(super) struct TxnV1<'a> {
     #[serde(borrow)]
-    pub(super) conditions: Vec<ConditionV1<'a>>,
+    conditions: Vec<ConditionV1<'a>>,
     #[serde(borrow)]
-    pub(super) then: Vec<TxnOpV1<'a>>,
+    then: Vec<TxnOpV1<'a>>,
     #[serde(borrow)]
-    pub(super) or_else: Vec<TxnOpV1<'a>>,
+    or_else: Vec<TxnOpV1<'a>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -174,23 +174,15 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
 
 impl ConditionV1<'_> {
     fn into_condition(self, command: &Bytes) -> Condition {
-        match self {
-            Self::Expect { key, expect } => Condition {
-                key: key.into(),
-                predicate: Predicate::Precondition(expect),
-            },
-            Self::Value { key, value } => Condition {
-                key: key.into(),
-                predicate: Predicate::Value(command.slice_ref(value)),
-            },
-            Self::Version { key, version } => Condition {
-                key: key.into(),
-                predicate: Predicate::Version(version),
-            },
-            Self::Compare { key, comparison } => Condition {
-                key: key.into(),
-                predicate: Predicate::Compare(comparison),
-            },
+        let (key, predicate) = match self {
+            Self::Expect { key, expect } => (key, Predicate::Precondition(expect)),
+            Self::Value { key, value } => (key, Predicate::Value(command.slice_ref(value))),
+            Self::Version { key, version } => (key, Predicate::Version(version)),
+            Self::Compare { key, comparison } => (key, Predicate::Compare(comparison)),
+        };
+        Condition {
+            key: key.into(),
+            predicate,
         }
     }
 }

@@ -146,36 +146,7 @@ impl<'a> From<&'a Op> for OpV1<'a> {
                 content_type,
                 expiry,
                 only_if,
-            } => {
-                let only_if = only_if.clone();
-                match *expiry {
-                    Expiry::Never if only_if.is_empty() => Self::Put {
-                        key,
-                        value,
-                        content_type,
-                    },
-                    Expiry::Never | Expiry::Ttl(_) => Self::PutWith {
-                        key,
-                        value,
-                        content_type,
-                        ttl_ms: expiry.ttl_ms(),
-                        only_if,
-                    },
-                    Expiry::Session(session) => Self::PutInSession {
-                        key,
-                        value,
-                        content_type,
-                        session,
-                        only_if,
-                    },
-                    Expiry::Keep => Self::PutKeepingExpiry {
-                        key,
-                        value,
-                        content_type,
-                        only_if,
-                    },
-                }
-            }
+            } => Self::put(key, value, content_type, *expiry, only_if.clone()),
             Op::Delete { key, only_if } if only_if.is_empty() => Self::Delete { key },
             Op::Delete { key, only_if } => Self::DeleteIf {
                 key,
@@ -263,7 +234,44 @@ impl<'a> From<&'a Op> for OpV1<'a> {
     }
 }
 
-impl OpV1<'_> {
+impl<'a> OpV1<'a> {
+    /// Chooses the layout of a put.
+    fn put(
+        key: &'a [u8],
+        value: &'a [u8],
+        content_type: &'a str,
+        expiry: Expiry,
+        only_if: Vec<Precondition>,
+    ) -> Self {
+        match expiry {
+            Expiry::Never if only_if.is_empty() => Self::Put {
+                key,
+                value,
+                content_type,
+            },
+            Expiry::Never | Expiry::Ttl(_) => Self::PutWith {
+                key,
+                value,
+                content_type,
+                ttl_ms: expiry.ttl_ms(),
+                only_if,
+            },
+            Expiry::Session(session) => Self::PutInSession {
+                key,
+                value,
+                content_type,
+                session,
+                only_if,
+            },
+            Expiry::Keep => Self::PutKeepingExpiry {
+                key,
+                value,
+                content_type,
+                only_if,
+            },
+        }
+    }
+
     /// Converts to an operation whose values are slices of `command`, the buffer that `self`
     /// borrows from.
     pub(super) fn into_op(self, command: &Bytes) -> Op {
