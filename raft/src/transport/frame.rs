@@ -253,6 +253,8 @@ pub(crate) fn invalid_data(
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt;
+
     use super::*;
 
     #[tokio::test]
@@ -262,8 +264,11 @@ mod tests {
             .collect();
         let stream = frames.concat();
         for step in [1, 7, 4096, stream.len()] {
-            let mut mock = chunked_reader(&stream, step);
-            let mut reader = FrameReader::new(&mut mock);
+            // The pipe holds at most `step` bytes, which limits each read.
+            let (mut sender, receiver) = tokio::io::duplex(step);
+            let stream = stream.clone();
+            tokio::spawn(async move { sender.write_all(&stream).await });
+            let mut reader = FrameReader::new(receiver);
             reader.set_frame_limit(FRAME_BYTES_MAX);
             for id in 0..5usize {
                 let frame = reader.next_frame().await.unwrap().unwrap();
@@ -290,9 +295,7 @@ mod tests {
             encode("test", 5, &1u64).unwrap(),
             KEEPALIVE,
         ] {
-            tokio::io::AsyncWriteExt::write_all(&mut sender, &bytes)
-                .await
-                .unwrap();
+            sender.write_all(&bytes).await.unwrap();
         }
         assert_eq!(reader.next_frame().await.unwrap().unwrap().id, 5);
         assert_eq!(
@@ -340,23 +343,5 @@ mod tests {
             let error = FrameReader::new(bytes).next_frame().await.unwrap_err();
             assert_eq!(error.to_string(), message);
         }
-    }
-
-    /// Returns a reader that yields at most `step` bytes per read.
-    fn chunked_reader(bytes: &[u8], step: usize) -> impl AsyncRead + Unpin + '_ {
-        struct Chunks<'a>(&'a [u8], usize);
-        impl AsyncRead for Chunks<'_> {
-            fn poll_read(
-                mut self: std::pin::Pin<&mut Self>,
-                _: &mut std::task::Context<'_>,
-                buf: &mut tokio::io::ReadBuf<'_>,
-            ) -> std::task::Poll<io::Result<()>> {
-                let n = self.1.min(self.0.len()).min(buf.remaining());
-                buf.put_slice(&self.0[..n]);
-                self.0 = &self.0[n..];
-                std::task::Poll::Ready(Ok(()))
-            }
-        }
-        Chunks(bytes, step)
     }
 }

@@ -244,7 +244,14 @@ impl RpcServer {
                 address: member.peer,
             }));
         }
-        let probe = registry::probe_handshake(local.cluster_id, local.node_id, &local.name, id);
+        // The probe finds out which process listens at the address, and requests no admission.
+        let probe = HandshakeV1::new(
+            Channel::Control,
+            local.cluster_id,
+            local.node_id,
+            &local.name,
+            id,
+        );
         self.peers
             .registry
             .admit(id, &member, &node_info, &probe)

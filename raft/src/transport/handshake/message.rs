@@ -304,9 +304,9 @@ pub(crate) struct ProcessV1 {
     pub(crate) level_max: u16,
 }
 
-impl ProcessV1 {
-    /// Creates the identity of the current process at startup.
-    pub(crate) fn generate() -> Self {
+impl Default for ProcessV1 {
+    /// Creates the identity of a new process.
+    fn default() -> Self {
         Self {
             incarnation: rand::random(),
             level_max: LEVEL_LATEST,
@@ -340,130 +340,59 @@ mod tests {
 
     #[test]
     fn accepts_only_valid_handshakes() {
-        let local = LocalIdentity {
-            cluster_id: 7,
-            node_id: 2,
+        use HandshakeRejection::{ClusterMismatch, EmptyNode, NodeMismatch, NotHearth, Version};
+        use HandshakeResponseV1::{Accepted, Rejected};
+
+        let local = |cluster_id, node_id| LocalIdentity {
+            cluster_id,
+            node_id,
             name: "n2",
         };
-        let empty = LocalIdentity {
-            cluster_id: 0,
-            node_id: 0,
-            name: "n2",
+        let append =
+            |cluster_id, name, to| HandshakeV1::new(Channel::Append, cluster_id, 1, name, to);
+        let versions = |version_min, version_max| HandshakeV1 {
+            version_min,
+            version_max,
+            ..append(7, "n1", 2)
         };
-        let good = HandshakeV1::new(Channel::Append, 7, 1, "n1", 2);
-        let accepted = HandshakeResponseV1::Accepted { version: 11 };
-        let version = HandshakeRejection::Version {
+        let unsupported = Rejected(Version {
             supported_min: 10,
             supported_max: 11,
+        });
+        let not_hearth = HandshakeV1 {
+            magic: *b"GET / HT",
+            ..append(7, "n1", 2)
         };
-        let rejected = HandshakeResponseV1::Rejected;
         let name = || "n2".to_owned();
-        let cases = [
-            ("good", good.clone(), &local, accepted.clone()),
+        for (handshake, expected) in [
+            (append(7, "n1", 2), Accepted { version: 11 }),
+            (versions(10, 10), Accepted { version: 10 }),
+            (versions(10, 12), Accepted { version: 11 }),
+            (versions(2, 11), Accepted { version: 11 }),
+            (versions(12, 12), unsupported.clone()),
+            (versions(2, 9), unsupported),
+            (append(8, "n1", 2), Rejected(ClusterMismatch)),
             (
-                "previous release",
-                good.clone().up_to_version(10),
-                &local,
-                HandshakeResponseV1::Accepted { version: 10 },
-            ),
-            (
-                "newer, still supports 11",
-                HandshakeV1 {
-                    version_max: 12,
-                    ..good.clone()
-                },
-                &local,
-                accepted.clone(),
-            ),
-            (
-                "older, already supports 10",
-                HandshakeV1 {
-                    version_min: 2,
-                    ..good.clone()
-                },
-                &local,
-                accepted.clone(),
-            ),
-            (
-                "too new",
-                HandshakeV1 {
-                    version_min: 12,
-                    version_max: 12,
-                    ..good.clone()
-                },
-                &local,
-                rejected(version.clone()),
-            ),
-            (
-                "too old",
-                HandshakeV1 {
-                    version_min: 2,
-                    version_max: 9,
-                    ..good.clone()
-                },
-                &local,
-                rejected(version),
-            ),
-            (
-                "other cluster",
-                HandshakeV1 {
-                    cluster_id: 8,
-                    ..good.clone()
-                },
-                &local,
-                rejected(HandshakeRejection::ClusterMismatch),
-            ),
-            (
-                "other node",
-                HandshakeV1 {
-                    to: 3,
-                    ..good.clone()
-                },
-                &local,
-                rejected(HandshakeRejection::NodeMismatch {
+                append(7, "n1", 3),
+                Rejected(NodeMismatch {
                     name: name(),
                     id: 2,
                 }),
             ),
-            (
-                "empty node",
-                good.clone(),
-                &empty,
-                rejected(HandshakeRejection::EmptyNode { name: name() }),
-            ),
-            (
-                "bootstrap channel",
-                HandshakeV1 {
-                    channel: Channel::Bootstrap,
-                    cluster_id: 0,
-                    to: 0,
-                    ..good.clone()
-                },
-                &empty,
-                accepted,
-            ),
-            (
-                "not Hearth",
-                HandshakeV1 {
-                    magic: *b"GET / HT",
-                    ..good.clone()
-                },
-                &local,
-                rejected(HandshakeRejection::NotHearth),
-            ),
-            (
-                "name that would inject log lines",
-                HandshakeV1 {
-                    from_name: "n1\nERROR".to_owned(),
-                    ..good.clone()
-                },
-                &local,
-                rejected(HandshakeRejection::NotHearth),
-            ),
-        ];
-        for (case, handshake, local, expected) in cases {
-            assert_eq!(handshake.validate(local), expected, "{case}");
+            (not_hearth, Rejected(NotHearth)),
+            // This name would inject log lines.
+            (append(7, "n1\nERROR", 2), Rejected(NotHearth)),
+        ] {
+            assert_eq!(handshake.validate(&local(7, 2)), expected, "{handshake:?}");
         }
+
+        // An empty node accepts only the bootstrap channel.
+        let bootstrap = HandshakeV1::new(Channel::Bootstrap, 0, 1, "n1", 0);
+        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 11 });
+        assert_eq!(
+            append(7, "n1", 2).validate(&local(0, 0)),
+            Rejected(EmptyNode { name: name() })
+        );
     }
 
     #[test]

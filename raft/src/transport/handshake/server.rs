@@ -299,29 +299,46 @@ pub(crate) fn log_rejection(
 
 #[cfg(test)]
 mod tests {
+    use futures_util::future::Either;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::sync::oneshot::{self, error::TryRecvError};
 
     use super::*;
-    use crate::transport::handshake::registry::NodeAddresses;
-    use crate::transport::socket::tcp::TcpListener;
 
     #[tokio::test]
     async fn aborts_oldest_connection_when_full() {
         let mut connections = BoundedConnections::new(2);
-        let (first, mut ended) = tokio::sync::oneshot::channel::<()>();
-        let idle_connection = |drop_signal: Option<tokio::sync::oneshot::Sender<()>>| async move {
+        let (first, mut ended) = oneshot::channel::<()>();
+        let idle_connection = |drop_signal: Option<oneshot::Sender<()>>| async move {
             std::future::pending::<()>().await;
             drop(drop_signal);
             0
         };
-        connections.push(futures_util::future::Either::Left(idle_connection(Some(
-            first,
-        ))));
-        connections.push(futures_util::future::Either::Left(idle_connection(None)));
-        assert!(ended.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Empty));
-        connections.push(futures_util::future::Either::Right(std::future::ready(3)));
+        connections.push(Either::Left(idle_connection(Some(first))));
+        connections.push(Either::Left(idle_connection(None)));
+        assert!(ended.try_recv() == Err(TryRecvError::Empty));
+        connections.push(Either::Right(std::future::ready(3)));
         assert_eq!(connections.next_finished().await, Some(3));
-        assert!(ended.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Closed));
+        assert!(ended.try_recv() == Err(TryRecvError::Closed));
+    }
+
+    /// Sends `bytes` to a node of `cluster_id`, which must reject the connection.
+    async fn send_rejected(bytes: &[u8], cluster_id: u128) -> (TcpStream, PeerRegistry) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        client.write_all(bytes).await.unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        let local = LocalIdentity {
+            cluster_id,
+            node_id: 1,
+            name: "n1",
+        };
+        let registry = PeerRegistry::default();
+        let accepted = accept_handshake(stream, &local, &registry).await;
+        assert!(accepted.unwrap().is_none());
+        (client, registry)
     }
 
     #[tokio::test]
@@ -338,20 +355,8 @@ mod tests {
             // The range of versions follows the format byte and the magic.
             record[9..13].fill(0xff);
             let handshake: HandshakeV1 = codec::decode("handshake", &record).unwrap();
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap();
-            let mut client = TcpStream::connect(address).await.unwrap();
             let frame = frame::encode("handshake", 0, &handshake).unwrap();
-            client.write_all(&frame).await.unwrap();
-            let (stream, _) = listener.accept().await.unwrap();
-            let local = LocalIdentity {
-                cluster_id,
-                node_id: 1,
-                name: "n1",
-            };
-            let registry = PeerRegistry::new(NodeAddresses::default(), None);
-            let accepted = accept_handshake(stream, &local, &registry).await.unwrap();
-            assert!(accepted.is_none());
+            let (_, registry) = send_rejected(&frame, cluster_id).await;
             let is_recorded = registry.foreign_caller.borrow().is_some();
             assert_eq!(is_recorded, is_foreign, "{handshake:?} to {cluster_id}");
         }
@@ -359,30 +364,7 @@ mod tests {
 
     #[tokio::test]
     async fn http_client_is_pointed_to_http_port() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap())
-            .await
-            .unwrap();
-        client
-            .write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-            .await
-            .unwrap();
-        let (stream, _) = listener.accept().await.unwrap();
-        let local = LocalIdentity {
-            cluster_id: 1,
-            node_id: 1,
-            name: "n1",
-        };
-        assert!(
-            accept_handshake(
-                stream,
-                &local,
-                &PeerRegistry::new(NodeAddresses::default(), None)
-            )
-            .await
-            .unwrap()
-            .is_none()
-        );
+        let (mut client, _) = send_rejected(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", 1).await;
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         let (headers, body) = response.split_once("\r\n\r\n").unwrap();

@@ -156,7 +156,9 @@ impl FailureState {
 
 #[cfg(test)]
 mod tests {
+    use super::ReachabilityEvent::{Recovered, StillUnreachable, Unreachable};
     use super::*;
+    use crate::transport::handshake::message::Channel::{Append, Control};
 
     /// Replays `events` at the given millisecond offsets and returns what would be logged. `Err` is
     /// a failure and `Ok` a response.
@@ -180,59 +182,54 @@ mod tests {
 
     #[test]
     fn logs_loss_periodic_reminders_and_recovery() {
-        let (control, append) = (Channel::Control, Channel::Append);
         let mut events: Vec<(u64, Result<Channel, Channel>)> = Vec::new();
         for tick in (0..700_000).step_by(100) {
-            events.push((tick, Err(control)));
-            events.push((tick + 50, Err(append)));
+            events.push((tick, Err(Control)));
+            events.push((tick + 50, Err(Append)));
         }
-        events.push((700_000, Ok(control)));
-        events.push((700_100, Ok(append)));
-        events.push((700_200, Ok(control)));
+        events.push((700_000, Ok(Control)));
+        events.push((700_100, Ok(Append)));
+        events.push((700_200, Ok(Control)));
         assert_eq!(
             replay(&events),
             [
-                (1000, ReachabilityEvent::Unreachable(ms(1000))),
-                (301_000, ReachabilityEvent::StillUnreachable(ms(301_000))),
-                (601_000, ReachabilityEvent::StillUnreachable(ms(601_000))),
-                (700_100, ReachabilityEvent::Recovered(ms(700_100))),
+                (1000, Unreachable(ms(1000))),
+                (301_000, StillUnreachable(ms(301_000))),
+                (601_000, StillUnreachable(ms(601_000))),
+                (700_100, Recovered(ms(700_100))),
             ]
         );
     }
 
     #[test]
     fn brief_or_sporadic_failures_are_not_logged() {
-        let (control, append) = (Channel::Control, Channel::Append);
         assert_eq!(
             replay(&[
-                (0, Err(control)),
-                (900, Err(control)),
-                (950, Ok(control)),
-                (1100, Err(control))
+                (0, Err(Control)),
+                (900, Err(Control)),
+                (950, Ok(Control)),
+                (1100, Err(Control))
             ]),
             []
         );
         // Channels are tracked separately, so a working one does not mask a failing one.
         let one_channel_failing = [
-            (0, Err(append)),
-            (500, Ok(control)),
-            (1000, Err(append)),
-            (1100, Ok(control)),
-            (1200, Ok(append)),
+            (0, Err(Append)),
+            (500, Ok(Control)),
+            (1000, Err(Append)),
+            (1100, Ok(Control)),
+            (1200, Ok(Append)),
         ];
         assert_eq!(
             replay(&one_channel_failing),
-            [
-                (1000, ReachabilityEvent::Unreachable(ms(1000))),
-                (1200, ReachabilityEvent::Recovered(ms(1200)))
-            ]
+            [(1000, Unreachable(ms(1000))), (1200, Recovered(ms(1200)))]
         );
         // One vote request per election.
         assert_eq!(
             replay(&[
-                (0, Err(control)),
-                (60_000, Err(control)),
-                (120_000, Err(control))
+                (0, Err(Control)),
+                (60_000, Err(Control)),
+                (120_000, Err(Control))
             ]),
             []
         );
@@ -241,16 +238,16 @@ mod tests {
     #[test]
     fn unused_channel_does_not_keep_peer_unreachable() {
         let events = [
-            (0, Err(Channel::Append)),
-            (1500, Err(Channel::Append)),
+            (0, Err(Append)),
+            (1500, Err(Append)),
             // This node is no longer the leader, and a later vote request succeeds.
-            (60_000, Ok(Channel::Control)),
+            (60_000, Ok(Control)),
         ];
         assert_eq!(
             replay(&events),
             [
-                (1500, ReachabilityEvent::Unreachable(ms(1500))),
-                (60_000, ReachabilityEvent::Recovered(ms(60_000)))
+                (1500, Unreachable(ms(1500))),
+                (60_000, Recovered(ms(60_000)))
             ]
         );
     }

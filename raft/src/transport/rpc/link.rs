@@ -110,57 +110,40 @@ impl PendingRequests {
         }))
     }
 
-    fn with<T>(&self, f: impl FnOnce(&mut PendingState) -> T) -> T {
-        f(&mut self.0.lock())
-    }
-
     /// Registers a request. Returns false if the connection has failed.
     fn add(&self, id: u64, sender: oneshot::Sender<ResponseV1>) -> bool {
-        self.with(|state| {
-            state
-                .senders
-                .as_mut()
-                .map(|senders| senders.insert(id, sender))
-                .is_some()
-        })
+        let senders = &mut self.0.lock().senders;
+        senders.as_mut().map(|it| it.insert(id, sender)).is_some()
     }
 
     fn remove(&self, id: u64) -> Option<oneshot::Sender<ResponseV1>> {
-        self.with(|state| state.senders.as_mut()?.remove(&id))
+        self.0.lock().senders.as_mut()?.remove(&id)
     }
 
     /// Records that the response to `id` has arrived, and returns the sender for its caller.
     fn complete(&self, id: u64) -> Option<oneshot::Sender<ResponseV1>> {
-        self.with(|state| {
-            state.timed_out_since = None;
-            state.senders.as_mut()?.remove(&id)
-        })
+        let mut state = self.0.lock();
+        state.timed_out_since = None;
+        state.senders.as_mut()?.remove(&id)
     }
 
     /// Records that a request sent at `sent_at` has timed out.
     fn record_timeout(&self, sent_at: Instant) {
-        self.with(|state| {
-            let since = *state.timed_out_since.get_or_insert(sent_at);
-            state.is_unresponsive |= since.elapsed() >= READ_TIMEOUT;
-        });
+        let mut state = self.0.lock();
+        let since = *state.timed_out_since.get_or_insert(sent_at);
+        state.is_unresponsive |= since.elapsed() >= READ_TIMEOUT;
     }
 
     fn is_open(&self) -> bool {
-        self.with(|state| state.senders.is_some() && !state.is_unresponsive)
-    }
-
-    /// Records that the peer is shutting down.
-    fn mark_peer_shutting_down(&self) {
-        self.with(|state| state.is_peer_shutting_down = true);
-    }
-
-    fn is_peer_shutting_down(&self) -> bool {
-        self.with(|state| state.is_peer_shutting_down)
+        let state = self.0.lock();
+        state.senders.is_some() && !state.is_unresponsive
     }
 
     /// Fails all pending requests.
     fn close(&self) {
-        drop(self.with(|state| state.senders.take()));
+        let senders = self.0.lock().senders.take();
+        // Wake the callers without holding the lock.
+        drop(senders);
     }
 }
 
@@ -248,18 +231,11 @@ impl Link {
                 .await
                 .map_err(timed_out)?,
         };
-        let Ok(permit) = permit else {
-            return Err(CallError::NotSent(format!(
-                "{}: connection lost",
-                self.address
-            )));
-        };
+        let lost = || format!("{}: connection lost", self.address);
+        let permit = permit.map_err(|_| CallError::NotSent(lost()))?;
         let (sender, receiver) = oneshot::channel();
         if !live.pending.add(id, sender) {
-            return Err(CallError::NotSent(format!(
-                "{}: connection lost",
-                self.address
-            )));
+            return Err(CallError::NotSent(lost()));
         }
         let mut guard = PendingGuard {
             pending: &live.pending,
@@ -273,14 +249,10 @@ impl Link {
                 guard.is_complete = true;
                 Ok(response)
             }
-            Ok(Err(_)) if live.pending.is_peer_shutting_down() => Err(CallError::NotSent(format!(
-                "{}: the node is shutting down",
-                self.address
-            ))),
-            Ok(Err(_)) => Err(CallError::NoResponse(format!(
-                "{}: connection lost",
-                self.address
-            ))),
+            Ok(Err(_)) if live.pending.0.lock().is_peer_shutting_down => Err(CallError::NotSent(
+                format!("{}: the node is shutting down", self.address),
+            )),
+            Ok(Err(_)) => Err(CallError::NoResponse(lost())),
             Err(_) => {
                 live.pending.record_timeout(started);
                 Err(CallError::NoResponse(format!(
@@ -398,7 +370,7 @@ impl LiveConnection {
                     Err(error) => break Some(error),
                     Ok(Some(frame)) => match codec::decode::<ResponseV1>("response", &frame.body) {
                         Ok(ResponseV1::Stopped) => {
-                            reader_pending.mark_peer_shutting_down();
+                            reader_pending.0.lock().is_peer_shutting_down = true;
                             break None;
                         }
                         // A caller that gave up is no longer registered.

@@ -1,11 +1,8 @@
 //! A single request on a dedicated connection.
 
-use std::io;
-
-use crate::codec;
 use crate::transport::frame;
-use crate::transport::handshake::client::Connection;
-use crate::transport::handshake::message::{HANDSHAKE_TIMEOUT, HandshakeV1};
+use crate::transport::handshake::client::{Connection, read_record, with_handshake_timeout};
+use crate::transport::handshake::message::HandshakeV1;
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
@@ -15,7 +12,7 @@ use crate::transport::rpc::message::{RequestV1, ResponseV1};
 ///
 /// # Errors
 /// Returns a [`CallError`] if connecting or the request fails. Each step is limited to
-/// [`HANDSHAKE_TIMEOUT`].
+/// the handshake timeout.
 pub(crate) async fn call(
     address: &str,
     handshake: &HandshakeV1,
@@ -32,18 +29,9 @@ pub(crate) async fn call(
         writer
             .write_all(&frame::encode("request", 0, request)?)
             .await?;
-        let response = reader
-            .next_frame()
-            .await?
-            .ok_or(io::ErrorKind::ConnectionAborted)?;
-        io::Result::Ok((
-            codec::decode::<ResponseV1>("response", &response.body)?,
-            version,
-        ))
+        Ok((read_record(&mut reader, "response").await?, version))
     };
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange)
+    with_handshake_timeout(exchange)
         .await
-        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))
-        .flatten()
         .map_err(|error| CallError::NoResponse(error.to_string()))
 }

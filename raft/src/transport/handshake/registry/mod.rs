@@ -73,6 +73,7 @@ const CONNECTIONS_PER_MEMBER_MAX: usize = 64;
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 /// Tracks the process and addresses of each member, and admits or rejects peer connections.
+#[derive(Default)]
 pub(crate) struct PeerRegistry {
     pub(crate) local_process: ProcessV1,
     /// The peer and HTTP addresses that this process advertises.
@@ -139,20 +140,9 @@ impl PeerRegistry {
         security: Option<Arc<PeerSecurity>>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            local_process: ProcessV1::generate(),
             local_addresses,
             security,
-            membership_index_plus_one: AtomicU64::new(0),
-            log_throttle: LogThrottle::default(),
-            processes: Mutex::default(),
-            advertised_addresses: Mutex::default(),
-            listed_members: Mutex::default(),
-            configured_addresses: Mutex::default(),
-            rejected_by: Mutex::default(),
-            unresponsive_since: Mutex::default(),
-            regressed_processes: Mutex::default(),
-            regression_reported_by: watch::Sender::new(None),
-            foreign_caller: watch::Sender::new(None),
+            ..Self::default()
         })
     }
 
@@ -319,12 +309,7 @@ impl PeerRegistry {
     /// Records that the current process of `member`, whose ID is `id`, is missing log entries that
     /// it had acknowledged.
     pub(crate) fn record_log_regression(&self, id: u64, member: &Member) {
-        let process = self
-            .processes
-            .lock()
-            .get(&id)
-            .and_then(|process| *process.borrow());
-        if let Some(process) = process {
+        if let Some(process) = self.process(id) {
             self.regressed_processes.lock().insert(id, process);
         }
         if self
@@ -360,10 +345,7 @@ impl PeerRegistry {
     /// Clears the recorded rejections. Called when a leader contacts this node, which proves that
     /// it is a member.
     pub(crate) fn clear_rejections(&self) {
-        let mut rejected_by = self.rejected_by.lock();
-        if !rejected_by.is_empty() {
-            rejected_by.clear();
-        }
+        self.rejected_by.lock().clear();
     }
 
     /// Returns the current process of member `id`, or `None` if it has not sent its node info.
@@ -518,17 +500,6 @@ impl PeerRegistry {
 /// Returns whether the caller advertises a peer address other than the one in the membership.
 fn has_moved(caller: &NodeInfoV1, member: &Member) -> bool {
     !caller.peer.is_empty() && caller.peer != member.peer
-}
-
-/// Builds the handshake that probes which process listens at a member's address. The probe does not
-/// request admission.
-pub(crate) fn probe_handshake(
-    cluster_id: u128,
-    own_id: u64,
-    own_name: &str,
-    id: u64,
-) -> HandshakeV1 {
-    HandshakeV1::new(Channel::Control, cluster_id, own_id, own_name, id)
 }
 
 /// Validates a request from member `from` for `vote`. `current` is this node's current vote.

@@ -17,8 +17,10 @@ fn process(incarnation: u64) -> ProcessV1 {
 async fn spawn_member(incarnation: u64) -> (Member, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let member = Member::new("n2", listener.local_addr().unwrap().to_string());
-    let mut registry = PeerRegistry::new(NodeAddresses::default(), None);
-    Arc::get_mut(&mut registry).unwrap().local_process = process(incarnation);
+    let registry = PeerRegistry {
+        local_process: process(incarnation),
+        ..PeerRegistry::default()
+    };
     let task = tokio::spawn(async move {
         let local = LocalIdentity {
             cluster_id: 7,
@@ -45,14 +47,19 @@ async fn admit(
         http: String::new(),
     };
     registry
-        .admit(2, member, &node_info, &probe_handshake(7, 1, "n1", 2))
+        .admit(
+            2,
+            member,
+            &node_info,
+            &HandshakeV1::new(Channel::Control, 7, 1, "n1", 2),
+        )
         .await
 }
 
 #[tokio::test]
 async fn admits_process_at_listed_address_and_rejects_copy() {
     let (peer, original) = spawn_member(5).await;
-    let registry = PeerRegistry::new(NodeAddresses::default(), None);
+    let registry = PeerRegistry::default();
     let permit = admit(&registry, &peer, 5).await.unwrap().unwrap();
     let copy = admit(&registry, &peer, 6).await.unwrap().err().unwrap();
     assert_eq!(
@@ -77,7 +84,7 @@ async fn admits_process_at_listed_address_and_rejects_copy() {
 #[tokio::test]
 async fn rejects_regressed_process_but_admits_its_successor() {
     let (peer, _task) = spawn_member(5).await;
-    let registry = PeerRegistry::new(NodeAddresses::default(), None);
+    let registry = PeerRegistry::default();
     drop(admit(&registry, &peer, 5).await.unwrap().unwrap());
     registry.record_log_regression(2, &peer);
     let rejection = admit(&registry, &peer, 5).await.unwrap().err().unwrap();
@@ -88,7 +95,7 @@ async fn rejects_regressed_process_but_admits_its_successor() {
         }
     );
 
-    let rejected_node = PeerRegistry::new(NodeAddresses::default(), None);
+    let rejected_node = PeerRegistry::default();
     rejected_node.record_admission_result(
         1,
         Some(&ConnectError::Rejected {
@@ -105,7 +112,7 @@ async fn rejects_regressed_process_but_admits_its_successor() {
 #[tokio::test]
 async fn limits_connections_per_member() {
     let (peer, _task) = spawn_member(5).await;
-    let registry = PeerRegistry::new(NodeAddresses::default(), None);
+    let registry = PeerRegistry::default();
     let mut permits = Vec::new();
     for _ in 0..CONNECTIONS_PER_MEMBER_MAX {
         permits.push(admit(&registry, &peer, 5).await.unwrap().unwrap());
@@ -120,8 +127,8 @@ async fn limits_connections_per_member() {
 #[tokio::test]
 async fn dials_address_from_current_membership() {
     let (peer, _task) = spawn_member(5).await;
-    let registry = PeerRegistry::new(NodeAddresses::default(), None);
-    let handshake = probe_handshake(7, 1, "n1", 2);
+    let registry = PeerRegistry::default();
+    let handshake = HandshakeV1::new(Channel::Control, 7, 1, "n1", 2);
     assert!(registry.dial_any("", &handshake).await.is_err());
     let membership = Membership::new(vec![[2].into()], BTreeMap::from([(2, peer)])).unwrap();
     registry.record_membership(&StoredMembership::new(
@@ -135,21 +142,16 @@ async fn dials_address_from_current_membership() {
 
 #[test]
 fn tracks_feature_level_per_member() {
-    let registry = PeerRegistry::new(NodeAddresses::default(), None);
-    registry.set_process(
-        2,
-        ProcessV1 {
-            incarnation: 1,
-            level_max: LEVEL_OLDEST + 2,
-        },
-    );
-    registry.set_process(
-        3,
-        ProcessV1 {
-            incarnation: 1,
-            level_max: LEVEL_OLDEST + 1,
-        },
-    );
+    let registry = PeerRegistry::default();
+    for (id, level_max) in [(2, LEVEL_OLDEST + 2), (3, LEVEL_OLDEST + 1)] {
+        registry.set_process(
+            id,
+            ProcessV1 {
+                level_max,
+                ..process(1)
+            },
+        );
+    }
     for (level, id, expected) in [
         (0, 4, false),
         (1, 2, false),
@@ -169,45 +171,23 @@ fn tracks_feature_level_per_member() {
 
 #[test]
 fn vote_must_be_for_sender_with_plausible_term() {
-    let current = VoteV1 {
-        term: 5,
-        node_id: 1,
-        committed: true,
-    };
-    let vote = |term, node_id| VoteV1 {
+    let vote = |term, node_id, committed| VoteV1 {
         term,
         node_id,
-        committed: false,
+        committed,
     };
-    for check in [
-        |vote, current| check_candidate(2, vote, current),
-        |vote, current| {
-            check_leader(
-                2,
-                VoteV1 {
-                    committed: true,
-                    ..vote
-                },
-                current,
-            )
-        },
-    ] {
-        check(vote(6, 2), current).unwrap();
+    let current = vote(5, 1, true);
+    for committed in [false, true] {
+        let check = if committed {
+            check_leader
+        } else {
+            check_candidate
+        };
+        check(2, vote(6, 2, committed), current).unwrap();
         // A stale term is allowed. Raft responds with the newer one.
-        check(vote(1, 2), current).unwrap();
-        assert!(check(vote(6, 3), current).is_err());
-        assert!(check(vote(u64::MAX, 2), current).is_err());
+        check(2, vote(1, 2, committed), current).unwrap();
+        check(2, vote(6, 3, committed), current).unwrap_err();
+        check(2, vote(u64::MAX, 2, committed), current).unwrap_err();
+        check(2, vote(6, 2, !committed), current).unwrap_err();
     }
-    assert!(
-        check_candidate(
-            2,
-            VoteV1 {
-                committed: true,
-                ..vote(6, 2)
-            },
-            current
-        )
-        .is_err()
-    );
-    assert!(check_leader(2, vote(6, 2), current).is_err());
 }

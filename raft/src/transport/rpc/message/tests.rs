@@ -1,6 +1,7 @@
 //! Golden-byte tests for every peer message, and fuzz tests for the decoders.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -42,29 +43,21 @@ const LOG_ID: Option<LogIdV1> = Some(LogIdV1 {
     index: 258,
 });
 
-fn requests() -> Vec<RequestV1<'static>> {
-    let vote = VoteRequestV1 {
-        vote: VOTE,
-        last_log_id: LOG_ID,
-        leadership_transfer: true,
-    };
-    let members = vec![(
-        1,
-        MemberAddressV1 {
-            name: "a".into(),
-            peer: "h:1".into(),
-        },
-    )];
-    let voter = Member {
-        http: "h:2".into(),
-        ..Member::new("a", "h:1")
-    };
-    let membership =
-        Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, voter)])).unwrap();
-    let membership = StoredMembershipV2 {
-        log_id: LOG_ID,
-        membership: (&membership).into(),
-    };
+/// Sample values, each with its name in the golden file.
+type Samples<T> = Vec<(&'static str, T)>;
+
+fn wrap<T, U>(samples: Samples<T>, wrapper: impl Fn(T) -> U) -> Samples<U> {
+    samples
+        .into_iter()
+        .map(|(name, sample)| (name, wrapper(sample)))
+        .collect()
+}
+
+fn members() -> Vec<(u64, MemberAddressV1)> {
+    vec![(1, Member::new("a", "h:1").into())]
+}
+
+fn change_requests() -> Samples<RequestV1<'static>> {
     let change = |change| {
         RequestV1::Change(ChangeRequest {
             change,
@@ -80,6 +73,70 @@ fn requests() -> Vec<RequestV1<'static>> {
         })
     };
     let member = || "a".to_owned();
+    vec![
+        (
+            "change, add",
+            change(Change::Add {
+                name: "a".into(),
+                peer: "h:1".into(),
+                role: Role::Voter,
+                replaces: Some(member()),
+            }),
+        ),
+        (
+            "change, promote",
+            change(Change::Promote { member: member() }),
+        ),
+        (
+            "change, demote",
+            change(Change::Demote { member: member() }),
+        ),
+        (
+            "change, remove",
+            change(Change::Remove { member: member() }),
+        ),
+        (
+            "change, update address",
+            change(Change::UpdateAddress {
+                member: member(),
+                peer: Some("h:1".into()),
+                http: None,
+            }),
+        ),
+        ("change, transfer", change(Change::Transfer { to: None })),
+        ("change, upgrade", change(Change::Upgrade)),
+        (
+            "change, dry run accepting quorum risk",
+            dry_run(Risk::Quorum),
+        ),
+        (
+            "change, dry run accepting even voters",
+            dry_run(Risk::EvenVoters),
+        ),
+        (
+            "change, dry run accepting no downgrade",
+            dry_run(Risk::Downgrade),
+        ),
+    ]
+}
+
+fn requests() -> Samples<RequestV1<'static>> {
+    let vote = VoteRequestV1 {
+        vote: VOTE,
+        last_log_id: LOG_ID,
+        leadership_transfer: true,
+    };
+
+    let voter = Member {
+        http: "h:2".into(),
+        ..Member::new("a", "h:1")
+    };
+    let membership =
+        Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, voter)])).unwrap();
+    let membership = StoredMembershipV2 {
+        log_id: LOG_ID,
+        membership: (&membership).into(),
+    };
     let join = |reserved_id| {
         RequestV1::Join(JoinRequest {
             name: "a".into(),
@@ -99,92 +156,117 @@ fn requests() -> Vec<RequestV1<'static>> {
         kind,
         body,
     };
-    vec![
-        RequestV1::Vote(vote),
-        RequestV1::PreVote(VoteRequestV1 {
-            last_log_id: None,
-            leadership_transfer: false,
-            ..vote
-        }),
-        RequestV1::Append(AppendV1 {
-            vote: VOTE,
-            prev_log_id: LOG_ID,
-            committed: None,
-            entries: vec![entry(0, b""), entry(1, b"a command")],
-        }),
-        RequestV1::TransferLeader {
-            from: VOTE,
-            to: 1,
-            last_log_id: LOG_ID,
-        },
-        RequestV1::ReadIndex { sender_vote: VOTE },
-        RequestV1::Status,
-        RequestV1::Write {
-            command: b"a command",
-        },
-        RequestV1::SnapshotBegin {
-            vote: VOTE,
-            last_log_id: LOG_ID,
-            membership,
-        },
-        RequestV1::SnapshotManifest { bytes: b"files" },
-        RequestV1::SnapshotChunk {
-            bytes: b"some bytes",
-        },
-        RequestV1::SnapshotEnd,
-        RequestV1::FetchCheckpoint { index_min: 258 },
-        RequestV1::Bootstrap(BootstrapRequestV1 {
-            cluster_id: None,
-            members: members.clone(),
-        }),
-        RequestV1::Bootstrap(BootstrapRequestV1 {
-            cluster_id: Some(7),
-            members,
-        }),
-        RequestV1::CurrentVote,
-        RequestV1::Clock,
-        change(Change::Add {
-            name: "a".into(),
-            peer: "h:1".into(),
-            role: Role::Voter,
-            replaces: Some(member()),
-        }),
-        change(Change::Promote { member: member() }),
-        change(Change::Demote { member: member() }),
-        change(Change::Remove { member: member() }),
-        change(Change::UpdateAddress {
-            member: member(),
-            peer: Some("h:1".into()),
-            http: None,
-        }),
-        change(Change::Transfer { to: None }),
-        change(Change::Upgrade),
-        dry_run(Risk::Quorum),
-        dry_run(Risk::EvenVoters),
-        dry_run(Risk::Downgrade),
-        join(None),
-        join(Some(258)),
-        RequestV1::Admin {
-            topic: "logs",
-            payload: b"a question",
-        },
-        RequestV1::StateHash { index: 258 },
-        RequestV1::StateDiffers {
-            index: 258,
-            agreed: DIGEST,
-        },
-        RequestV1::RenewSessions {
-            sender_vote: VOTE,
-            ids: vec![258],
-        },
-        RequestV1::SessionTimeLeft { id: 258 },
-        RequestV1::Capacity,
-        RequestV1::WriteTraced {
-            command: b"c",
-            trace_id: 258,
-            span_id: 3,
-        },
-    ]
+    let mut requests = vec![
+        ("vote", RequestV1::Vote(vote)),
+        (
+            "pre-vote",
+            RequestV1::PreVote(VoteRequestV1 {
+                last_log_id: None,
+                leadership_transfer: false,
+                ..vote
+            }),
+        ),
+        (
+            "append",
+            RequestV1::Append(AppendV1 {
+                vote: VOTE,
+                prev_log_id: LOG_ID,
+                committed: None,
+                entries: vec![entry(0, b""), entry(1, b"a command")],
+            }),
+        ),
+        (
+            "transfer leader",
+            RequestV1::TransferLeader {
+                from: VOTE,
+                to: 1,
+                last_log_id: LOG_ID,
+            },
+        ),
+        ("read index", RequestV1::ReadIndex { sender_vote: VOTE }),
+        ("status", RequestV1::Status),
+        (
+            "write",
+            RequestV1::Write {
+                command: b"a command",
+            },
+        ),
+        (
+            "snapshot begin",
+            RequestV1::SnapshotBegin {
+                vote: VOTE,
+                last_log_id: LOG_ID,
+                membership,
+            },
+        ),
+        (
+            "snapshot manifest",
+            RequestV1::SnapshotManifest { bytes: b"files" },
+        ),
+        (
+            "snapshot chunk",
+            RequestV1::SnapshotChunk {
+                bytes: b"some bytes",
+            },
+        ),
+        ("snapshot end", RequestV1::SnapshotEnd),
+        (
+            "fetch checkpoint",
+            RequestV1::FetchCheckpoint { index_min: 258 },
+        ),
+        (
+            "bootstrap, query",
+            RequestV1::Bootstrap(BootstrapRequestV1 {
+                cluster_id: None,
+                members: members(),
+            }),
+        ),
+        (
+            "bootstrap, invite",
+            RequestV1::Bootstrap(BootstrapRequestV1 {
+                cluster_id: Some(7),
+                members: members(),
+            }),
+        ),
+        ("current vote", RequestV1::CurrentVote),
+        ("clock", RequestV1::Clock),
+        ("join", join(None)),
+        ("join, with a reservation", join(Some(258))),
+        (
+            "admin",
+            RequestV1::Admin {
+                topic: "logs",
+                payload: b"a question",
+            },
+        ),
+        ("state hash", RequestV1::StateHash { index: 258 }),
+        (
+            "state differs",
+            RequestV1::StateDiffers {
+                index: 258,
+                agreed: DIGEST,
+            },
+        ),
+        (
+            "renew sessions",
+            RequestV1::RenewSessions {
+                sender_vote: VOTE,
+                ids: vec![258],
+            },
+        ),
+        ("session time left", RequestV1::SessionTimeLeft { id: 258 }),
+        ("capacity", RequestV1::Capacity),
+        (
+            "write, traced",
+            RequestV1::WriteTraced {
+                command: b"c",
+                trace_id: 258,
+                span_id: 3,
+            },
+        ),
+    ];
+    requests.extend(change_requests());
+    requests
 }
 
 /// Returns the results of operations on single keys.
@@ -236,7 +318,209 @@ fn range_results() -> Vec<TxnResult> {
     ]
 }
 
-fn responses() -> Vec<ResponseV1> {
+fn replies() -> Samples<Reply> {
+    let txn_errors = vec![
+        ("txn failed", TxnError::NotAnInteger),
+        ("txn failed, overflow", TxnError::Overflow),
+        (
+            "txn failed, result too large",
+            TxnError::ResultTooLarge { bytes_max: 258 },
+        ),
+        (
+            "txn failed, session",
+            TxnError::Session(258, SessionError::NoSession),
+        ),
+        ("txn failed, key not found", TxnError::KeyNotFound),
+        ("txn failed, compacted", TxnError::Compacted),
+        ("txn failed, future revision", TxnError::FutureRevision),
+        (
+            "txn failed, too many keys",
+            TxnError::TooManyKeys { keys_max: 258 },
+        ),
+    ];
+    let rejections = vec![
+        ("rejected, token revoked", Rejection::TokenRevoked),
+        ("rejected, token expired", Rejection::TokenExpired),
+        ("rejected, foreign session", Rejection::ForeignSession(258)),
+        ("rejected", Rejection::QuotaExceeded(258)),
+        (
+            "rejected, too many sessions",
+            Rejection::TooManySessions(258),
+        ),
+        ("rejected, too many tokens", Rejection::TooManyTokens(258)),
+        ("rejected, token name taken", Rejection::TokenNameTaken),
+        (
+            "rejected, future revision",
+            Rejection::FutureRevision {
+                requested: 258,
+                current: 1,
+            },
+        ),
+    ];
+    let session_errors = vec![
+        ("no session", SessionError::NoSession),
+        ("session full", SessionError::SessionFull { keys_max: 258 }),
+        ("lock taken", SessionError::LockTaken),
+        (
+            "permits mismatch",
+            SessionError::PermitsMismatch { permits: 258 },
+        ),
+        (
+            "too many waiters",
+            SessionError::TooManyWaiters { queue_max: 258 },
+        ),
+        ("not held", SessionError::NotHeld),
+        ("session ID taken", SessionError::IdTaken),
+    ];
+    let mut replies = vec![
+        ("written nothing", Reply::Nothing),
+        ("written", Reply::Written { created: true }),
+        ("deleted", Reply::Deleted { existed: true }),
+        ("deleted prefix", Reply::PrefixDeleted { keys: 258 }),
+        ("prefix too large", Reply::PrefixTooLarge { keys_max: 258 }),
+        (
+            "precondition failed",
+            Reply::PreconditionFailed { current: Some(258) },
+        ),
+        (
+            "txn",
+            Reply::Txn(Box::new(TxnReply {
+                succeeded: true,
+                results: txn_results(),
+            })),
+        ),
+        (
+            "txn with ranges",
+            Reply::Txn(Box::new(TxnReply {
+                succeeded: false,
+                results: range_results(),
+            })),
+        ),
+        ("expired", Reply::Expired { keys: 258 }),
+        ("key reused", Reply::KeyReused),
+        (
+            "lock",
+            Reply::Lock {
+                token: 258,
+                granted: true,
+            },
+        ),
+        ("added", Reply::Added(-258)),
+        ("compacted", Reply::Compacted { revision: 258 }),
+        ("hash check", Reply::HashCheck { log_index: 258 }),
+    ];
+    replies.extend(wrap(txn_errors, |reason| Reply::TxnFailed {
+        succeeded: true,
+        operation: 258,
+        reason,
+    }));
+    replies.extend(wrap(rejections, Reply::Rejected));
+    replies.extend(wrap(session_errors, Reply::SessionFailed));
+    replies
+}
+
+fn write_responses() -> Samples<ResponseV1> {
+    let rejections = vec![
+        ("write not leader", WriteRejectionV1::NotLeader(None)),
+        (
+            "write storage full",
+            WriteRejectionV1::StorageFull {
+                data_bytes_max: 258,
+            },
+        ),
+        (
+            "write memory full",
+            WriteRejectionV1::MemoryFull {
+                memory_bytes_max: 258,
+            },
+        ),
+        ("write overloaded", WriteRejectionV1::Overloaded),
+        (
+            "write unknown",
+            WriteRejectionV1::OutcomeUnknown("why".into()),
+        ),
+        (
+            "write disk low",
+            WriteRejectionV1::DiskLow {
+                free_bytes: 1,
+                free_min: 2,
+            },
+        ),
+        (
+            "write idempotency table full",
+            WriteRejectionV1::IdempotencyTableFull {
+                cached_responses: 1,
+                expires_in_ms: 2,
+            },
+        ),
+        (
+            "write invalid",
+            WriteRejectionV1::Invalid {
+                field: "key".into(),
+                reason: "why".into(),
+            },
+        ),
+    ];
+    let mut results = wrap(replies(), |reply| {
+        Ok(WriteOutcomeV1 {
+            revision: 258,
+            reply,
+            replayed: false,
+        })
+    });
+    results.extend(wrap(rejections, Err));
+    wrap(results, ResponseV1::Write)
+}
+
+fn membership_responses() -> Samples<ResponseV1> {
+    let bootstraps = vec![
+        ("bootstrap empty", BootstrapResponseV1::Empty),
+        (
+            "bootstrap member",
+            BootstrapResponseV1::Member { cluster_id: 258 },
+        ),
+        (
+            "bootstrap list mismatch",
+            BootstrapResponseV1::ListMismatch("a=h:1".into()),
+        ),
+        (
+            "bootstrap invited",
+            BootstrapResponseV1::Invited { cluster_id: 258 },
+        ),
+        (
+            "bootstrap admitted",
+            BootstrapResponseV1::Admitted { cluster_id: 258 },
+        ),
+        (
+            "bootstrap lost",
+            BootstrapResponseV1::Lost { cluster_id: 258 },
+        ),
+        (
+            "bootstrap formed with",
+            BootstrapResponseV1::FormedWith {
+                cluster_id: 258,
+                members: "a=h:1".into(),
+            },
+        ),
+        ("bootstrap restored", BootstrapResponseV1::Restored),
+    ];
+    let joins = vec![
+        ("join redirect", JoinResponse::Redirect("h:1".into())),
+        ("join retry later", JoinResponse::RetryLater("why".into())),
+        ("join reserved", JoinResponse::Reserved(reservation())),
+        ("join claimed", JoinResponse::Claimed(reservation())),
+        (
+            "join rejected",
+            JoinResponse::Rejected(ChangeError::NoEffect("why".into())),
+        ),
+    ];
+    let mut responses = wrap(change_errors(), |error| ResponseV1::Change(Err(error)));
+    responses.extend(wrap(bootstraps, ResponseV1::Bootstrap));
+    responses.extend(wrap(joins, ResponseV1::Join));
+    responses
+}
+
+fn responses() -> Samples<ResponseV1> {
     let status = StatusV1 {
         version: "0.1.0".into(),
         http: "h:80".into(),
@@ -250,164 +534,105 @@ fn responses() -> Vec<ResponseV1> {
         disk_free_bytes: 6,
         state_hash: 7,
     };
-    let written = |reply| {
-        ResponseV1::Write(Ok(WriteOutcomeV1 {
-            revision: 258,
-            reply,
-            replayed: false,
-        }))
-    };
-    let txn_failed = |reason| {
-        written(Reply::TxnFailed {
-            succeeded: true,
-            operation: 258,
-            reason,
-        })
-    };
-    let rejected = |rejection| ResponseV1::Write(Err(rejection));
-    vec![
-        ResponseV1::Vote(VoteResponseV1 {
-            vote: VOTE,
-            granted: true,
-            last_log_id: LOG_ID,
-        }),
-        ResponseV1::Append(AppendResultV1::Success),
-        ResponseV1::Append(AppendResultV1::PartialSuccess(LOG_ID)),
-        ResponseV1::Append(AppendResultV1::Conflict),
-        ResponseV1::Append(AppendResultV1::HigherVote(VOTE)),
-        ResponseV1::StreamAppend(StreamAppendV1::Matched(LOG_ID)),
-        ResponseV1::StreamAppend(StreamAppendV1::Conflict(LogIdV1 { term: 1, index: 2 })),
-        ResponseV1::StreamAppend(StreamAppendV1::HigherVote(VOTE)),
-        ResponseV1::TransferLeader,
-        ResponseV1::ReadIndex(Ok(258)),
-        ResponseV1::ReadIndex(Err(ReadRejectionV1::NotLeader(Some(2)))),
-        ResponseV1::ReadIndex(Err(ReadRejectionV1::NoQuorum)),
-        ResponseV1::Status(Box::new(status)),
-        written(Reply::Nothing),
-        written(Reply::Written { created: true }),
-        written(Reply::Deleted { existed: true }),
-        written(Reply::PrefixDeleted { keys: 258 }),
-        written(Reply::PrefixTooLarge { keys_max: 258 }),
-        written(Reply::PreconditionFailed { current: Some(258) }),
-        written(Reply::Txn(Box::new(TxnReply {
-            succeeded: true,
-            results: txn_results(),
-        }))),
-        written(Reply::Txn(Box::new(TxnReply {
-            succeeded: false,
-            results: range_results(),
-        }))),
-        txn_failed(TxnError::NotAnInteger),
-        txn_failed(TxnError::Overflow),
-        txn_failed(TxnError::ResultTooLarge { bytes_max: 258 }),
-        txn_failed(TxnError::Session(258, SessionError::NoSession)),
-        txn_failed(TxnError::KeyNotFound),
-        txn_failed(TxnError::Compacted),
-        txn_failed(TxnError::FutureRevision),
-        txn_failed(TxnError::TooManyKeys { keys_max: 258 }),
-        written(Reply::Expired { keys: 258 }),
-        written(Reply::KeyReused),
-        written(Reply::Lock {
-            token: 258,
-            granted: true,
-        }),
-        written(Reply::Added(-258)),
-        written(Reply::Compacted { revision: 258 }),
-        written(Reply::HashCheck { log_index: 258 }),
-        written(Reply::Rejected(Rejection::TokenRevoked)),
-        written(Reply::Rejected(Rejection::TokenExpired)),
-        written(Reply::Rejected(Rejection::ForeignSession(258))),
-        written(Reply::Rejected(Rejection::QuotaExceeded(258))),
-        written(Reply::Rejected(Rejection::TooManySessions(258))),
-        written(Reply::Rejected(Rejection::TooManyTokens(258))),
-        written(Reply::Rejected(Rejection::TokenNameTaken)),
-        written(Reply::Rejected(Rejection::FutureRevision {
-            requested: 258,
-            current: 1,
-        })),
-        written(Reply::SessionFailed(SessionError::NoSession)),
-        written(Reply::SessionFailed(SessionError::SessionFull {
-            keys_max: 258,
-        })),
-        written(Reply::SessionFailed(SessionError::LockTaken)),
-        written(Reply::SessionFailed(SessionError::PermitsMismatch {
-            permits: 258,
-        })),
-        written(Reply::SessionFailed(SessionError::TooManyWaiters {
-            queue_max: 258,
-        })),
-        written(Reply::SessionFailed(SessionError::NotHeld)),
-        written(Reply::SessionFailed(SessionError::IdTaken)),
-        rejected(WriteRejectionV1::NotLeader(None)),
-        rejected(WriteRejectionV1::StorageFull {
-            data_bytes_max: 258,
-        }),
-        rejected(WriteRejectionV1::MemoryFull {
-            memory_bytes_max: 258,
-        }),
-        rejected(WriteRejectionV1::Overloaded),
-        rejected(WriteRejectionV1::OutcomeUnknown("why".into())),
-        rejected(WriteRejectionV1::DiskLow {
-            free_bytes: 1,
-            free_min: 2,
-        }),
-        rejected(WriteRejectionV1::IdempotencyTableFull {
-            cached_responses: 1,
-            expires_in_ms: 2,
-        }),
-        rejected(WriteRejectionV1::Invalid {
-            field: "key".into(),
-            reason: "why".into(),
-        }),
-        ResponseV1::Snapshot { vote: VOTE },
-        ResponseV1::SnapshotOffsets(vec![258, 0]),
-        ResponseV1::SnapshotFileMismatch { index: 2 },
-        ResponseV1::Bootstrap(BootstrapResponseV1::Empty),
-        ResponseV1::Bootstrap(BootstrapResponseV1::Member { cluster_id: 258 }),
-        ResponseV1::Bootstrap(BootstrapResponseV1::ListMismatch("a=h:1".into())),
-        ResponseV1::Bootstrap(BootstrapResponseV1::Invited { cluster_id: 258 }),
-        ResponseV1::Bootstrap(BootstrapResponseV1::Admitted { cluster_id: 258 }),
-        ResponseV1::Bootstrap(BootstrapResponseV1::Lost { cluster_id: 258 }),
-        ResponseV1::Bootstrap(BootstrapResponseV1::FormedWith {
-            cluster_id: 258,
-            members: "a=h:1".into(),
-        }),
-        ResponseV1::Bootstrap(BootstrapResponseV1::Restored),
-        ResponseV1::Failed("why".into()),
-        ResponseV1::CurrentVote(VOTE),
-        ResponseV1::Clock(ClockV1::Known(258)),
-        ResponseV1::Clock(ClockV1::Estimated(258)),
-        ResponseV1::Change(Ok(change_outcome())),
-        ResponseV1::Join(JoinResponse::Redirect("h:1".into())),
-        ResponseV1::Join(JoinResponse::RetryLater("why".into())),
-        ResponseV1::Join(JoinResponse::Reserved(reservation())),
-        ResponseV1::Join(JoinResponse::Claimed(reservation())),
-        ResponseV1::Join(JoinResponse::Rejected(ChangeError::NoEffect("why".into()))),
-        ResponseV1::Admin(Bytes::from_static(b"an answer")),
-        ResponseV1::StateHash(StateHashV1::Hashed(DIGEST)),
-        ResponseV1::StateHash(StateHashV1::Hashing),
-        ResponseV1::StateHash(StateHashV1::Behind { applied: 258 }),
-        ResponseV1::StateHash(StateHashV1::Missed),
-        ResponseV1::StateHash(StateHashV1::Quarantined("why".into())),
-        ResponseV1::StateHash(StateHashV1::Failed("why".into())),
-        ResponseV1::StateDiffers,
-        ResponseV1::SessionTimeLeft(Some(258)),
-        ResponseV1::Capacity(CapacityV1 {
-            disk_free_bytes: 258,
-            disk_free_min: 1,
-            data_bytes_max: 2,
-            memory_bytes_max: 5,
-            applied_index: 3,
-            can_lead: true,
-            needs_snapshot_after: Some(4),
-        }),
-        ResponseV1::RenewSessions(None),
-        ResponseV1::RenewSessions(Some(vec![258])),
-        ResponseV1::Stopped,
-    ]
-    .into_iter()
-    .chain(change_errors().map(|rejection| ResponseV1::Change(Err(rejection))))
-    .collect()
+    let hashes = vec![
+        ("state hashed", StateHashV1::Hashed(DIGEST)),
+        ("state hashing", StateHashV1::Hashing),
+        ("state behind", StateHashV1::Behind { applied: 258 }),
+        ("state missed", StateHashV1::Missed),
+        ("state quarantined", StateHashV1::Quarantined("why".into())),
+        ("state failed", StateHashV1::Failed("why".into())),
+    ];
+    let mut responses = vec![
+        (
+            "vote",
+            ResponseV1::Vote(VoteResponseV1 {
+                vote: VOTE,
+                granted: true,
+                last_log_id: LOG_ID,
+            }),
+        ),
+        (
+            "append success",
+            ResponseV1::Append(AppendResultV1::Success),
+        ),
+        (
+            "append partial success",
+            ResponseV1::Append(AppendResultV1::PartialSuccess(LOG_ID)),
+        ),
+        (
+            "append conflict",
+            ResponseV1::Append(AppendResultV1::Conflict),
+        ),
+        (
+            "append higher vote",
+            ResponseV1::Append(AppendResultV1::HigherVote(VOTE)),
+        ),
+        (
+            "stream matched",
+            ResponseV1::StreamAppend(StreamAppendV1::Matched(LOG_ID)),
+        ),
+        (
+            "stream conflict",
+            ResponseV1::StreamAppend(StreamAppendV1::Conflict(LogIdV1 { term: 1, index: 2 })),
+        ),
+        (
+            "stream higher vote",
+            ResponseV1::StreamAppend(StreamAppendV1::HigherVote(VOTE)),
+        ),
+        ("transfer leader", ResponseV1::TransferLeader),
+        ("read index", ResponseV1::ReadIndex(Ok(258))),
+        (
+            "read not leader",
+            ResponseV1::ReadIndex(Err(ReadRejectionV1::NotLeader(Some(2)))),
+        ),
+        (
+            "read no quorum",
+            ResponseV1::ReadIndex(Err(ReadRejectionV1::NoQuorum)),
+        ),
+        ("status", ResponseV1::Status(Box::new(status))),
+        ("snapshot", ResponseV1::Snapshot { vote: VOTE }),
+        (
+            "snapshot offsets",
+            ResponseV1::SnapshotOffsets(vec![258, 0]),
+        ),
+        (
+            "snapshot file mismatch",
+            ResponseV1::SnapshotFileMismatch { index: 2 },
+        ),
+        ("failed", ResponseV1::Failed("why".into())),
+        ("current vote", ResponseV1::CurrentVote(VOTE)),
+        ("clock known", ResponseV1::Clock(ClockV1::Known(258))),
+        (
+            "clock estimated",
+            ResponseV1::Clock(ClockV1::Estimated(258)),
+        ),
+        ("changed", ResponseV1::Change(Ok(change_outcome()))),
+        ("admin", ResponseV1::Admin(Bytes::from_static(b"an answer"))),
+        ("state differs", ResponseV1::StateDiffers),
+        ("session time left", ResponseV1::SessionTimeLeft(Some(258))),
+        (
+            "capacity",
+            ResponseV1::Capacity(CapacityV1 {
+                disk_free_bytes: 258,
+                disk_free_min: 1,
+                data_bytes_max: 2,
+                memory_bytes_max: 5,
+                applied_index: 3,
+                can_lead: true,
+                needs_snapshot_after: Some(4),
+            }),
+        ),
+        ("sessions not renewed", ResponseV1::RenewSessions(None)),
+        (
+            "sessions renewed",
+            ResponseV1::RenewSessions(Some(vec![258])),
+        ),
+        ("stopped", ResponseV1::Stopped),
+    ];
+    responses.extend(wrap(hashes, ResponseV1::StateHash));
+    responses.extend(write_responses());
+    responses.extend(membership_responses());
+    responses
 }
 
 fn change_outcome() -> ChangeOutcome {
@@ -430,56 +655,74 @@ fn reservation() -> ReservationV1 {
     ReservationV1 {
         cluster_id: 258,
         id: 1,
-        members: vec![(
-            1,
-            MemberAddressV1 {
-                name: "a".into(),
-                peer: "h:1".into(),
-            },
-        )],
+        members: members(),
     }
 }
 
-fn change_errors() -> [ChangeError; 14] {
+fn change_errors() -> Samples<ChangeError> {
     let reason = || "why".to_owned();
-    [
-        ChangeError::NotLeader(Some(2)),
-        ChangeError::UnknownMember {
-            member: "a".into(),
-            members: "b, c".into(),
-        },
-        ChangeError::NameTaken {
-            name: "a".into(),
-            id: 1,
-        },
-        ChangeError::AddressTaken {
-            address: "h:1".into(),
-            by: "a".into(),
-        },
-        ChangeError::Invalid {
-            field: "name".into(),
-            reason: reason(),
-        },
-        ChangeError::NoEffect(reason()),
-        ChangeError::Risky {
-            risk: Risk::EvenVoters,
-            explanation: reason(),
-        },
-        ChangeError::Impossible(reason()),
-        ChangeError::NotCaughtUp {
-            member: "a".into(),
-            lag_entries: 2,
-            lag_max: 1,
-        },
-        ChangeError::Unreachable { member: "a".into() },
-        ChangeError::InProgress(reason()),
-        ChangeError::NoQuorum {
-            reachable: 1,
-            voters: 3,
-            quorum: 2,
-        },
-        ChangeError::LevelTooLow(reason()),
-        ChangeError::OutcomeUnknown(reason()),
+    vec![
+        ("change not leader", ChangeError::NotLeader(Some(2))),
+        (
+            "change unknown member",
+            ChangeError::UnknownMember {
+                member: "a".into(),
+                members: "b, c".into(),
+            },
+        ),
+        (
+            "change name taken",
+            ChangeError::NameTaken {
+                name: "a".into(),
+                id: 1,
+            },
+        ),
+        (
+            "change address taken",
+            ChangeError::AddressTaken {
+                address: "h:1".into(),
+                by: "a".into(),
+            },
+        ),
+        (
+            "change invalid",
+            ChangeError::Invalid {
+                field: "name".into(),
+                reason: reason(),
+            },
+        ),
+        ("change no effect", ChangeError::NoEffect(reason())),
+        (
+            "change risky",
+            ChangeError::Risky {
+                risk: Risk::EvenVoters,
+                explanation: reason(),
+            },
+        ),
+        ("change impossible", ChangeError::Impossible(reason())),
+        (
+            "change not caught up",
+            ChangeError::NotCaughtUp {
+                member: "a".into(),
+                lag_entries: 2,
+                lag_max: 1,
+            },
+        ),
+        (
+            "change unreachable",
+            ChangeError::Unreachable { member: "a".into() },
+        ),
+        ("change in progress", ChangeError::InProgress(reason())),
+        (
+            "change no quorum",
+            ChangeError::NoQuorum {
+                reachable: 1,
+                voters: 3,
+                quorum: 2,
+            },
+        ),
+        ("change level too low", ChangeError::LevelTooLow(reason())),
+        ("change unknown", ChangeError::OutcomeUnknown(reason())),
     ]
 }
 
@@ -496,42 +739,50 @@ fn handshakes() -> Vec<HandshakeV1> {
     channels.map(of_first_release).to_vec()
 }
 
-fn handshake_responses() -> Vec<HandshakeResponseV1> {
-    let rejected = HandshakeResponseV1::Rejected;
-    vec![
-        HandshakeResponseV1::Accepted { version: 7 },
-        rejected(HandshakeRejection::NotHearth),
-        rejected(HandshakeRejection::Version {
-            supported_min: 1,
-            supported_max: 2,
-        }),
-        rejected(HandshakeRejection::ClusterMismatch),
-        rejected(HandshakeRejection::NodeMismatch {
-            name: "b".into(),
-            id: 3,
-        }),
-        rejected(HandshakeRejection::EmptyNode { name: "b".into() }),
-        rejected(HandshakeRejection::NotMember { name: "b".into() }),
-        rejected(HandshakeRejection::DuplicateProcess {
-            address: "h:1".into(),
-        }),
-        rejected(HandshakeRejection::TlsRequired),
-        rejected(HandshakeRejection::CertificateMismatch { name: "b".into() }),
-    ]
-}
-
-const PROCESS: ProcessV1 = ProcessV1 {
-    incarnation: 258,
-    level_max: 5,
-};
-
-fn node_info() -> NodeInfoV1 {
-    NodeInfoV1 {
-        process: PROCESS,
-        membership: 258,
-        peer: "h:1".into(),
-        http: "h:2".into(),
-    }
+fn handshake_responses() -> Samples<HandshakeResponseV1> {
+    let rejections = vec![
+        ("rejected, not Hearth", HandshakeRejection::NotHearth),
+        (
+            "rejected, version",
+            HandshakeRejection::Version {
+                supported_min: 1,
+                supported_max: 2,
+            },
+        ),
+        (
+            "rejected, cluster mismatch",
+            HandshakeRejection::ClusterMismatch,
+        ),
+        (
+            "rejected, node mismatch",
+            HandshakeRejection::NodeMismatch {
+                name: "b".into(),
+                id: 3,
+            },
+        ),
+        (
+            "rejected, empty node",
+            HandshakeRejection::EmptyNode { name: "b".into() },
+        ),
+        (
+            "rejected, not a member",
+            HandshakeRejection::NotMember { name: "b".into() },
+        ),
+        (
+            "rejected, duplicate process",
+            HandshakeRejection::DuplicateProcess {
+                address: "h:1".into(),
+            },
+        ),
+        ("rejected, TLS required", HandshakeRejection::TlsRequired),
+        (
+            "rejected, certificate mismatch",
+            HandshakeRejection::CertificateMismatch { name: "b".into() },
+        ),
+    ];
+    let mut responses = wrap(rejections, HandshakeResponseV1::Rejected);
+    responses.push(("accepted", HandshakeResponseV1::Accepted { version: 7 }));
+    responses
 }
 
 fn admissions() -> [(&'static str, AdmissionV1); 2] {
@@ -544,297 +795,46 @@ fn admissions() -> [(&'static str, AdmissionV1); 2] {
     ]
 }
 
-/// Returns the key of `request` in the golden file. The match has no wildcard, so a new variant
-/// fails to compile until it is covered.
-fn request_name(request: &RequestV1<'_>) -> &'static str {
-    match request {
-        RequestV1::Vote(_) => "vote",
-        RequestV1::PreVote(_) => "pre-vote",
-        RequestV1::Append(_) => "append",
-        RequestV1::TransferLeader { .. } => "transfer leader",
-        RequestV1::ReadIndex { .. } => "read index",
-        RequestV1::Status => "status",
-        RequestV1::Write { .. } => "write",
-        RequestV1::SnapshotBegin { .. } => "snapshot begin",
-        RequestV1::SnapshotManifest { .. } => "snapshot manifest",
-        RequestV1::SnapshotChunk { .. } => "snapshot chunk",
-        RequestV1::SnapshotEnd => "snapshot end",
-        RequestV1::FetchCheckpoint { .. } => "fetch checkpoint",
-        RequestV1::Bootstrap(BootstrapRequestV1 {
-            cluster_id: None, ..
-        }) => "bootstrap, query",
-        RequestV1::Bootstrap(BootstrapRequestV1 {
-            cluster_id: Some(_),
-            ..
-        }) => "bootstrap, invite",
-        RequestV1::CurrentVote => "current vote",
-        RequestV1::Clock => "clock",
-        RequestV1::Change(ChangeRequest {
-            accepted: Some(risk),
-            ..
-        }) => match risk {
-            Risk::Quorum => "change, dry run accepting quorum risk",
-            Risk::EvenVoters => "change, dry run accepting even voters",
-            Risk::Downgrade => "change, dry run accepting no downgrade",
-        },
-        RequestV1::Change(request) => match request.change {
-            Change::Add { .. } => "change, add",
-            Change::Promote { .. } => "change, promote",
-            Change::Demote { .. } => "change, demote",
-            Change::Remove { .. } => "change, remove",
-            Change::UpdateAddress { .. } => "change, update address",
-            Change::Transfer { .. } => "change, transfer",
-            Change::Upgrade => "change, upgrade",
-        },
-        RequestV1::Join(JoinRequest {
-            reserved_id: None, ..
-        }) => "join",
-        RequestV1::Join(JoinRequest {
-            reserved_id: Some(_),
-            ..
-        }) => "join, with a reservation",
-        RequestV1::Admin { .. } => "admin",
-        RequestV1::StateHash { .. } => "state hash",
-        RequestV1::StateDiffers { .. } => "state differs",
-        RequestV1::RenewSessions { .. } => "renew sessions",
-        RequestV1::SessionTimeLeft { .. } => "session time left",
-        RequestV1::Capacity => "capacity",
-        RequestV1::WriteTraced { .. } => "write, traced",
-    }
-}
-
-fn response_name(response: &ResponseV1) -> &'static str {
-    match response {
-        ResponseV1::Vote(_) => "vote",
-        ResponseV1::Append(result) => match result {
-            AppendResultV1::Success => "append success",
-            AppendResultV1::PartialSuccess(_) => "append partial success",
-            AppendResultV1::Conflict => "append conflict",
-            AppendResultV1::HigherVote(_) => "append higher vote",
-        },
-        ResponseV1::StreamAppend(result) => match result {
-            StreamAppendV1::Matched(_) => "stream matched",
-            StreamAppendV1::Conflict(_) => "stream conflict",
-            StreamAppendV1::HigherVote(_) => "stream higher vote",
-        },
-        ResponseV1::TransferLeader => "transfer leader",
-        ResponseV1::ReadIndex(result) => match result {
-            Ok(_) => "read index",
-            Err(ReadRejectionV1::NotLeader(_)) => "read not leader",
-            Err(ReadRejectionV1::NoQuorum) => "read no quorum",
-        },
-        ResponseV1::Status(_) => "status",
-        ResponseV1::Write(Ok(WriteOutcomeV1 { reply, .. })) => match reply {
-            Reply::Nothing => "written nothing",
-            Reply::Written { .. } => "written",
-            Reply::Deleted { .. } => "deleted",
-            Reply::PrefixDeleted { .. } => "deleted prefix",
-            Reply::PrefixTooLarge { .. } => "prefix too large",
-            Reply::PreconditionFailed { .. } => "precondition failed",
-            Reply::Txn(txn) if txn.succeeded => "txn",
-            Reply::Txn(_) => "txn with ranges",
-            Reply::TxnFailed { reason, .. } => match reason {
-                TxnError::NotAnInteger => "txn failed",
-                TxnError::Overflow => "txn failed, overflow",
-                TxnError::ResultTooLarge { .. } => "txn failed, result too large",
-                TxnError::Session(..) => "txn failed, session",
-                TxnError::KeyNotFound => "txn failed, key not found",
-                TxnError::Compacted => "txn failed, compacted",
-                TxnError::FutureRevision => "txn failed, future revision",
-                TxnError::TooManyKeys { .. } => "txn failed, too many keys",
-            },
-            Reply::Expired { .. } => "expired",
-            Reply::KeyReused => "key reused",
-            Reply::Lock { .. } => "lock",
-            Reply::Added(_) => "added",
-            Reply::Compacted { .. } => "compacted",
-            Reply::HashCheck { .. } => "hash check",
-            Reply::Rejected(rejection) => match rejection {
-                Rejection::TokenRevoked => "rejected, token revoked",
-                Rejection::TokenExpired => "rejected, token expired",
-                Rejection::ForeignSession(..) => "rejected, foreign session",
-                Rejection::QuotaExceeded(..) => "rejected",
-                Rejection::TooManySessions(..) => "rejected, too many sessions",
-                Rejection::TooManyTokens(..) => "rejected, too many tokens",
-                Rejection::TokenNameTaken => "rejected, token name taken",
-                Rejection::FutureRevision { .. } => "rejected, future revision",
-            },
-            Reply::SessionFailed(rejection) => match rejection {
-                SessionError::NoSession => "no session",
-                SessionError::SessionFull { .. } => "session full",
-                SessionError::LockTaken => "lock taken",
-                SessionError::PermitsMismatch { .. } => "permits mismatch",
-                SessionError::TooManyWaiters { .. } => "too many waiters",
-                SessionError::NotHeld => "not held",
-                SessionError::IdTaken => "session ID taken",
-            },
-        },
-        ResponseV1::Write(Err(rejection)) => match rejection {
-            WriteRejectionV1::NotLeader(_) => "write not leader",
-            WriteRejectionV1::StorageFull { .. } => "write storage full",
-            WriteRejectionV1::MemoryFull { .. } => "write memory full",
-            WriteRejectionV1::Overloaded => "write overloaded",
-            WriteRejectionV1::OutcomeUnknown(_) => "write unknown",
-            WriteRejectionV1::DiskLow { .. } => "write disk low",
-            WriteRejectionV1::IdempotencyTableFull { .. } => "write idempotency table full",
-            WriteRejectionV1::Invalid { .. } => "write invalid",
-        },
-        ResponseV1::Snapshot { .. } => "snapshot",
-        ResponseV1::SnapshotOffsets(_) => "snapshot offsets",
-        ResponseV1::SnapshotFileMismatch { .. } => "snapshot file mismatch",
-        ResponseV1::Bootstrap(status) => match status {
-            BootstrapResponseV1::Empty => "bootstrap empty",
-            BootstrapResponseV1::Member { .. } => "bootstrap member",
-            BootstrapResponseV1::ListMismatch(_) => "bootstrap list mismatch",
-            BootstrapResponseV1::Invited { .. } => "bootstrap invited",
-            BootstrapResponseV1::Admitted { .. } => "bootstrap admitted",
-            BootstrapResponseV1::Lost { .. } => "bootstrap lost",
-            BootstrapResponseV1::FormedWith { .. } => "bootstrap formed with",
-            BootstrapResponseV1::Restored => "bootstrap restored",
-        },
-        ResponseV1::Failed(_) => "failed",
-        ResponseV1::CurrentVote(_) => "current vote",
-        ResponseV1::Clock(ClockV1::Known(_)) => "clock known",
-        ResponseV1::Clock(ClockV1::Estimated(_)) => "clock estimated",
-        ResponseV1::Change(Ok(_)) => "changed",
-        ResponseV1::Change(Err(rejection)) => match rejection {
-            ChangeError::NotLeader(_) => "change not leader",
-            ChangeError::UnknownMember { .. } => "change unknown member",
-            ChangeError::NameTaken { .. } => "change name taken",
-            ChangeError::AddressTaken { .. } => "change address taken",
-            ChangeError::Invalid { .. } => "change invalid",
-            ChangeError::NoEffect(_) => "change no effect",
-            ChangeError::Risky { .. } => "change risky",
-            ChangeError::Impossible(_) => "change impossible",
-            ChangeError::NotCaughtUp { .. } => "change not caught up",
-            ChangeError::Unreachable { .. } => "change unreachable",
-            ChangeError::InProgress(_) => "change in progress",
-            ChangeError::NoQuorum { .. } => "change no quorum",
-            ChangeError::LevelTooLow(_) => "change level too low",
-            ChangeError::OutcomeUnknown(_) => "change unknown",
-        },
-        ResponseV1::Join(status) => match status {
-            JoinResponse::Redirect(_) => "join redirect",
-            JoinResponse::RetryLater(_) => "join retry later",
-            JoinResponse::Reserved(_) => "join reserved",
-            JoinResponse::Claimed(_) => "join claimed",
-            JoinResponse::Rejected(_) => "join rejected",
-        },
-        ResponseV1::Admin(_) => "admin",
-        ResponseV1::StateHash(hash) => match hash {
-            StateHashV1::Hashed(_) => "state hashed",
-            StateHashV1::Hashing => "state hashing",
-            StateHashV1::Behind { .. } => "state behind",
-            StateHashV1::Missed => "state missed",
-            StateHashV1::Quarantined(_) => "state quarantined",
-            StateHashV1::Failed(_) => "state failed",
-        },
-        ResponseV1::StateDiffers => "state differs",
-        ResponseV1::RenewSessions(None) => "sessions not renewed",
-        ResponseV1::RenewSessions(Some(_)) => "sessions renewed",
-        ResponseV1::SessionTimeLeft(_) => "session time left",
-        ResponseV1::Capacity(_) => "capacity",
-        ResponseV1::Stopped => "stopped",
-    }
-}
-
-fn handshake_response_name(response: &HandshakeResponseV1) -> &'static str {
-    match response {
-        HandshakeResponseV1::Accepted { .. } => "accepted",
-        HandshakeResponseV1::Rejected(rejection) => match rejection {
-            HandshakeRejection::NotHearth => "rejected, not Hearth",
-            HandshakeRejection::Version { .. } => "rejected, version",
-            HandshakeRejection::ClusterMismatch => "rejected, cluster mismatch",
-            HandshakeRejection::NodeMismatch { .. } => "rejected, node mismatch",
-            HandshakeRejection::EmptyNode { .. } => "rejected, empty node",
-            HandshakeRejection::NotMember { .. } => "rejected, not a member",
-            HandshakeRejection::DuplicateProcess { .. } => "rejected, duplicate process",
-            HandshakeRejection::TlsRequired => "rejected, TLS required",
-            HandshakeRejection::CertificateMismatch { .. } => "rejected, certificate mismatch",
-        },
-    }
+fn encode_all<T: Serialize>(
+    kind: &str,
+    samples: impl IntoIterator<Item = (impl Display, T)>,
+) -> Vec<(String, Vec<u8>)> {
+    let encoded = samples.into_iter().map(|(name, message)| {
+        (
+            format!("{kind} {name}"),
+            codec::encode("message", &message).unwrap(),
+        )
+    });
+    encoded.collect()
 }
 
 /// Returns the name and encoding of every sample message.
 fn encoded_messages() -> Vec<(String, Vec<u8>)> {
-    fn golden_entry(
-        kind: &str,
-        name: impl std::fmt::Display,
-        message: &impl Serialize,
-    ) -> (String, Vec<u8>) {
-        (
-            format!("{kind} {name}"),
-            codec::encode("message", message).unwrap(),
-        )
-    }
-    let mut messages = Vec::new();
-    messages.extend(
-        requests()
-            .iter()
-            .map(|message| golden_entry("request", request_name(message), message)),
-    );
-    messages.extend(
-        responses()
-            .iter()
-            .map(|message| golden_entry("response", response_name(message), message)),
-    );
-    messages.extend(
-        handshakes()
-            .iter()
-            .map(|message| golden_entry("handshake", message.channel, message)),
-    );
-    messages.extend(handshake_responses().iter().map(|message| {
-        golden_entry(
-            "handshake-response",
-            handshake_response_name(message),
-            message,
-        )
-    }));
-    messages.push(golden_entry("node-info", "of a member", &node_info()));
-    messages.extend(
-        admissions()
-            .iter()
-            .map(|(name, message)| golden_entry("admission", name, message)),
-    );
-    messages
+    let node_info = NodeInfoV1 {
+        process: ProcessV1 {
+            incarnation: 258,
+            level_max: 5,
+        },
+        membership: 258,
+        peer: "h:1".into(),
+        http: "h:2".into(),
+    };
+    [
+        encode_all("request", requests()),
+        encode_all("response", responses()),
+        encode_all(
+            "handshake",
+            handshakes().into_iter().map(|it| (it.channel, it)),
+        ),
+        encode_all("handshake-response", handshake_responses()),
+        encode_all("node-info", [("of a member", node_info)]),
+        encode_all("admission", admissions()),
+    ]
+    .concat()
 }
 
-/// Decodes and re-encodes `bytes` as the message kind that `name` starts with. Returns `None` if
-/// decoding fails.
-fn reencode(name: &str, bytes: &[u8]) -> Option<Vec<u8>> {
-    let encode = |message: &dyn erased::Encode| message.encode();
-    match name.split(' ').next() {
-        Some("request") => codec::decode::<RequestV1<'_>>("request", bytes)
-            .ok()
-            .map(|message| encode(&message)),
-        Some("response") => codec::decode::<ResponseV1>("response", bytes)
-            .ok()
-            .map(|message| encode(&message)),
-        Some("handshake") => codec::decode::<HandshakeV1>("handshake", bytes)
-            .ok()
-            .map(|message| encode(&message)),
-        Some("node-info") => codec::decode::<NodeInfoV1>("process", bytes)
-            .ok()
-            .map(|message| encode(&message)),
-        Some("admission") => codec::decode::<AdmissionV1>("admission", bytes)
-            .ok()
-            .map(|message| encode(&message)),
-        _ => codec::decode::<HandshakeResponseV1>("handshake response", bytes)
-            .ok()
-            .map(|message| encode(&message)),
-    }
-}
-
-mod erased {
-    /// A type-erased encodable message.
-    pub(super) trait Encode {
-        fn encode(&self) -> Vec<u8>;
-    }
-    impl<T: serde::Serialize> Encode for T {
-        fn encode(&self) -> Vec<u8> {
-            crate::codec::encode("message", self).unwrap()
-        }
-    }
+fn reencode<'a, T: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<Vec<u8>, CodecError> {
+    codec::encode("message", &codec::decode::<T>("message", bytes)?)
 }
 
 #[test]
@@ -844,8 +844,16 @@ fn golden_bytes() {
     assert_eq!(names.len(), messages.len(), "duplicate message name");
     golden::check(golden::PEER, "", &messages);
     for (name, bytes) in &messages {
+        let reencoded = match name.split(' ').next() {
+            Some("request") => reencode::<RequestV1<'_>>(bytes),
+            Some("response") => reencode::<ResponseV1>(bytes),
+            Some("handshake") => reencode::<HandshakeV1>(bytes),
+            Some("node-info") => reencode::<NodeInfoV1>(bytes),
+            Some("admission") => reencode::<AdmissionV1>(bytes),
+            _ => reencode::<HandshakeResponseV1>(bytes),
+        };
         assert_eq!(
-            reencode(name, bytes).as_ref(),
+            reencoded.ok().as_ref(),
             Some(bytes),
             "{name} does not round-trip"
         );
@@ -926,22 +934,20 @@ fn append_requests_round_trip() {
         leader_commit: Some(LogId::new_term_index(1, 3)),
         entries: entries.clone(),
     };
+    let round_trip = |request: &AppendEntriesRequest<TypeConfig>| {
+        let frame = RequestV1::encode_append_frame(9, request).unwrap();
+        let RequestV1::Append(append) = codec::decode("request", &frame[12..]).unwrap() else {
+            panic!()
+        };
+        append.into_request()
+    };
     let mut request_with_gap = request.clone();
     request_with_gap.entries.remove(1);
-    let frame = RequestV1::encode_append_frame(9, &request_with_gap).unwrap();
-    let RequestV1::Append(append) = codec::decode("request", &frame[12..]).unwrap() else {
-        panic!()
-    };
     assert!(
-        append.into_request().is_err(),
+        round_trip(&request_with_gap).is_err(),
         "a gap in the entries must be rejected before it reaches openraft"
     );
-
-    let frame = RequestV1::encode_append_frame(9, &request).unwrap();
-    let RequestV1::Append(append) = codec::decode("request", &frame[12..]).unwrap() else {
-        panic!()
-    };
-    let decoded = append.into_request().unwrap();
+    let decoded = round_trip(&request).unwrap();
     assert_eq!(decoded.entries, entries);
     assert_eq!(
         (decoded.vote, decoded.prev_log_id, decoded.leader_commit),

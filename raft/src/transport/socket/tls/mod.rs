@@ -253,10 +253,10 @@ pub(crate) async fn connect(
 }
 
 fn plaintext_stream(stream: TcpStream) -> io::Result<PeerStream> {
-    let (input, output) = stream::split_plaintext(stream)?;
+    let (reader, writer) = stream::split_plaintext(stream)?;
     Ok(PeerStream {
-        reader: input,
-        writer: output,
+        reader,
+        writer,
         peer_identity: PeerIdentity::Anonymous,
     })
 }
@@ -408,10 +408,10 @@ impl TlsContexts {
         let peer_identity = certificate.map_or(PeerIdentity::Anonymous, |presented| {
             PeerIdentity::Certificate(presented.clone().into_owned())
         });
-        let (input, output) = stream::split_tls(stream)?;
+        let (reader, writer) = stream::split_tls(stream)?;
         Ok(PeerStream {
-            reader: input,
-            writer: output,
+            reader,
+            writer,
             peer_identity,
         })
     }

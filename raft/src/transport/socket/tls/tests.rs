@@ -10,7 +10,11 @@ use crate::transport::socket::tcp::TcpListener;
 const OLD: &str = "the old secret, which has enough characters";
 const NEW: &str = "the new secret, which has enough characters";
 
-fn secrets(secrets: &[&str], allow_plaintext: bool) -> Option<Arc<PeerSecurity>> {
+fn secrets(secrets: &[&str]) -> Option<Arc<PeerSecurity>> {
+    security(secrets, false)
+}
+
+fn security(secrets: &[&str], allow_plaintext: bool) -> Option<Arc<PeerSecurity>> {
     let secrets = secrets.iter().map(|secret| (*secret).to_owned()).collect();
     Some(PeerSecurity::new(PeerCredentials::Secrets(secrets), allow_plaintext).unwrap())
 }
@@ -81,9 +85,7 @@ async fn accepts_peer_with_matching_secret() {
     let steps = [&[OLD][..], &[OLD, NEW], &[NEW, OLD], &[NEW]];
     for pair in steps.windows(2) {
         for (caller, callee) in [(pair[0], pair[1]), (pair[1], pair[0]), (pair[0], pair[0])] {
-            exchange(secrets(caller, false), secrets(callee, false))
-                .await
-                .unwrap();
+            exchange(secrets(caller), secrets(callee)).await.unwrap();
         }
     }
     for (caller, callee) in [
@@ -91,18 +93,18 @@ async fn accepts_peer_with_matching_secret() {
         (steps[2], steps[0]),
         (steps[3], steps[1]),
     ] {
-        exchange(secrets(caller, false), secrets(callee, false))
+        exchange(secrets(caller), secrets(callee))
             .await
             .unwrap_err();
     }
-    let error = exchange(secrets(&[NEW], false), secrets(&[OLD], false))
+    let error = exchange(secrets(&[NEW]), secrets(&[OLD]))
         .await
         .unwrap_err();
     assert!(
         error.contains("a different security.peer_secret"),
         "{error}"
     );
-    let error = exchange(secrets(&[NEW, OLD], false), secrets(&[OLD], false))
+    let error = exchange(secrets(&[NEW, OLD]), secrets(&[OLD]))
         .await
         .unwrap_err();
     assert!(
@@ -113,11 +115,11 @@ async fn accepts_peer_with_matching_secret() {
 
 #[tokio::test]
 async fn replaced_credentials_apply_to_new_connections() {
-    let security = secrets(&[OLD], false).unwrap();
+    let security = secrets(&[OLD]).unwrap();
     security
         .replace(PeerCredentials::Secrets(vec![NEW.to_owned()]))
         .unwrap();
-    exchange(Some(Arc::clone(&security)), secrets(&[NEW], false))
+    exchange(Some(Arc::clone(&security)), secrets(&[NEW]))
         .await
         .unwrap();
     let too_short = security
@@ -127,16 +129,14 @@ async fn replaced_credentials_apply_to_new_connections() {
         too_short,
         "the secret has 5 characters, but at least 32 are required"
     );
-    exchange(Some(security), secrets(&[NEW], false))
-        .await
-        .unwrap();
+    exchange(Some(security), secrets(&[NEW])).await.unwrap();
 }
 
 #[tokio::test]
 async fn allows_plaintext_only_during_migration() {
     exchange(None, None).await.unwrap();
-    exchange(None, secrets(&[OLD], true)).await.unwrap();
-    assert!(exchange(None, secrets(&[OLD], false)).await.is_err());
+    exchange(None, security(&[OLD], true)).await.unwrap();
+    assert!(exchange(None, secrets(&[OLD])).await.is_err());
     // A node without TLS reads the first bytes as a frame length and closes the connection.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -151,7 +151,7 @@ async fn allows_plaintext_only_during_migration() {
         }
         0
     });
-    connect(&address, secrets(&[OLD], true).as_deref(), SEND_TIMEOUT)
+    connect(&address, security(&[OLD], true).as_deref(), SEND_TIMEOUT)
         .await
         .unwrap()
         .writer
@@ -176,7 +176,7 @@ async fn certificate_is_valid_only_for_its_names() {
     for untrusted in [
         with_certificate("n2", &other, &[&ca]),
         with_certificate("n2", &other, &[&other]),
-        secrets(&[OLD], false),
+        secrets(&[OLD]),
     ] {
         assert!(exchange(untrusted.clone(), n1()).await.is_err());
         assert!(exchange(n1(), untrusted).await.is_err());
