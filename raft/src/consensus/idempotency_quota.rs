@@ -82,13 +82,9 @@ impl IdempotencyQuota {
         };
         let (principal, _) = IdempotencyKey::split_scope(&idempotency.key);
         let is_full = |state: &State| {
-            state
-                .cached_responses
-                .key_usage
-                .limit_reached(principal, keys_max)
-                .is_some()
-                || state
-                    .cached_responses
+            let table = &state.cached_responses;
+            table.key_usage.limit_reached(principal, keys_max).is_some()
+                || table
                     .byte_usage
                     .limit_reached(principal, bytes_max)
                     .is_some()
@@ -157,21 +153,14 @@ fn next_expiry_in_ms(state: &State, idempotency: &Idempotency, clock_ms: u64) ->
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::time::Duration;
 
     use super::*;
     use crate::clock::cluster_clock::BootTime;
     use crate::command::op::Op;
-    use crate::state::tests::{age, apply_at};
+    use crate::state::tests::{age, apply_at, idempotent};
 
     fn write(key: &str) -> Command {
-        Command::encode_idempotent(
-            &Default::default(),
-            &age("n", 1),
-            &key.parse().unwrap(),
-            Duration::from_secs(60),
-        )
-        .unwrap()
+        idempotent(&age("n", 1), key, 60_000)
     }
 
     fn new_quota(bytes_max: u64, keys_max: u64) -> IdempotencyQuota {

@@ -4,23 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_monitoring::traces::{self, Span, TraceContext, Tracer};
-use openraft::async_runtime::WatchReceiver;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::Clock;
+use crate::command::Command;
 use crate::command::check::InvalidCommand;
 use crate::command::level::LEVEL_OLDEST;
 use crate::command::op::Op;
-use crate::command::{Command, DecodedCommand};
 use crate::consensus::batcher::ProposalBatcher;
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
-use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::consensus::state_machine::{Raft, StateHandle, latest_membership};
 use crate::consensus::write_cost::{self, WriteCost};
 use crate::mvcc::values::read_values;
+use crate::state::contents::State;
 use crate::state::{memory, memory_growth};
 use crate::storage::log::in_flight_sync::StallDetector;
 use crate::types::member_change::cluster_feature_level;
@@ -141,7 +141,7 @@ impl Proposer {
 
     fn enqueue(&self, command: Command, mut caller: Caller) {
         let admitted = self.validate(&command).and_then(|op| {
-            self.check_capacity(&command)?;
+            self.check_capacity(&command, &op)?;
             Ok(WriteCost {
                 memory_bytes: self.check_memory(&command, &op)?,
                 change_bytes: write_cost::change_bytes(&op, &self.state),
@@ -186,13 +186,7 @@ impl Proposer {
     fn validate(&self, command: &Command) -> Result<Op, ProposeError> {
         let (required, op) = command.check()?;
         if required > LEVEL_OLDEST {
-            let membership = Arc::clone(
-                &self
-                    .raft
-                    .server_metrics()
-                    .borrow_watched()
-                    .membership_config,
-            );
+            let membership = latest_membership(&self.raft);
             let level = cluster_feature_level(membership.nodes().map(|(_, member)| member));
             if required > level {
                 let reason = format!(
@@ -225,12 +219,7 @@ impl Proposer {
             return Ok(growth_max);
         }
         let view = self.state.view();
-        // A retry of a write that was already applied only returns the cached response.
-        if let Ok(Some(idempotency)) = command.idempotency()
-            && view
-                .cached_responses
-                .contains_unexpired(&idempotency.key, view.clock_ms)
-        {
+        if is_retry(command, &view) {
             return Ok(0);
         }
         match memory_growth::growth_bytes(op, Some(&view)) {
@@ -248,7 +237,7 @@ impl Proposer {
     ///   until half of the disk reserve is used.
     ///
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
-    fn check_capacity(&self, command: &Command) -> Result<(), ProposeError> {
+    fn check_capacity(&self, command: &Command, op: &Op) -> Result<(), ProposeError> {
         // This node is transferring leadership. The caller retries with the next leader.
         if self.stall_detector.is_stalled()
             || self.state.is_discarded()
@@ -266,24 +255,10 @@ impl Proposer {
             return Ok(());
         }
         let view = self.state.view();
-        let (growth, writes_value) = match command.decode() {
-            // A retry of a write that was already applied only returns the cached response.
-            Ok(DecodedCommand {
-                idempotency: Some(idempotency),
-                ..
-            }) if view
-                .cached_responses
-                .contains_unexpired(&idempotency.key, view.clock_ms) =>
-            {
-                (0, false)
-            }
-            Ok(DecodedCommand {
-                op: Op::Compact { .. },
-                ..
-            }) => return Ok(()),
-            Ok(DecodedCommand { op, .. }) => (view.growth_bytes(&op), view.writes_value(&op)),
-            // Validation has just decoded the command successfully.
-            Err(_) => (0, false),
+        let (growth, writes_value) = match op {
+            _ if is_retry(command, &view) => (0, false),
+            Op::Compact { .. } => return Ok(()),
+            _ => (view.growth_bytes(op), view.writes_value(op)),
         };
         if let Some(disk) = shortage
             && (growth > 0 || writes_value && disk.is_critical())
@@ -306,4 +281,14 @@ impl Proposer {
         }
         Ok(())
     }
+}
+
+/// Returns whether `command` was already applied, so that it only returns the cached response.
+fn is_retry(command: &Command, state: &State) -> bool {
+    let Ok(Some(idempotency)) = command.idempotency() else {
+        return false;
+    };
+    state
+        .cached_responses
+        .contains_unexpired(&idempotency.key, state.clock_ms)
 }

@@ -16,12 +16,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
 
-use crate::codec;
 use crate::storage::checkpoint::outgoing::{OutgoingFiles, PinnedCheckpoint};
 use crate::threads::blocking::blocking;
 use crate::transport::frame;
 use crate::transport::frame::{FrameReader, KEEPALIVE, READ_TIMEOUT, invalid_data};
-use crate::transport::handshake::client::Connection;
+use crate::transport::handshake::client::{Connection, read_record};
 use crate::transport::handshake::registry::check_term;
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
@@ -148,9 +147,7 @@ pub(crate) async fn with_keepalives<T>(
 
 /// Reads the next response. Cancel safe.
 async fn receive(reader: &mut FrameReader<PeerReader>) -> io::Result<ResponseV1> {
-    let frame = reader.next_frame().await?;
-    let frame = frame.ok_or(io::ErrorKind::ConnectionAborted)?;
-    Ok(codec::decode("response", &frame.body)?)
+    read_record(reader, "response").await
 }
 
 async fn send(writer: &mut PeerWriter, request: &RequestV1<'_>) -> io::Result<()> {

@@ -45,6 +45,7 @@ impl fmt::Display for Divergence {
 }
 
 /// A node's quarantine status and its cause.
+#[derive(Default)]
 pub(crate) struct Quarantine {
     /// Whether `cause` is set. A lock-free fast path, because every read checks it.
     is_set: AtomicBool,
@@ -52,13 +53,6 @@ pub(crate) struct Quarantine {
 }
 
 impl Quarantine {
-    pub(crate) fn new() -> Self {
-        Self {
-            is_set: AtomicBool::new(false),
-            cause: watch::Sender::new(None),
-        }
-    }
-
     /// Returns the cause if the node is quarantined.
     pub(crate) fn cause(&self) -> Option<Divergence> {
         self.is_set
@@ -137,7 +131,7 @@ mod tests {
             local_hash: 3,
             majority_hash: 4,
         };
-        let quarantine = Quarantine::new();
+        let quarantine = Quarantine::default();
         assert_eq!(quarantine.cause(), None);
         quarantine.enter(first);
         quarantine.enter(second);

@@ -291,15 +291,6 @@ impl Peer {
         &self.reachability.member.peer
     }
 
-    fn timeout_error(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
-        Timeout {
-            action,
-            id: self.peers.node_id,
-            target: self.target,
-            timeout,
-        }
-    }
-
     async fn connect(&self, channel: Channel) -> Result<Connection, RpcError> {
         let handshake = self.peers.handshake(channel, self.target);
         let connected = self
@@ -683,7 +674,12 @@ impl ReplicationSession {
         let frame = tokio::time::timeout(PROGRESS_TIMEOUT, self.reader.next_frame())
             .await
             .map_err(|_| {
-                RPCError::Timeout(peer.timeout_error(RPCTypes::AppendEntries, PROGRESS_TIMEOUT))
+                RPCError::Timeout(Timeout {
+                    action: RPCTypes::AppendEntries,
+                    id: peer.peers.node_id,
+                    target: peer.target,
+                    timeout: PROGRESS_TIMEOUT,
+                })
             })?
             .map_err(network_error)?
             .ok_or_else(|| network_error("the peer closed the replication session"))?;

@@ -7,8 +7,8 @@ use openraft::network::NetStreamAppend;
 
 use super::*;
 use crate::transport::handshake::message::{AdmissionV1, HandshakeV1, LocalIdentity};
-use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
-use crate::transport::handshake::server::{InboundConnection, accept_handshake};
+use crate::transport::handshake::registry::PeerRegistry;
+use crate::transport::handshake::server::accept_handshake;
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::rpc::link::Link;
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
@@ -52,26 +52,21 @@ impl MockFollower {
             node_id: 2,
             name: "n2",
         };
-        let registry = PeerRegistry::new(NodeAddresses::default(), None);
+        let registry = PeerRegistry::default();
         let accepted = accept_handshake(stream, &local, &registry).await;
         let mut caller = accepted.unwrap().unwrap();
         caller.read_node_info().await.unwrap();
         caller.send_admission(&AdmissionV1::Admitted).await.unwrap();
-        let InboundConnection {
-            handshake,
-            mut reader,
-            mut writer,
-            ..
-        } = caller;
-        self.channels.lock().unwrap().push(handshake.channel);
+        let channel = caller.handshake.channel;
+        self.channels.lock().unwrap().push(channel);
         let mut received = 0;
-        while let Some(frame) = reader.next_frame().await.unwrap() {
+        while let Some(frame) = caller.reader.next_frame().await.unwrap() {
             received += 1;
-            let response = match handshake.channel {
+            let response = match channel {
                 Channel::Forward if received > 1 => {
                     if self.announces_shutdown {
                         let stopped = frame::encode("response", 0, &ResponseV1::Stopped).unwrap();
-                        writer.write_all(&stopped).await.unwrap();
+                        caller.writer.write_all(&stopped).await.unwrap();
                     }
                     return;
                 }
@@ -86,7 +81,8 @@ impl MockFollower {
                 _ => ResponseV1::Append(AppendResultV1::Success),
             };
             tokio::time::sleep(self.delay).await;
-            writer
+            caller
+                .writer
                 .write_all(&frame::encode("response", frame.id, &response).unwrap())
                 .await
                 .unwrap();
@@ -113,9 +109,19 @@ fn factory() -> NetworkFactory {
         CLUSTER,
         1,
         "n1".to_owned(),
-        PeerRegistry::new(NodeAddresses::default(), None),
+        Arc::default(),
         metrics,
     ))
+}
+
+/// Starts a replication session and returns its responses.
+async fn session(
+    network: &mut Peer,
+    requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+) -> BoxStream<'_, Result<StreamAppendResult<TypeConfig>, RpcError>> {
+    NetStreamAppend::stream_append(network, requests, RPCOption::new(TIMEOUT))
+        .await
+        .unwrap()
 }
 
 fn heartbeat() -> AppendEntriesRequest<TypeConfig> {
@@ -145,11 +151,7 @@ async fn heartbeats_share_one_control_connection() {
         .new_heartbeat_client(2, &follower.start().await)
         .await;
     for _ in 0..5 {
-        let requests = stream::once(async { heartbeat() }).boxed();
-        let mut responses =
-            NetStreamAppend::stream_append(&mut network, requests, RPCOption::new(TIMEOUT))
-                .await
-                .unwrap();
+        let mut responses = session(&mut network, stream::iter([heartbeat()])).await;
         assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
         assert!(responses.next().await.is_none());
     }
@@ -163,11 +165,7 @@ async fn does_not_send_unsupported_request_to_older_peer() {
     let follower = MockFollower::default();
     let member = follower.start().await;
     let handshake = HandshakeV1::new(Channel::Control, CLUSTER, 1, "n1", 2);
-    let link = Link::new(
-        member.peer,
-        handshake,
-        PeerRegistry::new(NodeAddresses::default(), None),
-    );
+    let link = Link::new(member.peer, handshake, Arc::default());
     for _ in 0..2 {
         // Stands in for a request of the next protocol version.
         let encode = |id| frame::encode("request", id, &RequestV1::Status);
@@ -197,11 +195,7 @@ async fn requests_not_accepted_before_shutdown_count_as_not_sent() {
             ..MockFollower::default()
         };
         let handshake = HandshakeV1::new(Channel::Forward, CLUSTER, 1, "n1", 2);
-        let link = Link::new(
-            follower.start().await.peer,
-            handshake,
-            PeerRegistry::new(NodeAddresses::default(), None),
-        );
+        let link = Link::new(follower.start().await.peer, handshake, Arc::default());
         let write = || {
             link.call(
                 &RequestV1::Write {
@@ -213,13 +207,10 @@ async fn requests_not_accepted_before_shutdown_count_as_not_sent() {
         write().await.unwrap();
         let outcome = futures_util::future::join_all([write(), write(), write()]).await;
         for outcome in outcome {
-            if announces_shutdown {
-                assert!(matches!(outcome, Err(CallError::NotSent(_))), "{outcome:?}")
-            } else {
-                assert!(
-                    matches!(outcome, Err(CallError::NoResponse(_))),
-                    "{outcome:?}"
-                )
+            match outcome {
+                Err(CallError::NotSent(_)) if announces_shutdown => {}
+                Err(CallError::NoResponse(_)) if !announces_shutdown => {}
+                other => panic!("{other:?}"),
             }
         }
     }
@@ -231,12 +222,9 @@ async fn requests_not_accepted_before_shutdown_count_as_not_sent() {
 async fn replication_session_connects_on_first_entry() {
     let follower = MockFollower::default();
     let mut network = factory().new_client(2, &follower.start().await).await;
-    let option = || RPCOption::new(TIMEOUT);
+
     {
-        let mut responses =
-            NetStreamAppend::stream_append(&mut network, stream::pending(), option())
-                .await
-                .unwrap();
+        let mut responses = session(&mut network, stream::pending()).await;
         let response = tokio::time::timeout(Duration::from_millis(50), responses.next());
         assert!(
             response.await.is_err(),
@@ -247,20 +235,12 @@ async fn replication_session_connects_on_first_entry() {
     {
         let input =
             stream::iter([heartbeat(), entry(), heartbeat(), entry()]).chain(stream::pending());
-        let mut responses = NetStreamAppend::stream_append(&mut network, input, option())
-            .await
-            .unwrap();
-        for (request, expected_channels) in [
+        let mut responses = session(&mut network, input).await;
+        for expected_channels in [
             &[Channel::Control][..],
             &[Channel::Control, Channel::Append],
-        ]
-        .into_iter()
-        .enumerate()
-        {
-            assert!(
-                matches!(responses.next().await, Some(Ok(Ok(_)))),
-                "request {request}"
-            );
+        ] {
+            assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
             assert_eq!(follower.channels(), expected_channels);
         }
         for _ in 0..2 {
@@ -272,9 +252,8 @@ async fn replication_session_connects_on_first_entry() {
             "all entries must share one connection"
         );
     }
-    let empty_session =
-        NetStreamAppend::stream_append(&mut network, stream::empty(), option()).await;
-    assert!(empty_session.unwrap().next().await.is_none());
+    let mut empty_session = session(&mut network, stream::empty()).await;
+    assert!(empty_session.next().await.is_none());
 }
 
 /// While openraft sends a snapshot, each commit starts a replication session that consists of one
@@ -286,13 +265,7 @@ async fn empty_sessions_are_rate_limited_and_open_no_connections() {
     let mut network = factory().new_client(2, &follower.start().await).await;
     let started = Instant::now();
     for _ in 0..SESSIONS {
-        let mut responses = NetStreamAppend::stream_append(
-            &mut network,
-            stream::iter([heartbeat()]),
-            RPCOption::new(TIMEOUT),
-        )
-        .await
-        .unwrap();
+        let mut responses = session(&mut network, stream::iter([heartbeat()])).await;
         assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
         assert!(responses.next().await.is_none());
     }
@@ -312,11 +285,7 @@ async fn rejects_impossible_conflict() {
         factory.new_client(2, &member).await,
         factory.new_heartbeat_client(2, &member).await,
     ] {
-        let requests = stream::iter([heartbeat()]);
-        let mut responses =
-            NetStreamAppend::stream_append(&mut network, requests, RPCOption::new(TIMEOUT))
-                .await
-                .unwrap();
+        let mut responses = session(&mut network, stream::iter([heartbeat()])).await;
         let error = responses.next().await.unwrap().unwrap_err().to_string();
         assert!(
             error.contains("a conflict for a request without a previous log ID"),

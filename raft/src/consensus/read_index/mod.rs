@@ -34,11 +34,10 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
 use parking_lot::Mutex;
 
-use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::consensus::state_machine::{Raft, StateHandle, latest_membership};
 use crate::storage::log::current_vote::CurrentVote;
 use crate::threads::coalesce::Coalescer;
 use crate::transport::handshake::message::Channel;
@@ -110,7 +109,7 @@ impl ReadIndex {
     /// Returns whether a majority of the known voters, not counting this node, follow the leader
     /// that `vote` names.
     pub(crate) async fn has_quorum_for(&self, vote: VoteV1) -> bool {
-        let membership = self.checker.membership();
+        let membership = latest_membership(&self.checker.raft);
         let others = membership
             .voter_ids()
             .filter(|id| *id != self.checker.own_id());
@@ -148,7 +147,8 @@ impl ReadIndex {
             return None;
         }
         let votes = BTreeSet::from([self.checker.own_id(), node]);
-        is_quorum(&self.checker.membership(), &votes).then(|| self.checker.read_index(term_commit))
+        is_quorum(&latest_membership(&self.checker.raft), &votes)
+            .then(|| self.checker.read_index(term_commit))
     }
 }
 
@@ -172,23 +172,13 @@ impl QuorumChecker {
             .max(self.peers.advertised_commit.index())
     }
 
-    fn membership(&self) -> Arc<StoredMembership> {
-        Arc::clone(
-            &self
-                .raft
-                .server_metrics()
-                .borrow_watched()
-                .membership_config,
-        )
-    }
-
     async fn confirm_read_index(&self) -> Result<u64, ReadRejectionV1> {
         let term_commit = match self.current_term_commit() {
             Some(term_commit) => term_commit,
             None => self.await_term_commit().await?,
         };
         let index = self.read_index(term_commit);
-        let membership = self.membership();
+        let membership = latest_membership(&self.raft);
         let mut votes = BTreeSet::from([self.own_id()]);
         if is_quorum(&membership, &votes) {
             return Ok(index);

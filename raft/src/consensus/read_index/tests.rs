@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::transport::peers::advertised_commit::AdvertisedCommitIndex;
+
 use crate::types::member::Member;
 use crate::types::raft::Membership;
 
@@ -44,13 +44,4 @@ fn quorum_requires_majority_of_every_voter_set() {
         &StoredMembership::default(),
         &BTreeSet::from([1])
     ));
-}
-
-#[test]
-fn advertised_commit_index_is_monotonic() {
-    let advertised = AdvertisedCommitIndex::default();
-    for (committed, index) in [(0, 0), (7, 7), (3, 7), (8, 8)] {
-        advertised.record(committed);
-        assert_eq!(advertised.index(), index);
-    }
 }

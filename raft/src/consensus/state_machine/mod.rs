@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwapOption;
 use openraft::EntryPayload;
+use openraft::async_runtime::WatchReceiver;
 use openraft::storage::EntryResponder;
 use tokio::sync::watch;
 
@@ -36,7 +37,7 @@ use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::hash_check::HashChecks;
 use crate::storage::quarantine::Quarantine;
 use crate::threads::background;
-use crate::types::raft::{Entry, TypeConfig};
+use crate::types::raft::{Entry, StoredMembership, TypeConfig};
 use crate::types::write_outcome::CommittedWrite;
 use crate::value_log::ValueLog;
 use crate::value_log::writer::BackgroundWriter;
@@ -50,6 +51,7 @@ const BATCH_CHANGE_BYTES_MAX: u64 = 4 << 20;
 #[derive(Clone)]
 pub(crate) struct StateHandle(Arc<Shared>);
 
+#[derive(Default)]
 struct Shared {
     /// Locked while a batch is applied or a view is created.
     state: Mutex<State>,
@@ -86,33 +88,14 @@ struct Shared {
 
 impl StateHandle {
     pub(crate) fn new(view: View) -> Self {
-        let applied = view.applied_index();
-        let (applied_index, _) = watch::channel(applied);
-        Self(Arc::new(Shared {
+        let handle = Self(Arc::new(Shared {
             state: Mutex::new(State::from_checkpointed(&view)),
-            revision: AtomicU64::new(view.revision()),
-            compacted_revision: AtomicU64::new(view.compacted_revision()),
-            data_bytes: AtomicU64::new(view.data_bytes),
-            memory_bytes: AtomicU64::new(view.memory_bytes),
-            tombstone_bytes: AtomicU64::new(view.history.tombstone_bytes),
-            cached_responses: AtomicU64::new(view.cached_responses.len() as u64),
-            cached_response_bytes: AtomicU64::new(view.cached_responses.memory_bytes()),
-            clock_ms: AtomicU64::new(view.clock_ms),
-            next_expiry_ms: AtomicU64::new(view.next_expiry_ms()),
-            blocked_index: AtomicU64::new(0),
-            is_discarded: AtomicBool::new(view.is_discarded),
-            view: ArcSwapOption::new(Some(view)),
-            view_requested: AtomicBool::new(false),
-            applied: AtomicU64::new(applied),
-            applied_index,
-            applied_commands: AtomicU64::new(0),
-            applied_bytes: AtomicU64::new(0),
-            ordinary_writes: AtomicU64::new(0),
-            raft_started: AtomicBool::new(false),
-            has_failed: AtomicBool::new(false),
-            hash_checks: HashChecks::default(),
-            quarantine: Quarantine::new(),
-        }))
+            applied_index: watch::Sender::new(view.applied_index()),
+            ..Shared::default()
+        }));
+        handle.store_counters(&view);
+        handle.0.view.store(Some(view));
+        handle
     }
 
     /// Returns the hash checks, which hold the full state hash at the latest hash-check entry.
@@ -352,8 +335,8 @@ impl StateHandle {
         view
     }
 
-    /// Announces the progress of `state` after a change, and publishes a view if one was requested.
-    fn publish_progress(&self, state: &State) {
+    /// Copies the parts of `state` that can be read without the lock.
+    fn store_counters(&self, state: &State) {
         self.0.data_bytes.store(state.data_bytes, Ordering::Relaxed);
         self.publish_memory_usage(state);
         self.0
@@ -369,9 +352,6 @@ impl StateHandle {
         self.0
             .next_expiry_ms
             .store(state.next_expiry_ms(), Ordering::Relaxed);
-        // Store the index before publishing the view. Once a reader has seen the view, neither it
-        // nor another node may observe a lower index, because a read would then wait only for that
-        // lower index.
         self.0
             .applied
             .store(state.applied_index(), Ordering::SeqCst);
@@ -379,6 +359,14 @@ impl StateHandle {
         self.0
             .compacted_revision
             .store(state.compacted_revision(), Ordering::Relaxed);
+    }
+
+    /// Announces the progress of `state` after a change, and publishes a view if one was requested.
+    fn publish_progress(&self, state: &State) {
+        // Store the index before publishing the view. Once a reader has seen the view, neither it
+        // nor another node may observe a lower index, because a read would then wait only for that
+        // lower index.
+        self.store_counters(state);
         if self.0.view_requested.swap(false, Ordering::SeqCst) {
             self.publish(state);
         } else {
@@ -552,7 +540,12 @@ pub(crate) fn apply_entry(
 }
 
 /// The openraft instance type for this crate's state machine.
-pub type Raft = openraft::Raft<TypeConfig, crate::consensus::state_machine::StateMachine>;
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
+/// Returns the latest membership in this node's log, which may not be committed yet.
+pub(crate) fn latest_membership(raft: &Raft) -> Arc<StoredMembership> {
+    Arc::clone(&raft.server_metrics().borrow_watched().membership_config)
+}
 
 #[cfg(test)]
 mod tests;

@@ -4,13 +4,13 @@ use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
 
 use super::*;
-use crate::command::Command;
-use crate::command::op::{Attachment, Expiry, Op, Txn, TxnOp};
+
+use crate::command::op::{Attachment, Op, TxnOp};
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::write_cost;
-use crate::state::tests::{apply, put};
+use crate::state::tests::{apply, plain, put, put_with_ttl, txn_of};
 use crate::storage::quarantine::Divergence;
-use crate::types::raft::{Entry, LogId};
+use crate::types::raft::{Entry, LogId, SnapshotMeta};
 
 /// Updates the state the same way as an applied batch.
 fn apply_put(handle: &StateHandle, index: u64) {
@@ -84,19 +84,12 @@ fn open_state_machine(dir: &Path) -> StateMachine {
     StateMachine::new(handle, Arc::new(checkpoints), watches, metrics)
 }
 
-async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclusive<u64>) {
-    let entries = indexes.map(|index| {
-        let command = Command::encode(&put(&format!("k{index}"), b"v"))
-            .unwrap()
-            .with_clock(index);
+/// Applies each operation as the entry at its log index, which is also the time in seconds.
+async fn apply_ops(machine: &mut StateMachine, ops: impl Iterator<Item = (u64, Op)> + Send) {
+    let entries = ops.map(|(index, op)| {
         let log_id = LogId::new_term_index(1, index);
-        Ok((
-            Entry {
-                log_id,
-                payload: EntryPayload::Normal(command.into()),
-            },
-            None,
-        ))
+        let payload = EntryPayload::Normal(plain(&op).with_clock(index * 1000).into());
+        Ok((Entry { log_id, payload }, None))
     });
     machine
         .apply(futures_util::stream::iter(entries))
@@ -104,35 +97,36 @@ async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclu
         .unwrap();
 }
 
+async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclusive<u64>) {
+    apply_ops(
+        machine,
+        indexes.map(|index| (index, put(&format!("k{index}"), b"v"))),
+    )
+    .await;
+}
+
+async fn checkpoint(machine: &mut StateMachine) -> io::Result<SnapshotMeta> {
+    let mut builder = machine.get_snapshot_builder().await;
+    Ok(builder.build_snapshot().await?.meta)
+}
+
 #[tokio::test]
 async fn small_commands_with_large_changes_are_applied_in_steps() {
     const VALUE_BYTES: usize = 1 << 20;
     let dir = tempfile::TempDir::new().unwrap();
     let mut machine = open_state_machine(dir.path());
-    let rewrite = Op::Txn(Txn {
-        conditions: Vec::new(),
-        then: vec![TxnOp::Set {
-            key: "k".into(),
-            value: None,
-            session: Attachment::Detached,
-            return_previous: false,
-        }],
-        or_else: Vec::new(),
-    });
+    let rewrite = txn_of([TxnOp::Set {
+        key: "k".into(),
+        value: None,
+        session: Attachment::Detached,
+        return_previous: false,
+    }]);
     let estimate = write_cost::change_bytes(&rewrite, &machine.handle);
     assert!(estimate >= VALUE_BYTES, "{estimate}");
     let ops = [put("k", &vec![7; VALUE_BYTES])]
         .into_iter()
         .chain(vec![rewrite; 15]);
-    let entries = (1..).zip(ops).map(|(index, op)| {
-        let log_id = LogId::new_term_index(1, index);
-        let payload = EntryPayload::Normal(Command::encode(&op).unwrap().into());
-        Ok((Entry { log_id, payload }, None))
-    });
-    machine
-        .apply(futures_util::stream::iter(entries))
-        .await
-        .unwrap();
+    apply_ops(&mut machine, (1..).zip(ops)).await;
     assert_eq!(machine.handle.applied_index(), 16);
     assert!(machine.metrics.apply_batch_entries.get_sample_count() >= 4);
     // This schedules the checkpoints, and so limits what a restart replays.
@@ -154,20 +148,15 @@ async fn snapshot_is_last_checkpoint() {
     let mut first = open_state_machine(dir.path());
     assert!(first.get_current_snapshot().await.unwrap().is_none());
     apply_entries(&mut first, 1..=2).await;
-    let built = first
-        .get_snapshot_builder()
-        .await
-        .build_snapshot()
-        .await
-        .unwrap();
-    assert_eq!(built.meta.last_log_id, Some(LogId::new_term_index(1, 2)));
+    let built = checkpoint(&mut first).await.unwrap();
+    assert_eq!(built.last_log_id, Some(LogId::new_term_index(1, 2)));
     apply_entries(&mut first, 3..=3).await;
     drop(first);
 
     let mut second = open_state_machine(dir.path());
     apply_entries(&mut second, 3..=4).await;
     let checkpoint = second.get_current_snapshot().await.unwrap().unwrap();
-    assert_eq!(checkpoint.meta, built.meta);
+    assert_eq!(checkpoint.meta, built);
     assert!(matches!(checkpoint.snapshot, SnapshotData::Outgoing(_)));
     assert!(
         second
@@ -184,7 +173,7 @@ async fn snapshot_is_last_checkpoint() {
     };
     second.handle.quarantine().enter(cause);
     let quarantined = second.get_current_snapshot().await.unwrap().unwrap();
-    assert_eq!(quarantined.meta, built.meta);
+    assert_eq!(quarantined.meta, built);
     assert!(matches!(quarantined.snapshot, SnapshotData::OnDisk));
 }
 
@@ -195,12 +184,7 @@ async fn partially_applied_state_is_not_persisted_or_sent() {
     let dir = tempfile::TempDir::new().unwrap();
     let mut machine = open_state_machine(dir.path());
     apply_entries(&mut machine, 1..=2).await;
-    machine
-        .get_snapshot_builder()
-        .await
-        .build_snapshot()
-        .await
-        .unwrap();
+    checkpoint(&mut machine).await.unwrap();
     let handle = machine.handle.clone();
     let panicking = std::thread::spawn(move || {
         let mut state = handle.lock().unwrap();
@@ -209,14 +193,7 @@ async fn partially_applied_state_is_not_persisted_or_sent() {
     });
     panicking.join().unwrap_err();
     assert!(machine.handle.freeze().is_err());
-    assert!(
-        machine
-            .get_snapshot_builder()
-            .await
-            .build_snapshot()
-            .await
-            .is_err()
-    );
+    assert!(checkpoint(&mut machine).await.is_err());
     let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(snapshot.meta.last_log_id, Some(LogId::new_term_index(1, 2)));
     assert_eq!(machine.checkpoints.last_position().index(), 2);
@@ -229,23 +206,9 @@ async fn frees_overwritten_values() {
     let mut machine = open_state_machine(dir.path());
     apply_entries(&mut machine, 1..=2).await;
     let record = machine.handle.view().get("k1").unwrap().clone();
-    machine
-        .get_snapshot_builder()
-        .await
-        .build_snapshot()
-        .await
-        .unwrap();
-    let command = Command::encode(&Op::delete("k1")).unwrap().with_clock(3);
+    checkpoint(&mut machine).await.unwrap();
     for index in 3..=4 {
-        let log_id = LogId::new_term_index(1, index);
-        let entry = Entry {
-            log_id,
-            payload: EntryPayload::Normal(command.clone().into()),
-        };
-        machine
-            .apply(futures_util::stream::iter([Ok((entry, None))]))
-            .await
-            .unwrap();
+        apply_ops(&mut machine, std::iter::once((index, Op::delete("k1")))).await;
     }
     assert_eq!(
         record.ref_count(),
@@ -259,23 +222,10 @@ async fn frees_overwritten_values() {
 async fn counts_expired_keys_once() {
     let dir = tempfile::TempDir::new().unwrap();
     let mut machine = open_state_machine(dir.path());
-    let put_with_ttl = Op::Put {
-        key: "k".into(),
-        value: Default::default(),
-        content_type: Default::default(),
-        expiry: Expiry::new(None, std::num::NonZeroU64::new(1)),
-        only_if: Default::default(),
-    };
-    let ops = [put_with_ttl, Op::Expire { keys_max: 10 }].map(|op| Command::encode(&op).unwrap());
+    let ops = [put_with_ttl("k", 1), Op::Expire { keys_max: 10 }];
     let mut counted = Vec::new();
-    for (index, command) in (1..=4).zip(ops.iter().cycle()) {
-        let log_id = LogId::new_term_index(1, index);
-        let payload = EntryPayload::Normal(command.clone().with_clock(index * 1000).into());
-        let entry = Ok((Entry { log_id, payload }, None));
-        machine
-            .apply(futures_util::stream::iter([entry]))
-            .await
-            .unwrap();
+    for (index, op) in (1..=4).zip(ops.into_iter().cycle()) {
+        apply_ops(&mut machine, std::iter::once((index, op))).await;
         counted.push(machine.metrics.expired_keys.get());
         if index == 2 {
             machine.handle.mark_started();
