@@ -110,13 +110,7 @@ impl Autopilot<'_> {
             return None;
         }
         let removed = next.all.remove(&dead)?;
-        for member in next
-            .all
-            .values_mut()
-            .filter(|member| member.replaces == Some(dead))
-        {
-            member.replaces = None;
-        }
+        next.redirect_replacements(dead, None);
         Some((format!("{removed} has been dead for too long"), next))
     }
 

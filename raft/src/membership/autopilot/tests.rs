@@ -1,29 +1,9 @@
 //! Table-driven tests of the leader's automatic membership changes.
 
-use std::collections::BTreeMap;
-
 use super::*;
 use crate::membership::plan::AddressConflict;
+use crate::membership::plan::tests::make_view;
 use crate::transport::handshake::registry::NodeAddresses;
-use crate::types::member::Member;
-
-/// Builds a view led by n1. The first `voters` members are voters, and the rest are learners
-/// eligible for promotion. Members in `down` are unreachable.
-fn make_view(voters: u64, members: u64, down: &[u64]) -> MembershipView {
-    let member = |id| Member::new(format!("n{id}"), format!("h{id}:1"));
-    MembershipView {
-        leader: 1,
-        membership_log_id: None,
-        members: Members {
-            voters: (1..=voters).collect(),
-            all: (1..=members).map(|id| (id, member(id))).collect(),
-        },
-        reachable: (1..=members).filter(|id| !down.contains(id)).collect(),
-        advertised_addresses: BTreeMap::new(),
-        lag_entries: (1..=members).map(|id| (id, 0)).collect(),
-        outdated_members: BTreeSet::new(),
-    }
-}
 
 fn next_change(view: &MembershipView, dead: &[u64]) -> Option<(String, Members)> {
     let dead = dead.iter().copied().collect();
@@ -40,14 +20,14 @@ fn next_change(view: &MembershipView, dead: &[u64]) -> Option<(String, Members)>
 fn promotion_keeps_voter_count_odd() {
     let cases = [
         (make_view(1, 1, &[]), None),
-        (make_view(1, 2, &[]), None),
-        (make_view(1, 3, &[]), Some(3)),
-        (make_view(1, 3, &[3]), None),
-        (make_view(2, 3, &[]), Some(3)),
-        (make_view(3, 4, &[]), None),
-        (make_view(3, 5, &[]), Some(5)),
-        (make_view(1, 20, &[]), Some(VOTERS_MAX as u64)),
-        (make_view(7, 20, &[]), None),
+        (make_view(2, 1, &[]), None),
+        (make_view(3, 1, &[]), Some(3)),
+        (make_view(3, 1, &[3]), None),
+        (make_view(3, 2, &[]), Some(3)),
+        (make_view(4, 3, &[]), None),
+        (make_view(5, 3, &[]), Some(5)),
+        (make_view(20, 1, &[]), Some(VOTERS_MAX as u64)),
+        (make_view(20, 7, &[]), None),
     ];
     for (view, expected) in cases {
         let voters = next_change(&view, &[]).map(|(_, next)| next.voters);
@@ -58,17 +38,17 @@ fn promotion_keeps_voter_count_odd() {
             view.members.voters
         );
     }
-    let mut learner = make_view(1, 3, &[]);
+    let mut learner = make_view(3, 1, &[]);
     learner.members.all.get_mut(&3).unwrap().role = Role::Learner;
     assert_eq!(next_change(&learner, &[]), None);
-    let mut lagging = make_view(1, 3, &[]);
+    let mut lagging = make_view(3, 1, &[]);
     lagging.lag_entries.insert(2, 11);
     assert_eq!(next_change(&lagging, &[]), None);
 }
 
 #[test]
 fn replacement_takes_over_after_catching_up() {
-    let mut view = make_view(3, 4, &[3]);
+    let mut view = make_view(4, 3, &[3]);
     view.members.all.get_mut(&4).unwrap().replaces = Some(3);
     view.lag_entries.insert(4, 11);
     assert_eq!(next_change(&view, &[]), None);
@@ -86,7 +66,7 @@ fn replacement_takes_over_after_catching_up() {
 #[test]
 fn replacement_of_voter_becomes_voter_regardless_of_role() {
     for voters in [1, 3] {
-        let mut view = make_view(voters, 4, &[]);
+        let mut view = make_view(4, voters, &[]);
         let successor = view.members.all.get_mut(&4).unwrap();
         (successor.role, successor.replaces) = (Role::Learner, Some(voters));
         let (_, next) = next_change(&view, &[]).unwrap();
@@ -94,7 +74,7 @@ fn replacement_of_voter_becomes_voter_regardless_of_role() {
         assert_eq!(next.all[&4].role, Role::Voter);
     }
     // A learner that replaces a learner remains a learner.
-    let mut view = make_view(3, 5, &[4]);
+    let mut view = make_view(5, 3, &[4]);
     let successor = view.members.all.get_mut(&5).unwrap();
     (successor.role, successor.replaces) = (Role::Learner, Some(4));
     let (_, next) = next_change(&view, &[]).unwrap();
@@ -108,7 +88,7 @@ fn replacement_of_voter_becomes_voter_regardless_of_role() {
 fn removes_dead_voter_only_if_three_voters_remain() {
     let cases = [
         (make_view(3, 3, &[3]), vec![3], None),
-        (make_view(3, 4, &[3]), vec![3], Some(vec![1, 2, 4])),
+        (make_view(4, 3, &[3]), vec![3], Some(vec![1, 2, 4])),
         (make_view(4, 4, &[3]), vec![3], Some(vec![1, 2, 4])),
         (make_view(5, 5, &[3, 4, 5]), vec![5], None),
         (make_view(5, 5, &[5]), Vec::new(), None),

@@ -11,11 +11,12 @@ use tokio::sync::watch;
 
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::policy::{
-    WAIT_LOG_INTERVAL, feature_level_for_version, format_members, majority, members_to_wire,
+    WAIT_LOG_INTERVAL, feature_level_for_version, format_members, members_to_wire,
 };
 use crate::storage::disk::data_dir::{DataDir, Identity};
 use crate::transport::rpc::message::{BootstrapRequestV1, BootstrapResponseV1};
 use crate::types::member::Member;
+use crate::types::member_change::quorum;
 use crate::types::raft::StoredMembership;
 
 /// Delay before retrying to start the first term.
@@ -140,7 +141,7 @@ impl BootstrapAdmission {
         self.wait_for_members(
             &members,
             &state_handle,
-            members.len() - majority(members.len()),
+            members.len() - quorum(members.len()),
         )
         .await;
         // An error means that Raft has stopped because the node is shutting down.

@@ -65,7 +65,7 @@ use crate::codec;
 use crate::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use crate::membership::bootstrap::policy::{
     BootstrapError, BootstrapPolicy, WAIT_LOG_INTERVAL, feature_level_for_version, format_members,
-    majority, members_to_wire, required_denials,
+    members_to_wire, required_denials,
 };
 use crate::storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity};
 use crate::transport::frame;
@@ -83,6 +83,7 @@ use crate::transport::rpc::message::{
 use crate::transport::rpc::single_call;
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
 use crate::types::member::Member;
+use crate::types::member_change::quorum;
 
 /// Interval at which an empty node polls its peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -220,7 +221,7 @@ impl EmptyNode {
     /// Returns the highest feature level that all responding nodes support.
     async fn wait_for_agreement(&self) -> Result<u16, BootstrapError> {
         let (majority, denials_min) = (
-            majority(self.members.len()),
+            quorum(self.members.len()),
             required_denials(self.members.len()),
         );
         let (started, mut last_warning) = (Instant::now(), Instant::now());
@@ -480,14 +481,15 @@ impl EmptyNode {
             node_id: 0,
             name: &self.name,
         };
-        let Some(caller) = accept_handshake(stream, &local, &self.registry).await? else {
-            return Ok(());
-        };
-        let InboundConnection {
+        let Some(InboundConnection {
             mut reader,
             mut writer,
             ..
-        } = caller;
+        }) = accept_handshake(stream, &local, &self.registry).await?
+        else {
+            return Ok(());
+        };
+
         reader.set_frame_limit(Channel::Bootstrap.frame_bytes_max());
         let Some(frame) = reader.next_frame().await? else {
             return Ok(());

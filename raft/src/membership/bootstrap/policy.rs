@@ -105,11 +105,6 @@ pub(crate) fn feature_level_for_version(version: u16) -> u16 {
     }
 }
 
-/// Returns the number of members needed to elect a leader.
-pub(crate) fn majority(members: usize) -> usize {
-    members / 2 + 1
-}
-
 /// Returns how many other members must deny belonging to a cluster to prove that none exists. Any
 /// existing cluster would include at least one of them.
 pub(crate) fn required_denials(members: usize) -> usize {

@@ -8,17 +8,12 @@ use super::*;
 use crate::membership::bootstrap::admission;
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::bootstrap::policy::assign_ids;
-use crate::transport::handshake::registry::NodeAddresses;
-use crate::transport::handshake::{message, server};
+use crate::transport::handshake::message;
 use crate::transport::socket::stream::PeerWriter;
 use crate::types::raft::{LogId, Membership, StoredMembership};
 
 /// The latest peer protocol version.
 const VERSION: u16 = *message::PROTOCOL_VERSIONS.end();
-
-fn member(name: &str, peer: &str) -> Member {
-    Member::new(name, peer)
-}
 
 /// Returns the membership as stored before the first term.
 fn empty_membership() -> StoredMembership {
@@ -27,7 +22,11 @@ fn empty_membership() -> StoredMembership {
 
 #[test]
 fn ids_do_not_depend_on_list_order() {
-    let (a, b, c) = (member("a", "h:1"), member("b", "h:2"), member("c", "h:3"));
+    let (a, b, c) = (
+        Member::new("a", "h:1"),
+        Member::new("b", "h:2"),
+        Member::new("c", "h:3"),
+    );
     let expected = vec![(1, a.clone()), (2, b.clone()), (3, c.clone())];
     assert_eq!(
         assign_ids("b", &[c.clone(), a.clone(), b.clone()]).unwrap(),
@@ -59,7 +58,7 @@ fn required_denials_overlap_every_majority() {
     assert_eq!(needed, [0, 1, 2, 2, 3, 3, 4]);
     for members in 2..100 {
         let others = members - 1;
-        let others_in_a_majority = majority(members) - 1;
+        let others_in_a_majority = quorum(members) - 1;
         assert!(
             required_denials(members) + others_in_a_majority > others,
             "{members} members"
@@ -71,9 +70,9 @@ fn required_denials_overlap_every_majority() {
 #[tokio::test]
 async fn waiting_node_reports_missing_members() {
     let ([n1, n2, n3], mut list) = three_nodes().await;
-    list[2] = member("n3", "127.0.0.1:1");
-    let bootstrap_node = n1.empty_node(n1.open().0, &list, None);
-    let other = n2.empty_node(n2.open().0, &list, None);
+    list[2] = Member::new("n3", "127.0.0.1:1");
+    let bootstrap_node = n1.empty_node(&list);
+    let other = n2.empty_node(&list);
     let message = tokio::select! {
         never = bootstrap_node.serve_status(&n1.listener) => match never {},
         message = other.describe_join_wait(&list[0], None) => message,
@@ -85,9 +84,9 @@ async fn waiting_node_reports_missing_members() {
         "{message}"
     );
 
-    list.extend([n3.member(), member("n5", "127.0.0.1:5")]);
+    list.extend([n3.member(), Member::new("n5", "127.0.0.1:5")]);
     list[3].name = "n4".to_owned();
-    let five_member_node = n3.empty_node(n3.open().0, &list, None);
+    let five_member_node = n3.empty_node(&list);
     let message = five_member_node.describe_bootstrap_wait(&["n4".to_owned()]);
     assert_eq!(
         message,
@@ -113,7 +112,7 @@ impl TestNode {
     }
 
     fn member(&self) -> Member {
-        member(self.name, &self.listener.local_addr().unwrap().to_string())
+        Member::new(self.name, self.listener.local_addr().unwrap().to_string())
     }
 
     /// Opens the data directory as startup does.
@@ -122,22 +121,14 @@ impl TestNode {
         (Arc::new(dir), identity)
     }
 
-    /// Starts the node and runs until it belongs to a cluster.
+    /// Starts the node, which has not joined yet, and runs until it belongs to a cluster.
     async fn bootstrap(&self, list: &[Member]) -> Result<Identity, BootstrapError> {
-        let (dir, identity) = self.open();
-        if let Some(joined) = identity.clone().filter(Identity::has_joined) {
-            return Ok(joined);
-        }
-        let invited_to = identity.map(|invited| invited.cluster_id);
-        form_or_join(self.empty_node(dir, list, invited_to), &self.listener).await
+        form_or_join(self.empty_node(list), &self.listener).await
     }
 
-    fn empty_node(
-        &self,
-        dir: Arc<DataDir>,
-        list: &[Member],
-        invited_to: Option<u128>,
-    ) -> EmptyNode {
+    fn empty_node(&self, list: &[Member]) -> EmptyNode {
+        let (dir, identity) = self.open();
+        let invited_to = identity.map(|invited| invited.cluster_id);
         let members = assign_ids(self.name, list).unwrap();
         EmptyNode {
             policy: BootstrapPolicy::default(),
@@ -146,78 +137,47 @@ impl TestNode {
             members,
             invited_to,
             fence: Mutex::default(),
-            registry: PeerRegistry::new(NodeAddresses::default(), None),
+            registry: Arc::default(),
         }
     }
 
-    /// Accepts one bootstrap request. Returns the cluster ID of the caller's invitation, and the
-    /// response writer.
-    async fn accept_request(&self) -> (Option<u128>, PeerWriter) {
-        let local_identity = LocalIdentity {
+    /// Accepts the next bootstrap request. Returns the caller's name, the request and the response
+    /// writer.
+    async fn accept_request(&self) -> (String, BootstrapRequestV1, PeerWriter) {
+        let local = LocalIdentity {
             cluster_id: 1,
             node_id: 1,
             name: self.name,
         };
-        let (stream, _) = self.listener.accept().await.unwrap();
-        let caller = server::accept_handshake(
-            stream,
-            &local_identity,
-            &PeerRegistry::new(NodeAddresses::default(), None),
-        )
-        .await
-        .unwrap()
-        .unwrap();
-        let InboundConnection {
-            mut reader, writer, ..
-        } = caller;
-        let frame = reader.next_frame().await.unwrap().unwrap();
-        let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap() else {
-            panic!()
-        };
-        (request.cluster_id, writer)
+        let registry = PeerRegistry::default();
+        loop {
+            let (stream, _) = self.listener.accept().await.unwrap();
+            // The backlog may contain connections whose callers have already given up.
+            if let Ok(Some(mut caller)) = accept_handshake(stream, &local, &registry).await
+                && let Ok(Some(frame)) = caller.reader.next_frame().await
+            {
+                let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap()
+                else {
+                    panic!()
+                };
+                return (caller.handshake.from_name, request, caller.writer);
+            }
+        }
+    }
+
+    /// Starts the node as a member.
+    fn admission(&self) -> BootstrapAdmission {
+        let (dir, identity) = self.open();
+        BootstrapAdmission::new(dir, identity.unwrap())
     }
 
     /// Starts the node as a member and serves `count` bootstrap status requests.
     async fn serve(&self, count: usize) {
-        let (dir, identity) = self.open();
-        let identity = identity.unwrap();
-        let admission = BootstrapAdmission::new(dir, identity.clone());
-        let mut served = 0;
-        while served < count {
-            let (stream, _) = self.listener.accept().await.unwrap();
-            // The backlog may contain connections whose callers have already given up.
-            let Ok(Some(caller)) = server::accept_handshake(
-                stream,
-                &identity.handshake_identity(),
-                &PeerRegistry::new(NodeAddresses::default(), None),
-            )
-            .await
-            else {
-                continue;
-            };
-            let InboundConnection {
-                handshake,
-                mut reader,
-                mut writer,
-                ..
-            } = caller;
-            let Ok(Some(frame)) = reader.next_frame().await else {
-                continue;
-            };
-            let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap()
-            else {
-                panic!()
-            };
-            let response = ResponseV1::Bootstrap(
-                admission
-                    .handle_request(&handshake.from_name, VERSION, &request, &empty_membership())
-                    .unwrap(),
-            );
-            writer
-                .write_all(&frame::encode("response", 0, &response).unwrap())
-                .await
-                .unwrap();
-            served += 1;
+        let admission = self.admission();
+        for _ in 0..count {
+            let (name, request, writer) = self.accept_request().await;
+            let response = admission.handle_request(&name, VERSION, &request, &empty_membership());
+            respond(writer, response.unwrap()).await;
         }
     }
 
@@ -230,6 +190,20 @@ impl TestNode {
 
     fn wipe(&mut self) {
         self.disk = TempDir::new().unwrap();
+    }
+}
+
+async fn respond(mut writer: PeerWriter, response: BootstrapResponseV1) {
+    let frame = frame::encode("response", 0, &ResponseV1::Bootstrap(response));
+    writer.write_all(&frame.unwrap()).await.unwrap();
+}
+
+/// Returns the request of a node that is configured with `list` and invited to `cluster_id`.
+fn request(list: &[Member], cluster_id: Option<u128>) -> BootstrapRequestV1 {
+    let members = members_to_wire(&assign_ids("n1", list).unwrap());
+    BootstrapRequestV1 {
+        cluster_id,
+        members,
     }
 }
 
@@ -303,13 +277,14 @@ async fn invited_node_joins_after_crash() {
     assert!(!invited.has_joined() && invited.cluster_id == cluster_id);
     // n2 is recorded as joined but crashes before receiving the response. Its invitation proves
     // that it never participated.
-    let (dir, identity) = n1.open();
-    let request = BootstrapRequestV1 {
-        cluster_id: Some(cluster_id),
-        members: members_to_wire(&identity.clone().unwrap().initial_members),
-    };
-    let admitted = BootstrapAdmission::new(dir, identity.unwrap())
-        .handle_request("n2", VERSION, &request, &empty_membership())
+    let admitted = n1
+        .admission()
+        .handle_request(
+            "n2",
+            VERSION,
+            &request(&list, Some(cluster_id)),
+            &empty_membership(),
+        )
         .unwrap();
     assert_eq!(admitted, BootstrapResponseV1::Admitted { cluster_id });
     assert_eq!(n1.open().1.unwrap().pending_members, [3]);
@@ -319,59 +294,35 @@ async fn invited_node_joins_after_crash() {
 
 #[tokio::test]
 async fn admission_fails_unless_it_is_persisted() {
-    let ([n1, ..], _, cluster_id) = bootstrapped_cluster().await;
-    let (dir, identity) = n1.open();
-    let request = BootstrapRequestV1 {
-        cluster_id: Some(cluster_id),
-        members: members_to_wire(&identity.clone().unwrap().initial_members),
+    use BootstrapResponseV1::{Admitted, Invited, Lost, Member};
+
+    let ([n1, ..], list, cluster_id) = bootstrapped_cluster().await;
+    let admission = n1.admission();
+    let handle = |name, invited_to| {
+        admission.handle_request(
+            name,
+            VERSION,
+            &request(&list, invited_to),
+            &empty_membership(),
+        )
     };
-    let admission = BootstrapAdmission::new(dir, identity.unwrap());
     // Block the path of the temporary identity file.
     let blocker = n1.disk.path().join("identity.new");
     std::fs::create_dir(&blocker).unwrap();
-    assert!(
-        admission
-            .handle_request("n2", VERSION, &request, &empty_membership())
-            .is_err()
-    );
+    assert!(handle("n2", Some(cluster_id)).is_err());
     std::fs::remove_dir(&blocker).unwrap();
-    let uninvited = BootstrapRequestV1 {
-        cluster_id: None,
-        ..request.clone()
-    };
-    assert_eq!(
-        admission
-            .handle_request("n2", VERSION, &uninvited, &empty_membership())
-            .unwrap(),
-        BootstrapResponseV1::Invited { cluster_id }
-    );
-    assert_eq!(
-        admission
-            .handle_request("n2", VERSION, &request, &empty_membership())
-            .unwrap(),
-        BootstrapResponseV1::Admitted { cluster_id }
-    );
-    assert_eq!(
-        admission
-            .handle_request("n2", VERSION, &uninvited, &empty_membership())
-            .unwrap(),
-        BootstrapResponseV1::Lost { cluster_id: 0 }
-    );
-    // Neither the bootstrap node itself nor an unlisted node is admitted.
-    for name in ["n1", "n4"] {
-        assert_eq!(
-            admission
-                .handle_request(name, VERSION, &request, &empty_membership())
-                .unwrap(),
-            BootstrapResponseV1::Member { cluster_id }
-        );
+    for (name, invited_to, expected) in [
+        ("n2", None, Invited { cluster_id }),
+        ("n2", Some(cluster_id), Admitted { cluster_id }),
+        ("n2", None, Lost { cluster_id: 0 }),
+        // Neither the bootstrap node itself nor an unlisted node is admitted.
+        ("n1", Some(cluster_id), Member { cluster_id }),
+        ("n4", Some(cluster_id), Member { cluster_id }),
         // The cluster ID is not disclosed to a caller that does not already know it.
-        assert_eq!(
-            admission
-                .handle_request(name, VERSION, &uninvited, &empty_membership())
-                .unwrap(),
-            BootstrapResponseV1::Member { cluster_id: 0 }
-        );
+        ("n1", None, Member { cluster_id: 0 }),
+        ("n4", None, Member { cluster_id: 0 }),
+    ] {
+        assert_eq!(handle(name, invited_to).unwrap(), expected, "{name}");
     }
 }
 
@@ -379,17 +330,9 @@ async fn admission_fails_unless_it_is_persisted() {
 #[tokio::test]
 async fn node_removed_before_joining_is_rejected() {
     let ([n1, ..], list, cluster_id) = bootstrapped_cluster().await;
-    let (dir, identity) = n1.open();
-    let members = identity.clone().unwrap().initial_members;
-    let invited = BootstrapRequestV1 {
-        cluster_id: Some(cluster_id),
-        members: members_to_wire(&members),
-    };
-    let uninvited = BootstrapRequestV1 {
-        cluster_id: None,
-        ..invited.clone()
-    };
-    let admission = BootstrapAdmission::new(dir, identity.unwrap());
+    let members = assign_ids("n1", &list).unwrap();
+    let (invited, uninvited) = (request(&list, Some(cluster_id)), request(&list, None));
+    let admission = n1.admission();
     let membership_of = |ids: &[u64]| {
         let all = ids
             .iter()
@@ -477,13 +420,10 @@ async fn node_with_different_list_counts_as_denial_but_not_toward_majority() {
     };
     assert_ne!(formed.cluster_id, 0);
     // n3 receives the cluster's member list instead of an invitation.
-    let served = async {
-        tokio::select! {
-            joined = n3.bootstrap(&other_list) => panic!("{joined:?}"),
-            () = n1.serve(3) => {}
-        }
-    };
-    served.await;
+    tokio::select! {
+        joined = n3.bootstrap(&other_list) => panic!("{joined:?}"),
+        () = n1.serve(3) => {}
+    }
     assert_eq!(n3.open().1, None);
 }
 
@@ -493,29 +433,22 @@ async fn node_with_different_list_counts_as_denial_but_not_toward_majority() {
 async fn denial_invalidates_earlier_admission() {
     let (nodes, list) = three_nodes().await;
     let [n1, n2, _] = &nodes;
-    let admitted = ResponseV1::Bootstrap(BootstrapResponseV1::Admitted { cluster_id: 7 });
-    let admitted = frame::encode("response", 0, &admitted).unwrap();
     let bootstrap_node = async {
-        let (_, mut writer) = n1.accept_request().await;
-        let invited = ResponseV1::Bootstrap(BootstrapResponseV1::Invited { cluster_id: 7 });
-        writer
-            .write_all(&frame::encode("response", 0, &invited).unwrap())
-            .await
-            .unwrap();
-
-        let (invited_to, mut writer) = n1.accept_request().await;
-        assert_eq!(invited_to, Some(7));
-        let wiped_node = n1.empty_node(n1.open().0, &list, None);
+        let (_, _, writer) = n1.accept_request().await;
+        respond(writer, BootstrapResponseV1::Invited { cluster_id: 7 }).await;
+        let (_, request, writer) = n1.accept_request().await;
+        assert_eq!(request.cluster_id, Some(7));
+        let wiped_node = n1.empty_node(&list);
         assert_eq!(
             wiped_node.query_status(&list[1], None).await.unwrap().0,
             BootstrapResponseV1::Empty
         );
-        writer.write_all(&admitted).await.unwrap();
+        respond(writer, BootstrapResponseV1::Admitted { cluster_id: 7 }).await;
 
         // n2 retries and accepts the second admission.
-        let (invited_to, mut writer) = n1.accept_request().await;
-        assert_eq!(invited_to, Some(7));
-        writer.write_all(&admitted).await.unwrap();
+        let (_, request, writer) = n1.accept_request().await;
+        assert_eq!(request.cluster_id, Some(7));
+        respond(writer, BootstrapResponseV1::Admitted { cluster_id: 7 }).await;
     };
     let ((), joined) = tokio::join!(bootstrap_node, n2.bootstrap(&list));
     assert_eq!(joined.unwrap().cluster_id, 7);
@@ -525,7 +458,7 @@ async fn denial_invalidates_earlier_admission() {
 fn rejects_node_below_feature_level_of_new_cluster() {
     assert_eq!(feature_level_for_version(VERSION), LEVEL_LATEST);
     let disk = tempfile::TempDir::new().unwrap();
-    let initial_members = vec![(1, member("n1", "h:1")), (2, member("n2", "h:2"))];
+    let initial_members = vec![(1, Member::new("n1", "h:1")), (2, Member::new("n2", "h:2"))];
     let request = BootstrapRequestV1 {
         cluster_id: None,
         members: members_to_wire(&initial_members),

@@ -23,7 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use crate::command::level::LEVEL_OLDEST;
-use crate::membership::bootstrap::policy::BootstrapError;
+use crate::membership::bootstrap::policy::{BootstrapError, WAIT_LOG_INTERVAL};
 use crate::membership::plan::{Members, MembershipView};
 use crate::membership::reconfiguration::MembershipManager;
 use crate::storage::disk::data_dir::{DataDir, Identity};
@@ -42,8 +42,7 @@ use crate::types::member_change_error::ChangeError;
 
 /// Delay before contacting the next member.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between log messages while a node is waiting.
-const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Time for which a member must be unreachable before a node at another address may replace it
 /// under the same name. It exceeds a typical pause of a process or virtual machine.
 const MEMBER_PAUSE_MAX: Duration = Duration::from_secs(15);
@@ -232,13 +231,7 @@ fn plan_reservation(
     next.all.remove(id);
     // Keep the reservation's settings, which an operator may have chosen.
     next.all.insert(new_id, reserved.clone());
-    for member in next
-        .all
-        .values_mut()
-        .filter(|member| member.replaces == Some(*id))
-    {
-        member.replaces = Some(new_id);
-    }
+    next.redirect_replacements(*id, Some(new_id));
     Ok(next)
 }
 
@@ -532,26 +525,16 @@ impl JoinClient {
 
     /// Builds this node's identity from `reservation`.
     fn build_identity(&self, reservation: ReservationV1, pending_members: Vec<u64>) -> Identity {
-        let initial_members = reservation
-            .members
-            .into_iter()
-            .map(|(id, member)| (id, member.into()))
-            .collect();
-        let (cluster_id, node_id, name) = (
-            reservation.cluster_id,
-            reservation.id,
-            self.request.name.clone(),
-        );
-        // Use the oldest feature level, so that the node can be downgraded until the cluster's
-        // level is raised.
-        let level = LEVEL_OLDEST;
+        let members = reservation.members.into_iter();
         Identity {
-            cluster_id,
-            node_id,
-            name,
-            initial_members,
+            cluster_id: reservation.cluster_id,
+            node_id: reservation.id,
+            name: self.request.name.clone(),
+            initial_members: members.map(|(id, member)| (id, member.into())).collect(),
             pending_members,
-            feature_level: level,
+            // Use the oldest feature level, so that the node can be downgraded until the cluster's
+            // level is raised.
+            feature_level: LEVEL_OLDEST,
         }
     }
 }

@@ -1,24 +1,17 @@
 //! Tests of member ID reservation and claiming.
 
-use std::collections::BTreeMap;
-
 use super::*;
 use crate::command::level::LEVEL_LATEST;
+use crate::membership::plan::tests::make_view;
 
-/// Builds a view with the three voters n1, n2 and n3.
-fn make_view() -> MembershipView {
-    let member = |id| Member::new(format!("n{id}"), format!("h{id}:1"));
+fn three_voters() -> MembershipView {
+    make_view(3, 3, &[])
+}
+
+fn view_of(members: Members) -> MembershipView {
     MembershipView {
-        leader: 1,
-        membership_log_id: None,
-        members: Members {
-            voters: (1..=3).collect(),
-            all: (1..=3).map(|id| (id, member(id))).collect(),
-        },
-        reachable: (1..=3).collect(),
-        advertised_addresses: BTreeMap::new(),
-        lag_entries: BTreeMap::new(),
-        outdated_members: BTreeSet::new(),
+        members,
+        ..three_voters()
     }
 }
 
@@ -38,20 +31,14 @@ fn join_request(name: &str, reserved_id: Option<u64>) -> JoinRequest {
 /// different ID.
 #[test]
 fn member_id_is_bound_to_one_disk() {
-    let first = plan_reservation(&make_view(), &join_request("n4", None), 200).unwrap();
-    let first = MembershipView {
-        members: first,
-        ..make_view()
-    };
+    let first = plan_reservation(&three_voters(), &join_request("n4", None), 200).unwrap();
+    let first = view_of(first);
     let second = plan_reservation(&first, &join_request("n4", None), 201).unwrap();
     assert_eq!(
         second.all.keys().copied().collect::<Vec<_>>(),
         [1, 2, 3, 201]
     );
-    let second = MembershipView {
-        members: second,
-        ..make_view()
-    };
+    let second = view_of(second);
     let rejection = plan_claim(&second, &join_request("n4", Some(200)), 200).unwrap_err();
     let rejection = describe_rejection(&rejection, &join_request("n4", Some(200)));
     assert!(
@@ -63,10 +50,7 @@ fn member_id_is_bound_to_one_disk() {
         .unwrap()
         .unwrap();
     assert!(!joined.all[&201].reserved && joined.all[&201].http == "n4:2");
-    let joined = MembershipView {
-        members: joined,
-        ..make_view()
-    };
+    let joined = view_of(joined);
     assert_eq!(
         plan_claim(&joined, &join_request("n4", Some(201)), 201),
         Ok(None),
@@ -94,13 +78,10 @@ fn member_id_is_bound_to_one_disk() {
 
 #[test]
 fn manual_reservation_settings_are_kept() {
-    let manual = make_view()
+    let manual = three_voters()
         .with_reserved_member("n4", "", Role::Learner, Some("n3"), 200)
         .unwrap();
-    let manual = MembershipView {
-        members: manual,
-        ..make_view()
-    };
+    let manual = view_of(manual);
     let next = plan_reservation(&manual, &join_request("n4", None), 201).unwrap();
     let reserved = &next.all[&201];
     assert_eq!(
@@ -119,13 +100,10 @@ fn learner_role_from_reservation_or_request_wins() {
         (Role::Learner, Role::Voter, Role::Learner),
         (Role::Learner, Role::Learner, Role::Learner),
     ] {
-        let reserved = make_view()
+        let reserved = three_voters()
             .with_reserved_member("n4", "", reserved_role, None, 200)
             .unwrap();
-        let reserved = MembershipView {
-            members: reserved,
-            ..make_view()
-        };
+        let reserved = view_of(reserved);
         let request = JoinRequest {
             role: requested_role,
             ..join_request("n4", Some(200))
@@ -145,7 +123,7 @@ fn joins_as_new_member_if_replaced_member_was_removed() {
             replaces: Some(old.to_owned()),
             ..join_request(name, None)
         };
-        plan_reservation(&make_view(), &request, 200).map(|next| next.all[&200].replaces)
+        plan_reservation(&three_voters(), &request, 200).map(|next| next.all[&200].replaces)
     };
     assert_eq!(replacing("n3", "n3"), Ok(Some(3)));
     assert_eq!(replacing("n4", "n4"), Ok(None));
@@ -158,10 +136,7 @@ fn joins_as_new_member_if_replaced_member_was_removed() {
 /// Covers a reservation whose outcome the leader reported as unknown.
 #[test]
 fn undelivered_reservation_goes_to_next_request() {
-    let view = MembershipView {
-        members: plan_reservation(&make_view(), &join_request("n4", None), 200).unwrap(),
-        ..make_view()
-    };
+    let view = view_of(plan_reservation(&three_voters(), &join_request("n4", None), 200).unwrap());
     // Reservation 150 was never committed.
     let mut undelivered = BTreeSet::from([150, 200]);
     assert_eq!(take_undelivered(&mut undelivered, &view, "n5"), None);

@@ -49,6 +49,15 @@ pub(super) struct Members {
 }
 
 impl Members {
+    /// Makes the members that replace `old` replace `new` instead, or nobody.
+    pub(super) fn redirect_replacements(&mut self, old: u64, new: Option<u64>) {
+        for member in self.all.values_mut() {
+            if member.replaces == Some(old) {
+                member.replaces = new;
+            }
+        }
+    }
+
     /// Returns whether another member has the same peer address as `member`, whose ID is `id`. The
     /// member that it replaces is ignored.
     fn shares_address(&self, id: u64, member: &Member) -> bool {
@@ -145,12 +154,11 @@ impl MembershipView {
         }
     }
 
-    fn member_name(&self, id: u64) -> String {
+    pub(super) fn member_name(&self, id: u64) -> String {
         self.members
             .all
             .get(&id)
-            .map(|member| member.name.clone())
-            .unwrap_or_default()
+            .map_or_else(|| format!("node {id}"), |member| member.name.clone())
     }
 
     /// Plans `request`. If it adds a member, that member gets the ID `new_id`.
@@ -220,13 +228,7 @@ impl MembershipView {
                 let id = self.find_member(member)?;
                 next.voters.remove(&id);
                 next.all.remove(&id);
-                for member in next
-                    .all
-                    .values_mut()
-                    .filter(|member| member.replaces == Some(id))
-                {
-                    member.replaces = None;
-                }
+                next.redirect_replacements(id, None);
             }
             Change::UpdateAddress { member, peer, http } => {
                 let id = self.find_member(member)?;
@@ -597,4 +599,4 @@ fn check_address(field: &str, address: &str) -> Result<(), ChangeError> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

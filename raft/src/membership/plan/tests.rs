@@ -4,10 +4,10 @@ use super::*;
 
 /// Builds a view of members n1, n2, …, led by n1. The first `voters` are voters, and those in
 /// `down` are unreachable.
-fn make_view(members: u64, voters: u64, down: &[u64]) -> MembershipView {
+pub(in crate::membership) fn make_view(members: u64, voters: u64, down: &[u64]) -> MembershipView {
     let member = |id| Member {
         level: LEVEL_LATEST,
-        ..Member::new(format!("n{id}"), format!("h{id}:7080"))
+        ..Member::new(format!("n{id}"), format!("h{id}:1"))
     };
     MembershipView {
         leader: 1,
@@ -32,7 +32,7 @@ fn request(change: Change) -> ChangeRequest {
 }
 
 /// Plans `change` and describes the resulting voters or the rejection.
-fn plan_outcome(view: &MembershipView, change: Change, accepted: Option<Risk>) -> String {
+fn outcome_accepting(view: &MembershipView, change: Change, accepted: Option<Risk>) -> String {
     let request = ChangeRequest {
         accepted,
         ..request(change)
@@ -46,6 +46,10 @@ fn plan_outcome(view: &MembershipView, change: Change, accepted: Option<Risk>) -
         Err(ChangeError::Risky { risk, .. }) => format!("risk {risk}"),
         Err(rejection) => format!("{rejection}"),
     }
+}
+
+fn plan_outcome(view: &MembershipView, change: Change) -> String {
+    outcome_accepting(view, change, None)
 }
 
 fn remove(member: &str) -> Change {
@@ -75,142 +79,113 @@ fn transfer(member: &str) -> Change {
 #[test]
 fn plans_or_rejects_voter_changes() {
     let cases = [
-        (make_view(3, 3, &[]), remove("n3"), None, "risk even-voters"),
-        (
-            make_view(3, 3, &[]),
-            remove("n3"),
-            Some(Risk::EvenVoters),
-            "{1, 2} of 2",
-        ),
-        (
-            make_view(3, 3, &[]),
-            remove("n3"),
-            Some(Risk::Quorum),
-            "risk even-voters",
-        ),
-        (make_view(3, 3, &[3]), remove("n3"), None, "{1, 2} of 2"),
+        (make_view(3, 3, &[]), remove("n3"), "risk even-voters"),
+        (make_view(3, 3, &[3]), remove("n3"), "{1, 2} of 2"),
         (
             make_view(3, 3, &[3]),
             remove("n2"),
-            None,
             "no quorum: 1 of 2 voters are reachable from the leader, but the change requires 2",
         ),
         (
             make_view(3, 3, &[2, 3]),
             remove("n3"),
-            None,
             "no quorum: 1 of 3 voters are reachable from the leader, but the change requires 2",
         ),
-        (make_view(5, 5, &[]), remove("5"), None, "{1, 2, 3, 4} of 4"),
-        (make_view(5, 5, &[5]), remove("n4"), None, "risk quorum"),
-        (
-            make_view(5, 5, &[5]),
-            remove("n4"),
-            Some(Risk::Quorum),
-            "{1, 2, 3, 5} of 4",
-        ),
+        (make_view(5, 5, &[]), remove("5"), "{1, 2, 3, 4} of 4"),
+        (make_view(5, 5, &[5]), remove("n4"), "risk quorum"),
         (
             make_view(5, 5, &[]),
             remove("n1"),
-            None,
             "after transfer, {2, 3, 4, 5} of 4",
         ),
         (
             make_view(1, 1, &[]),
             remove("n1"),
-            None,
             "cannot remove or demote the last voter",
         ),
-        (make_view(4, 3, &[4]), remove("n4"), None, "{1, 2, 3} of 3"),
+        (make_view(4, 3, &[4]), remove("n4"), "{1, 2, 3} of 3"),
         (
             make_view(3, 3, &[]),
             remove("n9"),
-            None,
             "member n9 not found; the members are n1, n2, n3",
         ),
-        (
-            make_view(2, 1, &[]),
-            promote("n2"),
-            None,
-            "risk even-voters",
-        ),
-        (
-            make_view(2, 1, &[]),
-            promote("n2"),
-            Some(Risk::EvenVoters),
-            "{1, 2} of 2",
-        ),
-        (
-            make_view(4, 3, &[]),
-            promote("n4"),
-            None,
-            "{1, 2, 3, 4} of 4",
-        ),
+        (make_view(2, 1, &[]), promote("n2"), "risk even-voters"),
+        (make_view(4, 3, &[]), promote("n4"), "{1, 2, 3, 4} of 4"),
         (
             make_view(4, 3, &[4]),
             promote("n4"),
-            None,
             "n4 is not reachable from the leader",
         ),
-        (
-            make_view(3, 3, &[]),
-            promote("n3"),
-            None,
-            "n3 is already a voter",
-        ),
-        (make_view(4, 4, &[]), demote("n4"), None, "{1, 2, 3} of 4"),
-        (
-            make_view(4, 3, &[]),
-            demote("n4"),
-            None,
-            "n4 is not a voter",
-        ),
-        (make_view(3, 3, &[]), transfer("n2"), None, "leader Some(2)"),
+        (make_view(3, 3, &[]), promote("n3"), "n3 is already a voter"),
+        (make_view(4, 4, &[]), demote("n4"), "{1, 2, 3} of 4"),
+        (make_view(4, 3, &[]), demote("n4"), "n4 is not a voter"),
+        (make_view(3, 3, &[]), transfer("n2"), "leader Some(2)"),
         (
             make_view(3, 3, &[]),
             transfer("n1"),
-            None,
             "n1 is already the leader",
         ),
         (
             make_view(4, 3, &[]),
             transfer("n4"),
-            None,
             "n4 is not a voter, so it cannot become the leader",
         ),
         (
             make_view(3, 3, &[2]),
             transfer("n2"),
-            None,
             "n2 is not reachable from the leader",
         ),
         (
             make_view(3, 3, &[]),
             Change::Transfer { to: None },
-            None,
             "leader None",
         ),
         (
             make_view(1, 1, &[]),
             Change::Transfer { to: None },
-            None,
             "no other voter is reachable from the leader",
         ),
         (
             make_view(3, 3, &[]),
             Change::Upgrade,
-            None,
             "the cluster is already at the latest feature level, 7",
         ),
     ];
-    for (view, change, accepted, expected) in cases {
-        let outcome = plan_outcome(&view, change.clone(), accepted);
-        assert_eq!(
-            outcome,
-            expected,
-            "{change}, down: {:?}",
-            view.members.all.len() - view.reachable.len()
-        );
+    for (view, change, expected) in cases {
+        assert_eq!(plan_outcome(&view, change), expected, "{view:?}");
+    }
+}
+
+#[test]
+fn only_the_matching_risk_permits_a_change() {
+    let cases = [
+        (
+            make_view(3, 3, &[]),
+            remove("n3"),
+            Risk::EvenVoters,
+            "{1, 2} of 2",
+        ),
+        (
+            make_view(3, 3, &[]),
+            remove("n3"),
+            Risk::Quorum,
+            "risk even-voters",
+        ),
+        (
+            make_view(5, 5, &[5]),
+            remove("n4"),
+            Risk::Quorum,
+            "{1, 2, 3, 5} of 4",
+        ),
+        (
+            make_view(2, 1, &[]),
+            promote("n2"),
+            Risk::EvenVoters,
+            "{1, 2} of 2",
+        ),
+    ];
+    for (view, change, risk, expected) in cases {
+        assert_eq!(outcome_accepting(&view, change, Some(risk)), expected);
     }
 }
 
@@ -218,17 +193,14 @@ fn plans_or_rejects_voter_changes() {
 fn rejects_promotion_of_lagging_learner() {
     let mut lagging = make_view(4, 3, &[]);
     lagging.lag_entries.insert(4, 11);
-    let outcome = plan_outcome(&lagging, promote("n4"), None);
+    let outcome = plan_outcome(&lagging, promote("n4"));
     assert_eq!(
         outcome,
         "n4 lags by 11 log entries, but the maximum for promotion is 10. Retry after it has \
          caught up"
     );
     lagging.lag_entries.insert(4, 10);
-    assert_eq!(
-        plan_outcome(&lagging, promote("n4"), None),
-        "{1, 2, 3, 4} of 4"
-    );
+    assert_eq!(plan_outcome(&lagging, promote("n4")), "{1, 2, 3, 4} of 4");
 }
 
 fn add(name: &str, peer: &str, replaces: Option<&str>) -> Change {
@@ -245,16 +217,16 @@ fn add(name: &str, peer: &str, replaces: Option<&str>) -> Change {
 fn add_requires_valid_unused_name_and_address() {
     let cases = [
         (add("n4", "", None), "{1, 2, 3} of 4"),
-        (add("n4", "h4:7080", None), "{1, 2, 3} of 4"),
+        (add("n4", "h4:1", None), "{1, 2, 3} of 4"),
         (add("n3", "", Some("n3")), "{1, 2, 3} of 4"),
-        (add("n3", "h3:7080", Some("3")), "{1, 2, 3} of 4"),
+        (add("n3", "h3:1", Some("3")), "{1, 2, 3} of 4"),
         (
             add("n3", "", None),
             "n3 is already a member (ID 3). If it lost its disk, start it once with --rejoin",
         ),
         (
-            add("n4", "h3:7080", None),
-            "address h3:7080 is already used by member n3",
+            add("n4", "h3:1", None),
+            "address h3:1 is already used by member n3",
         ),
         (
             add("n4", "h4", None),
@@ -280,13 +252,13 @@ fn add_requires_valid_unused_name_and_address() {
     ];
     for (change, expected) in cases {
         assert_eq!(
-            plan_outcome(&make_view(3, 3, &[]), change.clone(), None),
+            plan_outcome(&make_view(3, 3, &[]), change.clone()),
             expected,
             "{change}"
         );
     }
     let full = make_view(MEMBERS_MAX as u64, 3, &[]);
-    let outcome = plan_outcome(&full, add("n99", "", None), None);
+    let outcome = plan_outcome(&full, add("n99", "", None));
     assert_eq!(outcome, "the cluster already has the maximum of 64 members");
 }
 
@@ -298,10 +270,10 @@ fn member_with_numeric_name_can_replace_itself() {
         member.name = (id - 1).to_string();
     }
     assert_eq!(
-        plan_outcome(&numbered, add("1", "", Some("1")), None),
+        plan_outcome(&numbered, add("1", "", Some("1"))),
         "{1, 2, 3} of 4"
     );
-    let outcome = plan_outcome(&numbered, add("3", "", None), None);
+    let outcome = plan_outcome(&numbered, add("3", "", None));
     assert_eq!(
         outcome,
         "name: 3 is ambiguous because it is also the ID of member 2. Choose another name"
@@ -337,12 +309,9 @@ fn raises_feature_level_only_if_all_members_support_it() {
         .all
         .values_mut()
         .for_each(|member| member.level = LEVEL_LATEST - 1);
-    assert_eq!(
-        plan_outcome(&view, Change::Upgrade, None),
-        "risk no-downgrade"
-    );
+    assert_eq!(plan_outcome(&view, Change::Upgrade), "risk no-downgrade");
     view.outdated_members.insert(2);
-    let outcome = plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade));
+    let outcome = outcome_accepting(&view, Change::Upgrade, Some(Risk::Downgrade));
     let expected = "some members are unreachable or run an older release: n2. Upgrade every \
         member first, and remove any that are permanently lost";
     assert_eq!(outcome, expected);
@@ -350,14 +319,14 @@ fn raises_feature_level_only_if_all_members_support_it() {
     // n2 supported the latest level, but may have been stopped for a downgrade.
     view.reachable.remove(&2);
     assert_eq!(
-        plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade)),
+        outcome_accepting(&view, Change::Upgrade, Some(Risk::Downgrade)),
         expected
     );
     // If n2 never returns, removing it unblocks the upgrade.
-    assert_eq!(plan_outcome(&view, remove("n2"), None), "{1, 3} of 2");
+    assert_eq!(plan_outcome(&view, remove("n2")), "{1, 3} of 2");
     view.reachable.insert(2);
     assert_eq!(
-        plan_outcome(&view, Change::Upgrade, Some(Risk::Downgrade)),
+        outcome_accepting(&view, Change::Upgrade, Some(Risk::Downgrade)),
         "{1, 2, 3} of 3"
     );
     let upgrade = ChangeRequest {
@@ -382,7 +351,7 @@ fn manual_address_update_must_not_contradict_advertised_address() {
     let unreachable_view = make_view(3, 3, &[3]);
     let mut reachable_view = make_view(3, 3, &[]);
     let addresses = NodeAddresses {
-        peer: "h3:7080".to_owned(),
+        peer: "h3:1".to_owned(),
         http: "h3:8080".to_owned(),
     };
     reachable_view.advertised_addresses.insert(3, addresses);
@@ -392,34 +361,30 @@ fn manual_address_update_must_not_contradict_advertised_address() {
          on that node and restart it",
     );
     let cases = [
-        (&unreachable_view, update(Some("h9:7080"), None), applied),
+        (&unreachable_view, update(Some("h9:1"), None), applied),
         (&unreachable_view, update(None, Some("h9:8080")), applied),
         (
             &unreachable_view,
-            update(Some("h2:7080"), None),
-            "address h2:7080 is already used by member n2",
+            update(Some("h2:1"), None),
+            "address h2:1 is already used by member n2",
         ),
-        (&reachable_view, update(Some("h9:7080"), None), rejected),
+        (&reachable_view, update(Some("h9:1"), None), rejected),
         (&reachable_view, update(None, Some("h9:8080")), rejected),
         (&reachable_view, update(None, Some("h3:8080")), applied),
     ];
     for (view, change, expected) in cases {
-        assert_eq!(
-            plan_outcome(view, change.clone(), None),
-            expected,
-            "{change:?}"
-        );
+        assert_eq!(plan_outcome(view, change.clone()), expected, "{change:?}");
     }
     // If n3 runs with a copy of n1's configuration, its advertised address is ignored.
     reachable_view.advertised_addresses.insert(
         3,
         NodeAddresses {
-            peer: "h1:7080".to_owned(),
+            peer: "h1:1".to_owned(),
             http: "h3:8080".to_owned(),
         },
     );
     assert_eq!(
-        plan_outcome(&reachable_view, update(Some("h9:7080"), None), None),
+        plan_outcome(&reachable_view, update(Some("h9:1"), None)),
         applied
     );
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::command::level::LEVEL_LATEST;
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
-use crate::consensus::state_machine::Raft;
+use crate::consensus::state_machine::{Raft, latest_membership};
 use crate::membership::autopilot::Autopilot;
 use crate::membership::plan::{AddressConflict, ChangePlan, Members, MembershipView};
 use crate::storage::disk::data_dir::ADDED_MEMBER_ID_MIN;
@@ -112,7 +112,7 @@ impl MembershipManager {
             _ => self.fresh_view(deadline).await?,
         };
         let mut plan = view.plan(request, 0, lag_max)?;
-        let leader = self.member_name(&view, view.leader);
+        let leader = view.member_name(view.leader);
         let mut outcome = ChangeOutcome {
             before: view.member_summaries(&view.members),
             after: view.member_summaries(&view.members),
@@ -141,7 +141,7 @@ impl MembershipManager {
                 let leader = self
                     .transfer_leadership(&view, to, &BTreeSet::new(), deadline)
                     .await?;
-                outcome.leader_after = self.member_name(&view, leader);
+                outcome.leader_after = view.member_name(leader);
             }
             ChangePlan::ReconfigureAfterTransfer(next) => {
                 let leaving = view
@@ -199,13 +199,6 @@ impl MembershipManager {
         *since = unreachable
             .map(|id| (*id, since.get(id).copied().unwrap_or_else(Instant::now)))
             .collect();
-    }
-
-    fn member_name(&self, view: &MembershipView, id: u64) -> String {
-        view.members
-            .all
-            .get(&id)
-            .map_or_else(|| format!("node {id}"), |member| member.name.clone())
     }
 
     /// Returns the leader's current view of the membership.
@@ -376,8 +369,8 @@ impl MembershipManager {
         let check_target = |leader: u64| match to {
             Some(to) if to != leader => Err(ChangeError::Impossible(format!(
                 "{} did not take over in time; {} is now the leader",
-                self.member_name(view, to),
-                self.member_name(view, leader)
+                view.member_name(to),
+                view.member_name(leader)
             ))),
             _ => Ok(leader),
         };
@@ -405,10 +398,10 @@ impl MembershipManager {
                 Err(_) if Some(*candidate) != to => None,
                 Ok(false) => Some(ChangeError::Impossible(format!(
                     "{} cannot become leader: its data differs from the majority's",
-                    self.member_name(view, *candidate)
+                    view.member_name(*candidate)
                 ))),
                 Err(_) => Some(ChangeError::Unreachable {
-                    member: self.member_name(view, *candidate),
+                    member: view.member_name(*candidate),
                 }),
             };
             match rejection {
@@ -622,37 +615,20 @@ impl MembershipManager {
     }
 
     fn membership(&self) -> Membership {
-        self.raft
-            .server_metrics()
-            .borrow_watched()
-            .membership_config
-            .membership()
-            .clone()
+        latest_membership(&self.raft).membership().clone()
     }
 
     /// Passes the current membership to the peer layer, which reports it to peers and uses it to
     /// locate them.
     fn publish_membership(&self) {
-        let stored = Arc::clone(
-            &self
-                .raft
-                .server_metrics()
-                .borrow_watched()
-                .membership_config,
-        );
+        let stored = latest_membership(&self.raft);
         self.peers.registry.record_membership(&stored);
     }
 
     /// Returns the reason why this node is no longer a member, or `None` if it still is as far as
     /// it knows.
     pub(crate) fn removal_reason(&self) -> Option<String> {
-        let stored = Arc::clone(
-            &self
-                .raft
-                .server_metrics()
-                .borrow_watched()
-                .membership_config,
-        );
+        let stored = latest_membership(&self.raft);
         let (id, index) = (
             *self.raft.node_id(),
             stored.log_id().map_or(0, |id| id.index),

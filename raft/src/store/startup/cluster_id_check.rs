@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use crate::membership::bootstrap::policy::majority;
 use crate::storage::disk::data_dir::{DataDir, Identity};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
@@ -11,6 +10,7 @@ use crate::store::startup::storage;
 use crate::transport::handshake::client::{ConnectError, is_same_cluster};
 use crate::transport::handshake::message::{Channel, HandshakeRejection, HandshakeV1};
 use crate::transport::handshake::registry::PeerRegistry;
+use crate::types::member_change::quorum;
 use crate::types::raft::StoredMembership;
 
 /// A summary of the peers' handshake responses.
@@ -34,7 +34,7 @@ impl ProbeResults {
     fn may_start(&self) -> bool {
         let remaining = self.member_count.saturating_sub(self.foreign_member_count);
         let can_be_majority = self.foreign_peers.len() == self.foreign_member_count
-            && remaining >= majority(self.member_count);
+            && remaining >= quorum(self.member_count);
         self.foreign_peers.is_empty() || self.found_own_cluster || can_be_majority
     }
 }
