@@ -13,12 +13,8 @@ use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
-use crate::setup::{close, single_node_options};
-
-/// Timeout that far exceeds the duration of any step on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::setup::{TIMEOUT, close, listen, single_node_options, wait_until};
 
 /// A node's data directory, which survives restarts.
 struct NodeDir {
@@ -40,8 +36,7 @@ impl NodeDir {
 
     /// Opens the store at a new address. `configure` adjusts its options.
     async fn open(&self, configure: impl FnOnce(&mut StoreOptions)) -> (Store, String) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.open_at(listener, configure).await
+        self.open_at(listen().await.0, configure).await
     }
 
     async fn open_at(
@@ -78,8 +73,8 @@ impl NodeDir {
 
     /// Starts the node as with `--rejoin`.
     async fn rejoin(&self) -> Store {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let options = self.options(&listener.local_addr().unwrap().to_string());
+        let (listener, address) = listen().await;
+        let options = self.options(&address);
         hearth_raft::rejoin(&options).await.unwrap();
         Store::open(options, listener, &Registry::new())
             .await
@@ -88,10 +83,8 @@ impl NodeDir {
 
     /// Bootstraps a new single-member cluster.
     async fn bootstrap(&self) -> (Store, String) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        self.open_at(listener, |options| {
-            options.initial_cluster = vec![Member::new(options.name.clone(), address)];
+        self.open(|options| {
+            options.initial_cluster = vec![Member::new(self.name, &options.peer_advertise)];
         })
         .await
     }
@@ -148,18 +141,17 @@ async fn voters(store: &Store) -> Vec<String> {
 
 /// Waits until `store` reports exactly the expected voters.
 async fn wait_for_voters(store: &Store, expected: &[&str]) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let voters = voters(store).await;
-        if voters == expected {
-            return;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "expected voters {expected:?}, found {voters:?}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let description = format!("the voters are {expected:?}");
+    wait_until(&description, async || voters(store).await == expected).await;
+}
+
+/// Starts a cluster of three voters, and returns their stores and addresses.
+async fn three_voters(disks: &[NodeDir; 3]) -> ([Store; 3], [String; 3]) {
+    let (n1, n1_address) = disks[0].bootstrap().await;
+    let (n2, n2_address) = disks[1].join(&n1_address).await;
+    let (n3, n3_address) = disks[2].join(&n1_address).await;
+    wait_for_voters(&n1, &["n1", "n2", "n3"]).await;
+    ([n1, n2, n3], [n1_address, n2_address, n3_address])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -198,15 +190,10 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
     assert_ne!(removed.leader_after, "n1");
     wait_for_voters(&n2, &["n2", "n3"]).await;
     put(&n2, "without n1").await;
-    let deadline = Instant::now() + TIMEOUT;
-    while n1.status().removal_reason.is_none() {
-        assert!(
-            Instant::now() < deadline,
-            "n1 does not know that it was removed: {:?}",
-            n1.status()
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until("n1 knows that it was removed", async || {
+        n1.status().removal_reason.is_some()
+    })
+    .await;
     assert!(n1.status().leader.is_none() && !n1.status().is_leader);
 
     let term = n2.status().term;
@@ -230,12 +217,8 @@ async fn forwarded_writes_have_known_outcome_when_leader_stops() {
     const ROUNDS: usize = 6;
     const WRITERS: usize = 32;
     let disks = ["n1", "n2", "n3"].map(NodeDir::new);
-    let (n1, n1_address) = disks[0].bootstrap().await;
-    let (n2, n2_address) = disks[1].join(&n1_address).await;
-    let (n3, n3_address) = disks[2].join(&n1_address).await;
-    let addresses = [n1_address, n2_address, n3_address];
-    let mut stores = [n1, n2, n3].map(Arc::new);
-    wait_for_voters(&stores[0], &["n1", "n2", "n3"]).await;
+    let (stores, addresses) = three_voters(&disks).await;
+    let mut stores = stores.map(Arc::new);
     for round in 0..ROUNDS {
         stores[0].linearizable_view().await.unwrap();
         let leader = stores[0].status().leader.unwrap();
@@ -289,10 +272,7 @@ async fn forwarded_writes_have_known_outcome_when_leader_stops() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_lost_disk_replaces_itself_under_new_id() {
     let disks = ["n1", "n2", "n3"].map(NodeDir::new);
-    let (n1, n1_address) = disks[0].bootstrap().await;
-    let (n2, _) = disks[1].join(&n1_address).await;
-    let (n3, _) = disks[2].join(&n1_address).await;
-    wait_for_voters(&n1, &["n1", "n2", "n3"]).await;
+    let ([n1, n2, n3], [n1_address, ..]) = three_voters(&disks).await;
     put(&n1, "kept").await;
     let old_id = n3.identity().node_id;
     close(n3).await;
@@ -307,11 +287,10 @@ async fn node_with_lost_disk_replaces_itself_under_new_id() {
         })
         .await;
     assert!(n3.identity().node_id > old_id);
-    let deadline = Instant::now() + TIMEOUT;
-    while n1.members().await.iter().any(|member| member.id == old_id) {
-        assert!(Instant::now() < deadline, "{:?}", n1.members().await);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until("the old member is removed", async || {
+        n1.members().await.iter().all(|member| member.id != old_id)
+    })
+    .await;
     assert_eq!(voters(&n1).await, ["n1", "n2", "n3"]);
     assert!(has_key(&n3, "kept").await);
     for store in [n1, n2, n3] {
@@ -372,10 +351,7 @@ async fn node_joins_as_reserved_member_without_address() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manually_set_address_of_unreachable_member_is_kept() {
     let disks = ["n1", "n2", "n3"].map(NodeDir::new);
-    let (n1, n1_address) = disks[0].bootstrap().await;
-    let (n2, _) = disks[1].join(&n1_address).await;
-    let (n3, _) = disks[2].join(&n1_address).await;
-    wait_for_voters(&n1, &["n1", "n2", "n3"]).await;
+    let ([n1, n2, n3], _) = three_voters(&disks).await;
     let address = |member: &str, peer: &str| MemberChange::UpdateAddress {
         member: member.to_owned(),
         peer: Some(peer.to_owned()),

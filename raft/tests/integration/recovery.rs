@@ -1,12 +1,6 @@
 //! Data directories with missing or outdated files. The node must either refuse to start and name
 //! the problem, or start with its data intact.
 
-#![allow(
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    reason = "the gauge holds small integers"
-)]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,17 +11,16 @@ use hearth_raft::{
 };
 use prometheus::Registry;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
 
-use crate::setup::{close, single_node_options};
+use crate::setup::{close, listen, metric, single_node_options};
 
 async fn open(data_dir: &Path) -> Result<Store, OpenError> {
     open_with(data_dir, &Registry::new()).await
 }
 
 async fn open_with(data_dir: &Path, registry: &Registry) -> Result<Store, OpenError> {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let options = options(data_dir, &listener.local_addr().unwrap().to_string());
+    let (listener, address) = listen().await;
+    let options = options(data_dir, &address);
     Store::open(options, listener, registry).await
 }
 
@@ -46,15 +39,6 @@ async fn write(store: &Store, keys: std::ops::Range<usize>) {
         let op = Op::put(key, vec![b'x'; 500]);
         store.write(&op).await.unwrap();
     }
-}
-
-fn purged_index(registry: &Registry) -> u64 {
-    let families = registry.gather();
-    let family = families
-        .iter()
-        .find(|family| family.name() == "hearth_raft_purged_index")
-        .unwrap();
-    family.get_metric()[0].get_gauge().get_value() as u64
 }
 
 /// Lists `dir` recursively, with each directory before its contents.
@@ -111,11 +95,10 @@ async fn missing_file_is_reported_or_harmless() {
     // If the checkpoint thread falls behind, a checkpoint of many keys becomes a base. The last
     // phase changes only one key since the previous checkpoint, so it always leaves a journal.
     for keys in [30..120, 0..1, 0..1] {
-        let start_index = store.applied_index();
+        let start_index = store.applied_index() as f64;
         for round in 0.. {
             write(&store, keys.clone()).await;
-            store.refresh_metrics();
-            if purged_index(&registry) > start_index {
+            if metric(&store, &registry, "hearth_raft_purged_index") > start_index {
                 break;
             }
             assert!(round < 6000, "the log was not purged");
@@ -331,7 +314,7 @@ async fn interrupted_restore_never_becomes_an_empty_cluster() {
         let dir = dir.path();
         if has_waited {
             // The node creates an empty log and state, and then fails for lack of members.
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let (listener, _) = listen().await;
             fs::create_dir(dir.join("log")).unwrap();
             fs::write(dir.join("LOCK"), "").unwrap();
             let mut waiting = options(dir, "h:1");

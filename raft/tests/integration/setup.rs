@@ -1,9 +1,14 @@
-//! Store options and shutdown, shared by all tests.
+//! Store options, metrics and waiting, shared by all tests.
 
 use std::path::Path;
 use std::time::Duration;
 
 use hearth_raft::{Member, MembershipOptions, Role, Store, StoreOptions};
+use prometheus::Registry;
+use tokio::net::TcpListener;
+
+/// Timeout that far exceeds the duration of any step on a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for `n1`, the only member of a new cluster, with peer address `peer`.
 pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
@@ -52,5 +57,31 @@ pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
 
 pub async fn close(store: Store) {
     store.transfer_leadership().await;
-    store.close(Duration::from_secs(60)).await.unwrap();
+    store.close(TIMEOUT).await.unwrap();
+}
+
+/// Returns the value of a gauge or counter.
+pub fn metric(store: &Store, registry: &Registry, name: &str) -> f64 {
+    store.refresh_metrics();
+    let families = registry.gather();
+    let family = families.iter().find(|family| family.name() == name);
+    let metric = &family.unwrap().get_metric()[0];
+    metric.get_gauge().get_value() + metric.get_counter().get_value()
+}
+
+pub async fn wait_until(description: &str, condition: impl AsyncFn() -> bool) {
+    let waiting = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let waited = tokio::time::timeout(TIMEOUT, waiting).await;
+    waited.expect(description);
+}
+
+/// Returns a listener on a free port, and its address.
+pub async fn listen() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    (listener, address)
 }

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use hearth_raft::{
     EventId, KeyRange, Op, OpenError, RangeRequest, Reply, Role, Store, StoreOptions, WatchError,
@@ -16,10 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::setup::{close, single_node_options};
-
-/// Timeout that far exceeds the duration of any step on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::setup::{TIMEOUT, close, listen, metric, single_node_options, wait_until};
 
 /// Opens a single-node store with a data limit of 1000 bytes.
 async fn open(dir: &Path) -> Result<(Store, Registry), OpenError> {
@@ -30,31 +26,11 @@ async fn open_with(
     dir: &Path,
     configure: impl FnOnce(&mut StoreOptions),
 ) -> Result<(Store, Registry), OpenError> {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    let (listener, address) = listen().await;
     let mut options = single_node_options(&dir.join("data"), address);
     configure(&mut options);
     let registry = Registry::new();
     Ok((Store::open(options, listener, &registry).await?, registry))
-}
-
-/// Returns the value of a gauge or counter.
-fn metric(store: &Store, registry: &Registry, name: &str) -> f64 {
-    store.refresh_metrics();
-    let families = registry.gather();
-    let family = families.iter().find(|family| family.name() == name);
-    let metric = &family.unwrap().get_metric()[0];
-    metric.get_gauge().get_value() + metric.get_counter().get_value()
-}
-
-async fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let waited = tokio::time::timeout(TIMEOUT, waiting).await;
-    waited.expect(description);
 }
 
 fn put(key: &str, value_bytes: usize) -> Op {
@@ -273,7 +249,7 @@ async fn retained_log_is_bounded_in_bytes() {
     }
     // Three of these entries fit. No further write is needed to purge the others.
     let expected = f64::from(u32::try_from(store.applied_index() - 3).unwrap());
-    wait_until("the log is purged", || {
+    wait_until("the log is purged", async || {
         metric(&store, &registry, "hearth_raft_purged_index") >= expected
             && metric(&store, &registry, "hearth_raft_log_bytes") < f64::from(16 * MIB)
     })
@@ -398,12 +374,15 @@ async fn history_and_open_watcher_survive_snapshot_install() {
     is_connected.send_replace(false);
     let missed = write_history(&leader).await;
     let last_index = f64::from(u32::try_from(leader.applied_index()).unwrap());
-    wait_until("the leader purges its log", || {
+    wait_until("the leader purges its log", async || {
         metric(&leader, &leader_registry, "hearth_raft_purged_index") >= last_index
     })
     .await;
     is_connected.send_replace(true);
-    wait_until("a snapshot is installed", || installs() > installs_before).await;
+    wait_until("a snapshot is installed", async || {
+        installs() > installs_before
+    })
+    .await;
     assert_history(&learner, &mut watcher, &missed).await;
     let later = write_history(&leader).await;
     assert_history(&learner, &mut watcher, &later).await;

@@ -1,16 +1,15 @@
 //! The simulated clients.
 
 use std::convert::Infallible;
-use std::num::NonZeroU64;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 
 use crate::RangeRequest;
 use crate::command::key::KeyRange;
-use crate::command::op::{Expiry, Op, Txn, TxnOp};
+use crate::command::op::Op;
 use crate::command::reply::{Reply, TxnResult};
+use crate::state::tests::{self, txn_add, txn_of};
 use crate::store::Store;
 use crate::store::errors::WriteError;
 use crate::testing::simulation::history::{
@@ -122,16 +121,7 @@ async fn put_with_ttl(name: &str, started: Duration, store: &Store, world: &Worl
         format!("short/{name}@{}", started.as_nanos()),
         Duration::from_millis(50 + random_below(5000)),
     );
-    let op = Op::Put {
-        key: key.as_str().into(),
-        value: Bytes::new(),
-        content_type: String::new(),
-        expiry: Expiry::new(
-            None,
-            NonZeroU64::new(u64::try_from(ttl.as_millis()).unwrap()),
-        ),
-        only_if: Vec::new(),
-    };
+    let op = tests::put_with_ttl(&key, u64::try_from(ttl.as_millis()).unwrap());
     let result = classify(store.write(&op).await).map(|written| written.revision);
     world.expiring_keys.borrow_mut().push(key.clone());
     ClientOp::PutWithTtl { key, ttl, result }
@@ -172,17 +162,7 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
 }
 
 async fn add_atomically(store: &Store) -> ClientOp {
-    let then = LINKED_COUNTERS
-        .map(|key| TxnOp::Add {
-            key: key.into(),
-            by: 1,
-        })
-        .to_vec();
-    let op = Op::Txn(Txn {
-        conditions: Vec::new(),
-        then,
-        or_else: Vec::new(),
-    });
+    let op = txn_of(LINKED_COUNTERS.map(|key| txn_add(key, 1)));
     let result = classify(store.write(&op).await).map(|written| {
         let Reply::Txn(reply) = written.reply else {
             panic!("{:?}", written.reply)
@@ -262,15 +242,7 @@ async fn increment(
         .counters
         .borrow_mut()
         .insert(counter.clone(), progress);
-    let add = TxnOp::Add {
-        key: counter.as_str().into(),
-        by: 1,
-    };
-    let op = Op::Txn(Txn {
-        conditions: Vec::new(),
-        then: vec![add],
-        or_else: Vec::new(),
-    });
+    let op = txn_of([txn_add(&counter, 1)]);
     let key = format!("{name}#{}", progress.increment_count + 1)
         .parse()
         .unwrap();

@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::command::key::KeyRange;
 use crate::command::op::Op;
 use crate::command::reply::Reply;
-use crate::state::tests::{create_token, principal_context, put};
+use crate::state::tests::{acquire, create_token, principal_context, put};
 use crate::store::Store;
 use crate::testing::simulation::clients::now;
 use crate::testing::simulation::history::{ClientOp, HistoryEntry};
@@ -68,13 +67,7 @@ async fn abandon_wait(store: &Store) -> Option<ClientOp> {
         .await
         .ok()?
         .revision;
-    let acquire = Op::AcquireLock {
-        lock: LOCK.into(),
-        session,
-        permits: 1,
-        value: Bytes::new(),
-        wait: true,
-    };
+    let acquire = acquire(LOCK, session, 1);
     let Reply::Lock { token, .. } = store.write(&acquire).await.ok()?.reply else {
         return None;
     };

@@ -106,7 +106,7 @@ fn run(seed: u64) -> Result<Vec<String>, String> {
             world.report_violation(format!("a node exited: {error}"));
         }
         if now.as_millis().is_multiple_of(INSPECT_INTERVAL_MS) {
-            world.inspect_nodes(now);
+            world.inspect_nodes();
         }
     }
     if no_violation() {
@@ -127,6 +127,13 @@ fn run(seed: u64) -> Result<Vec<String>, String> {
     }
 }
 
+fn advance(sim: &mut Sim<'_>, time: Duration) {
+    let until = sim.elapsed() + time;
+    while sim.elapsed() < until {
+        sim.step().unwrap();
+    }
+}
+
 /// TCP normally retransmits or breaks the connection. If a connection ever stays open but loses its
 /// responses, it must not block the node's reads forever.
 #[test]
@@ -139,13 +146,7 @@ fn abandons_connection_that_loses_responses() {
             .filter(|line| line.contains(&format!(" {node}.")) && line.contains("Read"));
         reads.count()
     };
-    let advance = |sim: &mut Sim<'_>, world: &World, time: Duration| {
-        let until = sim.elapsed() + time;
-        while sim.elapsed() < until {
-            sim.step().unwrap();
-        }
-        world.trace.borrow().len()
-    };
+
     let leader = || {
         let stores = world.stores.borrow();
         let is_leader = |store: &Weak<Store>| {
@@ -159,17 +160,17 @@ fn abandons_connection_that_loses_responses() {
             .map(|(name, _)| *name)
     };
     while leader().is_none() {
-        advance(&mut sim, &world, Duration::from_millis(100));
+        advance(&mut sim, Duration::from_millis(100));
     }
     let leader = leader().unwrap();
     let follower = NODES[usize::from(leader == NODES[0])];
-    advance(&mut sim, &world, Duration::from_secs(1));
+    advance(&mut sim, Duration::from_secs(1));
     sim.partition_oneway(leader, follower);
-    advance(&mut sim, &world, Duration::from_millis(200));
+    advance(&mut sim, Duration::from_millis(200));
     sim.repair_oneway(leader, follower);
-    advance(&mut sim, &world, Duration::from_secs(15));
+    advance(&mut sim, Duration::from_secs(15));
     let before = reads(&world, follower);
-    advance(&mut sim, &world, Duration::from_secs(5));
+    advance(&mut sim, Duration::from_secs(5));
     let new_reads = reads(&world, follower) - before;
     assert!(
         new_reads > 10,
@@ -193,10 +194,7 @@ fn isolated_node_breaks_no_invariant() {
     }
     sim.partition(NODES[2], NODES[0]);
     sim.partition(NODES[2], NODES[1]);
-    let until = sim.elapsed() + Duration::from_secs(9);
-    while sim.elapsed() < until {
-        sim.step().unwrap();
-    }
+    advance(&mut sim, Duration::from_secs(9));
     assert_eq!(world.violation.take(), None);
 }
 

@@ -147,10 +147,6 @@ impl Script {
     }
 }
 
-fn put(key: &str, value: &str) -> Op {
-    Op::put(key, value.to_owned())
-}
-
 fn describe_write(written: Result<CommittedWrite, WriteError>) -> String {
     match written {
         Ok(CommittedWrite {
@@ -176,7 +172,8 @@ impl Runner for Script {
                 let node = self.node(arguments.next_pos())?;
                 let idempotency_key = arguments.take_key("idempotency_key").map(str::to_owned);
                 while let Some((key, value)) = arguments.next_key() {
-                    let (op, idempotency_key) = (put(key, value), idempotency_key.clone());
+                    let (op, idempotency_key) =
+                        (Op::put(key, value.to_owned()), idempotency_key.clone());
                     output.push(describe_write(self.run_on_node(
                         node,
                         move |store| async move {
@@ -209,7 +206,7 @@ impl Runner for Script {
                 let before = self.inspect(node, Store::log_sync_count)?;
                 let written = self.run_on_node(node, move |store| async move {
                     let ops: Vec<Op> = (0..count)
-                        .map(|number| put(&format!("many/{number}"), "x"))
+                        .map(|number| Op::put(format!("many/{number}"), "x"))
                         .collect();
                     join_all(ops.iter().map(|op| store.write(op)))
                         .await

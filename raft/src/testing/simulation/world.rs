@@ -20,6 +20,7 @@ pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 pub(super) type StoreTask = Box<dyn FnOnce(Arc<Store>) -> LocalBoxFuture<'static, ()>>;
 
 /// State shared by the nodes, their clients and the invariants.
+#[derive(Default)]
 pub(super) struct World {
     pub(super) stores: RefCell<BTreeMap<&'static str, Weak<Store>>>,
     pub(super) invariants: RefCell<Vec<Box<dyn Invariant>>>,
@@ -46,19 +47,8 @@ pub(super) struct World {
 impl World {
     pub(super) fn new() -> Self {
         Self {
-            stores: RefCell::default(),
             invariants: RefCell::new(invariants::all()),
-            acknowledged_revision: Cell::new(0),
-            counters: RefCell::default(),
-            leases: RefCell::default(),
-            expiring_keys: RefCell::default(),
-            token_id: RefCell::default(),
-            faults_ended: Cell::new(false),
-            is_scripted: false,
-            script_tasks: RefCell::default(),
-            final_views: RefCell::default(),
-            trace: RefCell::default(),
-            violation: RefCell::default(),
+            ..Self::default()
         }
     }
 
@@ -92,11 +82,11 @@ impl World {
     }
 
     /// Checks the invariants against the internal state of every running node.
-    pub(super) fn inspect_nodes(&self, now: Duration) {
+    pub(super) fn inspect_nodes(&self) {
         for (name, store) in self.stores.borrow().iter() {
             if let Some(store) = store.upgrade() {
                 let state = store.internals();
-                self.check_invariants(|invariant| invariant.inspect_node(name, &state, now));
+                self.check_invariants(|invariant| invariant.inspect_node(name, &state));
             }
         }
         self.check_invariants(|invariant| invariant.after_step());

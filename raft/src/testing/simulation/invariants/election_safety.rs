@@ -1,7 +1,6 @@
 //! Election safety: each term has at most one leader.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use crate::store::api::introspection::NodeInternals;
 use crate::testing::simulation::invariants::Invariant;
@@ -16,7 +15,6 @@ impl Invariant for ElectionSafety {
         &mut self,
         node: &'static str,
         internals: &NodeInternals,
-        _: Duration,
     ) -> Result<(), String> {
         if !internals.is_leader {
             return Ok(());

@@ -2,7 +2,6 @@
 //! every acknowledged write.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use crate::store::api::introspection::NodeInternals;
 use crate::testing::simulation::invariants::Invariant;
@@ -21,7 +20,6 @@ impl Invariant for LeaderCompleteness {
         &mut self,
         node: &'static str,
         internals: &NodeInternals,
-        _: Duration,
     ) -> Result<(), String> {
         self.applied_index = self.applied_index.max(internals.applied_index);
         if internals.is_leader

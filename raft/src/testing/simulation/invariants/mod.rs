@@ -15,8 +15,6 @@ mod single_cluster;
 mod state_machine_safety;
 mod watches_are_current;
 
-use std::time::Duration;
-
 use crate::state::contents::View;
 use crate::store::api::introspection::NodeInternals;
 use crate::testing::simulation::history::HistoryEntry;
@@ -28,7 +26,6 @@ pub(super) trait Invariant {
         &mut self,
         _node: &'static str,
         _internals: &NodeInternals,
-        _now: Duration,
     ) -> Result<(), String> {
         Ok(())
     }

@@ -1,7 +1,5 @@
 //! The log is never purged beyond the last checkpoint.
 
-use std::time::Duration;
-
 use crate::store::api::introspection::NodeInternals;
 use crate::testing::simulation::invariants::Invariant;
 
@@ -13,7 +11,6 @@ impl Invariant for PurgeSafety {
         &mut self,
         node: &'static str,
         internals: &NodeInternals,
-        _: Duration,
     ) -> Result<(), String> {
         let NodeInternals {
             purged_index: purged,

@@ -1,7 +1,5 @@
 //! The nodes bootstrap exactly one cluster, despite any faults.
 
-use std::time::Duration;
-
 use crate::store::api::introspection::NodeInternals;
 use crate::testing::simulation::invariants::Invariant;
 
@@ -15,7 +13,6 @@ impl Invariant for SingleCluster {
         &mut self,
         node: &'static str,
         internals: &NodeInternals,
-        _: Duration,
     ) -> Result<(), String> {
         if *self.cluster_id.get_or_insert(internals.cluster_id) == internals.cluster_id {
             Ok(())

@@ -1,7 +1,6 @@
 //! State machine safety: all nodes have the same state at the same log index.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use crate::store::api::introspection::NodeInternals;
 use crate::testing::simulation::invariants::Invariant;
@@ -17,7 +16,6 @@ impl Invariant for StateMachineSafety {
         &mut self,
         node: &'static str,
         internals: &NodeInternals,
-        _: Duration,
     ) -> Result<(), String> {
         if internals.is_quarantined {
             return Err(format!("state machine safety: {node} is quarantined"));
