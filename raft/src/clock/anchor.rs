@@ -136,14 +136,13 @@ mod tests {
     /// Some time in 2026.
     const BASE_MS: u64 = 20_500 * DAY;
 
+    fn anchor(clock_ms: u64, wall_ms: u64) -> ClockAnchor {
+        ClockAnchor { clock_ms, wall_ms }
+    }
+
     #[test]
     fn estimate_moves_only_forward_and_within_limit() {
-        let anchored = |clock_ms| {
-            Some(ClockAnchor {
-                clock_ms,
-                wall_ms: BASE_MS,
-            })
-        };
+        let anchored = |clock_ms| Some(anchor(clock_ms, BASE_MS));
         for (case, anchor, stamp_ms, wall_ms, clock_ms, ignored_days) in [
             ("a new cluster", None, 0, BASE_MS, BASE_MS, None),
             (
@@ -241,7 +240,6 @@ mod tests {
 
     #[test]
     fn anchor_is_rewritten_on_drift_and_daily() {
-        let anchor = |clock_ms, wall_ms| ClockAnchor { clock_ms, wall_ms };
         let earlier = Some(anchor(BASE_MS, BASE_MS + 7));
         assert!(anchor(BASE_MS, BASE_MS).should_replace(None));
         for (later, expected) in [
@@ -261,10 +259,7 @@ mod tests {
     fn boot_anchor_is_valid_for_one_boot() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("clock-boot");
-        let anchor = ClockAnchor {
-            clock_ms: 258,
-            wall_ms: 3,
-        };
+        let anchor = anchor(258, 3);
         anchor.write_for_boot(&path).unwrap();
         assert_eq!(ClockAnchor::read_for_boot(&path), Some(anchor));
         marker::write(&path, BOOT_MAGIC, [!sys::boot_id().unwrap(), 258, 3]).unwrap();
@@ -278,10 +273,7 @@ mod tests {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("clock");
         assert_eq!(ClockAnchor::read(&path).unwrap(), None);
-        let anchor = ClockAnchor {
-            clock_ms: 258,
-            wall_ms: 3,
-        };
+        let anchor = anchor(258, 3);
         anchor.write(&path).unwrap();
         assert_eq!(
             std::fs::read(&path).unwrap()[..24],

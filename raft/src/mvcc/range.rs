@@ -366,14 +366,13 @@ mod tests {
     use std::cell::Cell;
     use std::collections::{BTreeMap, BTreeSet};
 
-    use bytes::Bytes;
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom;
     use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::command::op::TxnOp;
-    use crate::state::tests::{apply_next, put, state_after, txn_of};
+    use crate::state::tests::{apply_next, put, state_after, txn_of, txn_put};
     use crate::testing::seed::seed;
 
     /// The name of an entry, and its number of keys if it is a common prefix.
@@ -468,13 +467,7 @@ mod tests {
                 TxnOp::Delete { key }
             } else {
                 keys.insert(key.clone());
-                TxnOp::Put {
-                    key,
-                    value: Bytes::new(),
-                    content_type: String::new(),
-                    ttl_ms: None,
-                    session: None,
-                }
+                txn_put(key, b"")
             };
             apply_next(&mut state, txn_of([op]));
             revisions.push((state.revision(), keys.clone()));

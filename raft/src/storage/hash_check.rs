@@ -146,7 +146,7 @@ mod tests {
 
     use super::*;
     use crate::state::record::{Metadata, Record, ValueV1};
-    use crate::state::tests::sample_state;
+    use crate::state::tests::{apply_next, put, sample_state};
 
     /// Returns a copy of `state` with one bit flipped in the value of `key`.
     fn with_bit_flip(state: &State, key: &str) -> State {
@@ -196,7 +196,7 @@ mod tests {
         let checks = HashChecks::default();
         let first = state.applied_index();
         checks.start(Arc::new(state.clone()));
-        crate::state::tests::apply(&mut state, first + 1, crate::state::tests::put("b", b"2"));
+        apply_next(&mut state, put("b", b"2"));
         checks.start(Arc::new(state));
         assert_eq!(checks.status_at(first), None);
         assert!(wait_for_digest(&checks, first + 1).await.is_consistent());

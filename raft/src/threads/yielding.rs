@@ -108,17 +108,21 @@ mod tests {
         (yields, slow)
     }
 
-    #[test]
-    fn keeps_yielding_next_to_cooperative_processes() {
-        let second = Duration::from_secs(1);
-        assert_eq!(simulate(second, |_| FAST_YIELD).0, 2500);
-        let (yields, slow) = simulate(second, |number| {
-            if number.is_multiple_of(50) {
+    fn one_slow_in(period: u32) -> impl Fn(u32) -> Duration {
+        move |number| {
+            if number.is_multiple_of(period) {
                 SLOW_YIELD
             } else {
                 FAST_YIELD
             }
-        });
+        }
+    }
+
+    #[test]
+    fn keeps_yielding_next_to_cooperative_processes() {
+        let second = Duration::from_secs(1);
+        assert_eq!(simulate(second, |_| FAST_YIELD).0, 2500);
+        let (yields, slow) = simulate(second, one_slow_in(50));
         assert!(
             yields > 2000 && slow > 40,
             "with one slow yield in 50: {yields} yields, {slow} of them slow"
@@ -130,14 +134,7 @@ mod tests {
         let (yields, _) = simulate(Duration::from_secs(60), |_| SLOW_YIELD);
         // Five yields, then one after each pause of 0.1, 0.2 … 6.4 s, then one every 10 s.
         assert!((10..=20).contains(&yields), "{yields}");
-        let quarter = |number: u32| {
-            if number.is_multiple_of(4) {
-                SLOW_YIELD
-            } else {
-                FAST_YIELD
-            }
-        };
-        let (_, slow) = simulate(Duration::from_secs(60), quarter);
+        let (_, slow) = simulate(Duration::from_secs(60), one_slow_in(4));
         assert!(
             (10..=40).contains(&slow),
             "with one slow yield in 4: {slow} slow yields"

@@ -1,6 +1,7 @@
-use std::fs;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -27,7 +28,9 @@ use crate::value_log::writer::BackgroundWriter;
 const STORED_VALUE: [u8; 513] = [0xee; 513];
 
 /// Writes file 1, which has every kind of change, previous record and index entry.
-fn small_file(disk: &Disk) -> ValueLog {
+fn small_file() -> (Disk, ValueLog, PathBuf) {
+    let disk = Disk::new();
+    let path = disk.directory.path(1);
     let mut state = state_after([
         put("k", b"1"),
         put("k", &STORED_VALUE),
@@ -35,7 +38,7 @@ fn small_file(disk: &Disk) -> ValueLog {
         Op::delete("k"),
     ]);
     disk.persist(&mut state);
-    state.history.log
+    (disk, state.history.log, path)
 }
 
 /// Reads all changes and values of [`small_file`].
@@ -62,16 +65,24 @@ fn compact_all(disk: &Disk, state: &mut State) -> u64 {
     revision
 }
 
-fn assert_corrupt(error: &io::Error) {
+fn dump_after_reopening(disk: &Disk, state: &mut State, compacted_revision: u64) -> Vec<String> {
+    let log = &state.history.log;
+    state.history = disk.reopen(log, log.end(), compacted_revision);
+    dump_state(state)
+}
+
+#[track_caller]
+fn assert_corrupt<T: fmt::Debug>(result: io::Result<T>) {
+    let error = result.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
     assert!(error.to_string().contains("values-00000001"), "{error}");
 }
 
 #[test]
 fn golden_bytes() {
-    let disk = Disk::new();
-    let descriptor = descriptors(&small_file(&disk))[0];
-    let file = fs::read(disk.directory.path(1)).unwrap();
+    let (_disk, log, path) = small_file();
+    let descriptor = descriptors(&log)[0];
+    let file = fs::read(path).unwrap();
     let mut windows = file.windows(STORED_VALUE.len());
     let start = windows.position(|bytes| bytes == STORED_VALUE).unwrap();
     let written = [
@@ -88,8 +99,7 @@ fn golden_bytes() {
 
 #[test]
 fn detects_every_bit_flip() {
-    let disk = Disk::new();
-    let (log, path) = (small_file(&disk), disk.directory.path(1));
+    let (disk, log, path) = small_file();
     let (original, files) = (fs::read(&path).unwrap(), descriptors(&log));
     let expected = read_small_file(&log).unwrap();
     assert_eq!(expected.1, [&b"1"[..], &STORED_VALUE, b"2"]);
@@ -103,7 +113,7 @@ fn detects_every_bit_flip() {
         let directory = ValueDirectory::new(disk.dir.path(), CACHE_BYTES).unwrap();
         let opened = ValueLog::open(&directory, &files, log.end(), 0);
         if offset >= files[0].index_offset {
-            assert_corrupt(&opened.unwrap_err());
+            assert_corrupt(opened);
             let (salvaged, _) =
                 ValueLog::salvage(&directory, &files, log.end(), 0, |_| true).unwrap();
             let read = |segment: &Arc<Segment>| segment.read_value(stored).ok();
@@ -120,41 +130,39 @@ fn detects_every_bit_flip() {
         if offset < DATA_OFFSET {
             assert_eq!(read_small_file(&log).unwrap(), expected);
         } else {
-            assert_corrupt(&read_small_file(&log).unwrap_err());
+            assert_corrupt(read_small_file(&log));
         }
         assert!(has_suspect_file(&log));
-        assert_corrupt(&log.files()[0].verify(|| ()).unwrap_err());
+        assert_corrupt(log.files()[0].verify(|| ()));
     }
 }
 
 #[test]
 fn detects_every_change_of_size() {
-    let disk = Disk::new();
-    let (log, path) = (small_file(&disk), disk.directory.path(1));
+    let (disk, log, path) = small_file();
     let (files, expected) = (descriptors(&log), read_small_file(&log).unwrap());
     let open = || ValueLog::open(&disk.directory, &files, log.end(), 0);
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.set_len(files[0].bytes + 1).unwrap();
-    assert_corrupt(&open().unwrap_err());
+    assert_corrupt(open());
     for bytes in (0..files[0].bytes).rev() {
         file.set_len(bytes).unwrap();
-        assert_corrupt(&open().unwrap_err());
-        assert_corrupt(&log.files()[0].verify(|| ()).unwrap_err());
+        assert_corrupt(open());
+        assert_corrupt(log.files()[0].verify(|| ()));
         if bytes >= files[0].index_offset {
             assert_eq!(read_small_file(&log).unwrap(), expected)
         } else {
-            assert_corrupt(&read_small_file(&log).unwrap_err())
+            assert_corrupt(read_small_file(&log))
         }
     }
     fs::remove_file(&path).unwrap();
-    assert_corrupt(&open().unwrap_err());
-    assert_corrupt(&read_small_file(&log).unwrap_err());
+    assert_corrupt(open());
+    assert_corrupt(read_small_file(&log));
 }
 
 #[test]
 fn newer_format_is_not_corruption() {
-    let disk = Disk::new();
-    let (log, path) = (small_file(&disk), disk.directory.path(1));
+    let (disk, log, path) = small_file();
     let (mut file, mut bytes) = (descriptors(&log)[0], fs::read(&path).unwrap());
     bytes[7] = 2;
     *bytes.last_mut().unwrap() ^= 1;
@@ -189,7 +197,7 @@ fn copy_restores_patched_values_and_the_index() {
     fs::write(&path, damaged).unwrap();
     assert!(copy(false).unwrap() == original);
     fs::write(&path, &original[..BLOCK_BYTES]).unwrap();
-    assert_corrupt(&copy(false).unwrap_err());
+    assert_corrupt(copy(false));
     assert!(copy(true).unwrap() == original);
 }
 
@@ -269,11 +277,10 @@ fn failed_removal_is_repeated() {
 
 #[test]
 fn rejects_files_that_do_not_match_the_addresses() {
-    let disk = Disk::new();
-    let log = small_file(&disk);
+    let (disk, log, _) = small_file();
     let file = descriptors(&log)[0];
     for (files, end) in [(&[file][..], log.end() - 1), (&[file, file], log.end())] {
-        assert_corrupt(&ValueLog::open(&disk.directory, files, end, 0).unwrap_err());
+        assert_corrupt(ValueLog::open(&disk.directory, files, end, 0));
     }
 }
 
@@ -301,8 +308,7 @@ fn collection_bounds_the_garbage_in_cold_files() {
             cold_bytes <= live_bytes + live_bytes / divisor,
             "round {round}: {cold_bytes} bytes hold {live_bytes} live bytes"
         );
-        state.history = disk.reopen(&state.history.log, state.history.log.end(), revision);
-        assert_eq!(dump_state(&state), expected);
+        assert_eq!(dump_after_reopening(&disk, &mut state, revision), expected);
         assert!(plan(&state, revision, is_disk_low).is_empty());
     }
 }
@@ -333,12 +339,7 @@ fn rewrites_fit_in_the_space_of_a_low_disk() {
         disk.persist(&mut state);
     }
     let revision = compact_all(&disk, &mut state);
-    let values = || {
-        state
-            .keys
-            .values()
-            .filter_map(|record| record.stored_value())
-    };
+    let values = || state.stored_values();
     let plan = state
         .history
         .log
@@ -408,8 +409,7 @@ fn failed_rewrite_loses_no_value() {
                 }
             }
         }
-        state.history = disk.reopen(&state.history.log, state.history.log.end(), revision);
-        assert_eq!(dump_state(&state), expected);
+        assert_eq!(dump_after_reopening(&disk, &mut state, revision), expected);
     }
 }
 
@@ -453,7 +453,7 @@ fn collection_does_not_copy_a_corrupt_value() {
     let value = state.get("b").unwrap().stored_value().unwrap();
     overwrite(&state.history.log, value.address, &[9]);
     let copied = plan(&state, revision, false)[0].copy_live_values(&disk.directory);
-    assert_corrupt(&copied.unwrap_err());
+    assert_corrupt(copied);
     assert!(has_suspect_file(&state.history.log) && disk.file_count() == 2);
 
     // Once it is known to be lost, it does not keep the garbage around it.
@@ -535,10 +535,6 @@ fn cache_stays_within_its_limit() {
     }
 }
 
-fn buffered_bytes(log: &ValueLog) -> u64 {
-    log.segments().iter().map(|s| s.buffered_bytes()).sum()
-}
-
 #[tokio::test]
 async fn values_stay_readable_while_they_are_written_in_the_background() {
     let (mut state, disk) = (State::default(), Disk::new());
@@ -555,15 +551,14 @@ async fn values_stay_readable_while_they_are_written_in_the_background() {
         }
     }
     let started = Instant::now();
-    while buffered_bytes(&state.history.log) > BLOCK_BYTES as u64 {
+    while state.history.log.buffered_bytes() > BLOCK_BYTES as u64 {
         assert!(started.elapsed() < Duration::from_secs(60));
         tokio::time::sleep(Duration::from_millis(1)).await;
         writer.write(&state.history.log, false).await.unwrap();
     }
     disk.persist(&mut state);
     let expected = dump_state(&state);
-    state.history = disk.reopen(&state.history.log, state.history.log.end(), 0);
-    assert_eq!(dump_state(&state), expected);
+    assert_eq!(dump_after_reopening(&disk, &mut state, 0), expected);
     for file in state.history.log.files() {
         file.verify(|| ()).unwrap();
     }
@@ -579,7 +574,7 @@ async fn writer_waits_for_the_disk_when_its_buffer_is_full() {
         }
         let mut writer = BackgroundWriter::new(Arc::clone(&disk.directory));
         assert_eq!(writer.write(&log, false).await.is_err(), is_broken);
-        assert_eq!(buffered_bytes(&log) > 0, is_broken);
+        assert_eq!(log.buffered_bytes() > 0, is_broken);
         if is_broken {
             // A failed write is never retried, even if its cause is gone.
             fs::remove_dir(disk.directory.path(1)).unwrap();

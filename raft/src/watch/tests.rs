@@ -387,12 +387,7 @@ async fn corrupt_history_stops_watcher() {
 async fn only_lock_watchers_see_internal_keys() {
     let mut node = Node::new();
     let _open = node.waiting_reader("other").await;
-    let (ttl_ms, metadata) = (1000, Bytes::new());
-    node.apply(&Op::OpenSession {
-        id: None,
-        ttl_ms,
-        metadata,
-    });
+    node.apply(&Op::open_session(None, 1000));
     node.apply(&Op::AcquireLock {
         lock: "l".into(),
         session: 1,

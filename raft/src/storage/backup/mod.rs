@@ -501,15 +501,14 @@ mod tests {
     use super::*;
     use crate::command::key::Key;
     use crate::state::history::History;
-    use crate::state::tests::{apply, put};
+    use crate::state::tests::{apply_next, put};
     use crate::value_log::ValueDirectory;
 
     /// Returns a state with every kind of item, and a value that is not inline.
     fn sample_state() -> State {
         let mut state = crate::state::tests::sample_state();
         for value in [[1; 600], [2; 600]] {
-            let index = state.applied_index() + 1;
-            apply(&mut state, index, put("stored", &value));
+            apply_next(&mut state, put("stored", &value));
         }
         state
     }
@@ -518,10 +517,12 @@ mod tests {
         Backup::new(Arc::new(sample_state()), 0xabc, "n1", 1_700_000_000_000)
     }
 
-    fn sample_file(dir: &TempDir) -> (PathBuf, Vec<u8>) {
+    fn sample_file() -> (TempDir, PathBuf, Vec<u8>) {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("b");
         let mut bytes = Vec::new();
         sample().write_blocking(&mut bytes).unwrap();
-        (dir.path().join("b"), bytes)
+        (dir, path, bytes)
     }
 
     fn read(path: &Path, bytes: &[u8]) -> Result<(State, BackupHeader), BackupError> {
@@ -538,8 +539,7 @@ mod tests {
 
     #[test]
     fn round_trips_state() {
-        let dir = TempDir::new().unwrap();
-        let (path, bytes) = sample_file(&dir);
+        let (_dir, path, bytes) = sample_file();
         let (state, header) = read(&path, &bytes).unwrap();
         let original = sample_state();
         assert_eq!(header, sample().header);
@@ -565,8 +565,7 @@ mod tests {
 
     #[test]
     fn detects_bit_flips_and_truncation() {
-        let dir = TempDir::new().unwrap();
-        let (path, good) = sample_file(&dir);
+        let (_dir, path, good) = sample_file();
         // Test all of the framing but only a sample of the item bytes, which are verified as in any
         // item stream.
         let is_tested = |offset: &usize| {
@@ -594,8 +593,7 @@ mod tests {
 
     #[test]
     fn errors_describe_the_problem() {
-        let dir = TempDir::new().unwrap();
-        let (path, good) = sample_file(&dir);
+        let (_dir, path, good) = sample_file();
         let newer = [b"hearth-backup 7\n", &good[16..]].concat();
         let older = [b"hearth-backup 1\n", &good[16..]].concat();
         let mut flipped = good.clone();

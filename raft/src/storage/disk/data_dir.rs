@@ -670,6 +670,12 @@ mod tests {
         DataDir::lock(path.path()).unwrap();
     }
 
+    #[track_caller]
+    fn assert_refused(path: &Path, name: &str, reason: &str) {
+        let error = DataDir::open(path, name).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+
     #[test]
     fn golden_file() {
         let json = identity().to_json();
@@ -699,13 +705,11 @@ mod tests {
         let path = parent.path().join("data");
         let (dir, found) = DataDir::open(&path, "n1").unwrap();
         assert_eq!(found, None);
-        let in_use = DataDir::open(&path, "n1").unwrap_err().to_string();
-        assert!(in_use.contains("in use by another process"), "{in_use}");
+        assert_refused(&path, "n1", "in use by another process");
         dir.write_identity(&identity()).unwrap();
         drop(dir);
         assert_eq!(DataDir::open(&path, "n1").unwrap().1, Some(identity()));
-        let other = DataDir::open(&path, "n2").unwrap_err().to_string();
-        assert!(other.contains("belongs to node n1, not to n2"), "{other}");
+        assert_refused(&path, "n2", "belongs to node n1, not to n2");
     }
 
     #[tokio::test]
@@ -729,21 +733,18 @@ mod tests {
     fn leaves_unrelated_directory_untouched() {
         let dir = TempDir::new().unwrap();
         fs::write(dir.path().join("notes.txt"), "mine").unwrap();
-        let error = DataDir::open(dir.path(), "n1").unwrap_err().to_string();
-        assert!(
-            error.contains("is not empty (found \"notes.txt\")"),
-            "{error}"
-        );
+        assert_refused(dir.path(), "n1", "is not empty (found \"notes.txt\")");
         let names: Vec<_> = fs::read_dir(dir.path())
             .unwrap()
             .map(|e| e.unwrap().file_name())
             .collect();
         assert_eq!(names, ["notes.txt"]);
 
-        let error = DataDir::open(&dir.path().join("notes.txt"), "n1")
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("notes.txt: Not a directory"), "{error}");
+        assert_refused(
+            &dir.path().join("notes.txt"),
+            "n1",
+            "notes.txt: Not a directory",
+        );
     }
 
     #[test]
@@ -805,8 +806,7 @@ mod tests {
         for content in cases {
             let dir = TempDir::new().unwrap();
             fs::write(dir.path().join(IDENTITY_FILE), content).unwrap();
-            let error = DataDir::open(dir.path(), "n1").unwrap_err().to_string();
-            assert!(error.contains("cannot determine its identity"), "{error}");
+            assert_refused(dir.path(), "n1", "cannot determine its identity");
             assert_eq!(fs::read(dir.path().join(IDENTITY_FILE)).unwrap(), content);
         }
     }

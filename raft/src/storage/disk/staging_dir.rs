@@ -244,20 +244,15 @@ mod tests {
         }
     }
 
-    fn read_node_files(dir: &Path) -> Vec<String> {
-        NODE_FILES
-            .iter()
-            .map(|file| fs::read_to_string(dir.join(file)).unwrap_or_default())
-            .collect()
-    }
-
-    /// Returns the expected contents after a replacement: the new files, and the old files that
-    /// were moved aside.
-    fn expected_after_replacement() -> (Vec<String>, Vec<String>) {
-        (
-            vec!["new".into(); NODE_FILES.len()],
-            vec!["old".into(); NODE_FILES.len()],
-        )
+    #[track_caller]
+    fn assert_node_files(dir: &Path, content: &str) {
+        for file in NODE_FILES {
+            assert_eq!(
+                fs::read_to_string(dir.join(file)).unwrap(),
+                content,
+                "{file}"
+            );
+        }
     }
 
     #[test]
@@ -267,18 +262,12 @@ mod tests {
         fs::write(dir.path().join("backup"), "not a part").unwrap();
         let lock = Arc::new(DataDir::lock(dir.path()).unwrap());
         drop(StagingDir::create(Arc::clone(&lock)).unwrap());
-        assert_eq!(
-            read_node_files(dir.path()),
-            ["old"; NODE_FILES.len()],
-            "an abandoned replacement changed the data"
-        );
+        assert_node_files(dir.path(), "old");
         let staging = StagingDir::create(lock).unwrap();
         write_node_files(staging.path(), "new");
         let aside = staging.commit().unwrap().unwrap();
-        assert_eq!(
-            (read_node_files(dir.path()), read_node_files(&aside)),
-            expected_after_replacement()
-        );
+        assert_node_files(dir.path(), "new");
+        assert_node_files(&aside, "old");
         let mut remaining: Vec<_> = fs::read_dir(dir.path())
             .unwrap()
             .map(|e| e.unwrap().file_name())
@@ -322,10 +311,8 @@ mod tests {
                 fs::rename(new.join(file), dir.join(file)).unwrap();
             }
             recover_interrupted_replacement(dir).unwrap();
-            assert_eq!(
-                (read_node_files(dir), read_node_files(&aside)),
-                expected_after_replacement()
-            );
+            assert_node_files(dir, "new");
+            assert_node_files(&aside, "old");
             assert!(!new.exists() && find_pending(dir).unwrap().is_none());
         }
 
@@ -338,7 +325,8 @@ mod tests {
         assert!(error.contains("was not completed"), "{error}");
         write_node_files(dir.path(), "old");
         recover_interrupted_replacement(dir.path()).unwrap();
-        assert!(!staging_path.exists() && read_node_files(dir.path()) == ["old"; NODE_FILES.len()]);
+        assert!(!staging_path.exists());
+        assert_node_files(dir.path(), "old");
         recover_interrupted_replacement(&dir.path().join("nowhere")).unwrap();
     }
 }

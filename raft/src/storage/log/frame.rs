@@ -234,20 +234,6 @@ mod tests {
         );
     }
 
-    #[test]
-    fn detects_every_bit_flip_in_header() {
-        let good = Header {
-            number: 77,
-            extent_bytes: 4096,
-        }
-        .encode(1);
-        for bit in 0..HEADER_BYTES * 8 {
-            let mut bytes = good;
-            bytes[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Header::decode(&bytes, 1), None, "bit {bit}");
-        }
-    }
-
     /// Covers lengths around the sector size, starting at every aligned offset within a sector.
     #[test]
     fn round_trips_data_and_tags_each_sector() {

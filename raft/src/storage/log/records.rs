@@ -204,12 +204,15 @@ fn invalid_data(message: impl Into<String>) -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use openraft::EntryPayload;
 
     use super::*;
     use crate::command::Command;
-    use crate::command::op::Op;
+    use crate::state::tests::age;
     use crate::testing::golden;
+    use crate::types::member::Member;
     use crate::types::raft::{LogId, Membership};
 
     /// Returns the bytes that `put` appends to a frame.
@@ -221,31 +224,18 @@ mod tests {
             .split_off(crate::storage::log::frame::HEADER_BYTES)
     }
 
-    fn command_entry() -> Entry {
-        let command = Command::encode(&Op::AgeAppend {
-            name: "n".into(),
-            age: 9,
+    fn encode(record: &Record) -> Vec<u8> {
+        encoded_bytes(|frame| match record {
+            Record::PriorState(state) => put_prior_state(frame, state),
+            Record::Entry(entry) => put_entry(frame, entry).map(drop),
+            Record::Vote(vote) => put_vote(frame, vote),
+            Record::Committed(id) => put_committed(frame, id),
+            Record::Truncated(from) => put_truncated(frame, *from),
+            Record::Purged(id) => put_purged(frame, id),
         })
-        .unwrap();
-        Entry {
-            log_id: LogId::new_term_index(2, 256),
-            payload: EntryPayload::Normal(command.into()),
-        }
     }
 
-    fn membership_entry() -> Entry {
-        let mut member = crate::types::member::Member::new("a", "b");
-        member.level = 6;
-        let members = std::collections::BTreeMap::from([(1, member)]);
-        let membership =
-            Membership::new(vec![std::collections::BTreeSet::from([1])], members).unwrap();
-        Entry {
-            log_id: LogId::new_term_index(2, 257),
-            payload: EntryPayload::Membership(membership),
-        }
-    }
-
-    fn sample_records() -> Vec<(&'static str, Record, Vec<u8>)> {
+    fn sample_records() -> [(&'static str, Record); 8] {
         let id = LogIdV1 {
             term: 2,
             index: 256,
@@ -261,71 +251,48 @@ mod tests {
             purged: None,
             last: Some(id),
         };
-        let blank = Entry {
-            log_id: LogId::new_term_index(2, 255),
-            payload: EntryPayload::Blank,
+        let command = Command::encode(&age("n", 9)).unwrap();
+        let member = Member {
+            level: 6,
+            ..Member::new("a", "b")
         };
-        let entry = |entry: &Entry| encoded_bytes(|frame| put_entry(frame, entry).map(drop));
-        vec![
+        let membership = Membership::new(vec![[1].into()], BTreeMap::from([(1, member)])).unwrap();
+        let entry = |index, payload| {
+            let log_id = LogId::new_term_index(2, index);
+            Record::Entry(Entry { log_id, payload })
+        };
+        [
+            ("prior state", Record::PriorState(prior_state)),
+            ("entry blank", entry(255, EntryPayload::Blank)),
             (
-                "log record prior state",
-                Record::PriorState(prior_state.clone()),
-                encoded_bytes(|frame| put_prior_state(frame, &prior_state)),
+                "entry command",
+                entry(256, EntryPayload::Normal(command.into())),
             ),
             (
-                "log record entry blank",
-                Record::Entry(blank.clone()),
-                entry(&blank),
+                "entry membership",
+                entry(257, EntryPayload::Membership(membership)),
             ),
-            (
-                "log record entry command",
-                Record::Entry(command_entry()),
-                entry(&command_entry()),
-            ),
-            (
-                "log record entry membership",
-                Record::Entry(membership_entry()),
-                entry(&membership_entry()),
-            ),
-            (
-                "log record vote",
-                Record::Vote(vote),
-                encoded_bytes(|frame| put_vote(frame, &vote)),
-            ),
-            (
-                "log record committed",
-                Record::Committed(id),
-                encoded_bytes(|frame| put_committed(frame, &id)),
-            ),
-            (
-                "log record truncated",
-                Record::Truncated(7),
-                encoded_bytes(|frame| put_truncated(frame, 7)),
-            ),
-            (
-                "log record purged",
-                Record::Purged(id),
-                encoded_bytes(|frame| put_purged(frame, &id)),
-            ),
+            ("vote", Record::Vote(vote)),
+            ("committed", Record::Committed(id)),
+            ("truncated", Record::Truncated(7)),
+            ("purged", Record::Purged(id)),
         ]
     }
 
     #[test]
     fn records_match_golden_bytes_and_round_trip() {
-        let written: Vec<_> = sample_records()
-            .into_iter()
-            .map(|(name, _, bytes)| (name.to_owned(), bytes))
-            .collect();
+        let written = sample_records().map(|(name, record)| {
+            let bytes = encode(&record);
+            assert_eq!(read(&bytes).unwrap(), (record, bytes.len()), "{name}");
+            (format!("log record {name}"), bytes)
+        });
         golden::check(golden::LOG, "", &written);
-        for (name, record, bytes) in sample_records() {
-            let (read, len) = read(&bytes).unwrap();
-            assert_eq!((read, len), (record, bytes.len()), "{name}");
-        }
     }
 
     #[test]
     fn detects_every_bit_flip_and_truncation() {
-        for (name, _, good) in sample_records() {
+        for (name, record) in sample_records() {
+            let good = encode(&record);
             for at in 0..good.len() {
                 assert!(read(&good[..at]).is_err(), "{name} truncated at {at}");
                 for bit in 0..8 {
@@ -339,20 +306,14 @@ mod tests {
 
     #[test]
     fn reports_records_written_by_newer_version() {
-        let mut unknown = Frame::new(0, &[], Vec::new());
-        put_record(&mut unknown, 99, [&[1], &[]]).unwrap();
-        let mut format = Frame::new(0, &[], Vec::new());
-        put_record(&mut format, VOTE, [&[9], &[]]).unwrap();
-        let mut entry = Frame::new(0, &[], Vec::new());
-        put_record(&mut entry, ENTRY, [&[9; ENTRY_HEADER_BYTES], &[]]).unwrap();
-        for (frame, message) in [
-            (unknown, "kind 99"),
-            (format, "vote: format 9"),
-            (entry, "entry: format 9"),
+        for (kind, message) in [
+            (99, "kind 99"),
+            (VOTE, "vote: format 9"),
+            (ENTRY, "entry: format 9"),
         ] {
-            let error = read(&frame.bytes[crate::storage::log::frame::HEADER_BYTES..])
-                .unwrap_err()
-                .to_string();
+            let body = [9; ENTRY_HEADER_BYTES];
+            let bytes = encoded_bytes(|frame| put_record(frame, kind, [&body, &[]]).map(drop));
+            let error = read(&bytes).unwrap_err().to_string();
             assert!(
                 error.contains(message) && error.contains("a newer Hearth wrote it"),
                 "{error}"

@@ -55,39 +55,22 @@ impl<K: Ord + Clone, V: Clone> BulkLoader<K, V> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::cell::Cell;
 
     use super::*;
 
+    thread_local! {
+        static CLONES: Cell<usize> = const { Cell::new(0) };
+    }
+
     /// A key that counts its clones. `imbl` clones one key per node split.
-    #[derive(Debug)]
-    struct Key(u32, Arc<AtomicUsize>);
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    struct Key(u32);
 
     impl Clone for Key {
         fn clone(&self) -> Self {
-            self.1.fetch_add(1, Ordering::Relaxed);
-            Self(self.0, Arc::clone(&self.1))
-        }
-    }
-
-    impl PartialEq for Key {
-        fn eq(&self, other: &Self) -> bool {
-            self.0 == other.0
-        }
-    }
-
-    impl Eq for Key {}
-
-    impl PartialOrd for Key {
-        fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-            Some(self.cmp(other))
-        }
-    }
-
-    impl Ord for Key {
-        fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-            self.0.cmp(&other.0)
+            CLONES.set(CLONES.get() + 1);
+            Self(self.0)
         }
     }
 
@@ -95,14 +78,13 @@ mod tests {
     fn fills_nodes_densely() {
         const KEYS: u32 = 100_000;
         const NODE_KEYS: usize = 16;
-        let splits = Arc::new(AtomicUsize::new(0));
-        let keys = || (0..KEYS).map(|key| Key(key, Arc::clone(&splits)));
+        let keys = || (0..KEYS).map(Key);
 
         let mut plain = OrdMap::new();
         for key in keys() {
             plain.insert(key, ());
         }
-        let nodes_plain = splits.swap(0, Ordering::Relaxed);
+        let nodes_plain = CLONES.take();
         assert!(
             nodes_plain > KEYS as usize / NODE_KEYS * 19 / 10,
             "expected half-empty nodes, found {nodes_plain} nodes"
@@ -113,7 +95,7 @@ mod tests {
             loader.insert(&mut map, key, ());
         }
         loader.flush(&mut map);
-        let nodes = splits.swap(0, Ordering::Relaxed);
+        let nodes = CLONES.take();
         assert!(
             nodes < KEYS as usize / NODE_KEYS * 11 / 10,
             "expected at most 10 % empty space, found {nodes} nodes"

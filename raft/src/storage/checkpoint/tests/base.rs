@@ -4,6 +4,7 @@
 #[allow(dead_code, reason = "the tests do not call the example's `main`")]
 mod example;
 
+use std::io::BufRead;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ use crate::storage::snapshot::items::{ItemSink, ItemV2};
 /// Environment variable that makes the test process reopen a state in a loop until it is killed.
 const READER_DIR: &str = "HEARTH_TEST_READER_DIR";
 
-fn write_sample_bases(dir: &Path) -> State {
-    let (checkpoints, _) = open(dir).unwrap();
+fn write_sample_bases() -> (TempDir, State) {
+    let (dir, checkpoints) = create();
     let long = "p".repeat(1000);
     let keys = (0..300).map(|n| put(&format!("{long}{n:06}"), &[7; 64]));
     let sizes = [0, 1, 511, 512, 513, 9000, 100_000]
@@ -29,10 +30,9 @@ fn write_sample_bases(dir: &Path) -> State {
         .enumerate();
     let values = sizes.map(|(n, size)| put(&format!("{n:03}"), &vec![1; *size]));
     let mut state = state_after(keys.chain(values).chain([age("n", 1)]));
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    checkpoints.compact_all(&state);
-    assert_eq!(checkpoints.base_and_journal_counts().1, 0);
-    state
+    checkpoints.save_as_bases(&mut state);
+    assert_eq!(checkpoints.journal_count(), 0);
+    (dir, state)
 }
 
 /// Writes a base with the items that `put_items` produces, and checks that it reads them back
@@ -138,8 +138,7 @@ fn splits_long_age_lists_and_large_responses() {
 
 #[test]
 fn example_looks_up_keys_in_a_checkpoint() {
-    let dir = TempDir::new().unwrap();
-    let state = write_sample_bases(dir.path());
+    let (dir, state) = write_sample_bases();
     let before = read_files(dir.path());
     let mut found = BTreeMap::new();
     for name in file_names(dir.path()) {
@@ -170,6 +169,12 @@ fn example_looks_up_keys_in_a_checkpoint() {
     assert!(read_files(dir.path()) == before);
 }
 
+#[track_caller]
+fn assert_loads_unchanged(dir: &TempDir, state: &State, files: &Files) {
+    assert_same_state(&reopen(dir.path()).unwrap().1, state);
+    assert!(read_files(dir.path()) == *files);
+}
+
 /// Opening and reading a base changes no byte, even if the process is killed midway.
 #[test]
 fn reading_changes_no_byte() {
@@ -180,15 +185,10 @@ fn reading_changes_no_byte() {
             reopen(Path::new(&dir)).unwrap();
         }
     }
-    let dir = TempDir::new().unwrap();
-    let state = write_sample_bases(dir.path());
+    let (dir, state) = write_sample_bases();
     let before = read_files(dir.path());
     for _ in 0..3 {
-        assert_eq!(
-            dump_state(&reopen(dir.path()).unwrap().1),
-            dump_state(&state)
-        );
-        assert!(read_files(dir.path()) == before);
+        assert_loads_unchanged(&dir, &state, &before);
     }
     let mut rng = StdRng::seed_from_u64(seed());
     for _ in 0..15 {
@@ -203,14 +203,8 @@ fn reading_changes_no_byte() {
             .spawn()
             .unwrap();
         // Wait until the reader reports that it has started.
-        let mut output = String::new();
-        let mut lines = io::BufReader::new(reader.stdout.take().unwrap());
-        while !output.contains("reader started") {
-            assert!(
-                io::BufRead::read_line(&mut lines, &mut output).unwrap() > 0,
-                "{output}"
-            );
-        }
+        let mut lines = io::BufReader::new(reader.stdout.take().unwrap()).lines();
+        assert!(lines.any(|line| line.unwrap().contains("reader started")));
         std::thread::sleep(Duration::from_micros(rng.random_range(0..60_000)));
         reader.kill().unwrap();
         reader.wait().unwrap();
@@ -224,18 +218,13 @@ fn reading_changes_no_byte() {
             );
         }
     }
-    assert_eq!(
-        dump_state(&reopen(dir.path()).unwrap().1),
-        dump_state(&state)
-    );
-    assert!(read_files(dir.path()) == before);
+    assert_loads_unchanged(&dir, &state, &before);
 }
 
 /// sled would treat the unfinished file as finished, and report it as corrupt.
 #[test]
 fn removes_unfinished_sled_file_on_startup() {
-    let dir = TempDir::new().unwrap();
-    let state = write_sample_bases(dir.path());
+    let (dir, state) = write_sample_bases();
     let before = read_files(dir.path());
     let base = file_names(dir.path())
         .into_iter()
@@ -248,9 +237,5 @@ fn removes_unfinished_sled_file_on_startup() {
         b"half",
     )
     .unwrap();
-    assert_eq!(
-        dump_state(&reopen(dir.path()).unwrap().1),
-        dump_state(&state)
-    );
-    assert!(read_files(dir.path()) == before);
+    assert_loads_unchanged(&dir, &state, &before);
 }

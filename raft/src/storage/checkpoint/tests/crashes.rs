@@ -4,90 +4,44 @@
 use super::snapshots::{Leader, missing_bytes, store};
 use super::*;
 
-/// Contents of a directory before and after an operation that must be atomic.
-struct AtomicChange {
-    files_before: BTreeMap<PathBuf, Vec<u8>>,
-    files_after: BTreeMap<PathBuf, Vec<u8>>,
-    state_before: Vec<String>,
-    state_after: Vec<String>,
-}
-
 /// Returns the contents of every file under `dir`, by relative path.
-fn read_relative(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_relative(dir: &Path) -> Files {
     let entries = read_files(dir).into_iter();
     entries
         .map(|(path, bytes)| (path.strip_prefix(dir).unwrap().to_owned(), bytes))
         .collect()
 }
 
-/// Runs `change`, which returns the dump of the new state, and records its effect on `dir`.
-fn record_change(
-    dir: &Path,
-    state_before: Vec<String>,
-    change: impl FnOnce() -> Vec<String>,
-) -> AtomicChange {
-    let files_before = read_relative(dir);
-    let state_after = change();
-    AtomicChange {
-        files_before,
-        files_after: read_relative(dir),
-        state_before,
-        state_after,
-    }
-}
+/// Checks startup after every step of an atomic change from the files `before` to those in `dir`:
+/// each new file is written (first partially), the manifest is renamed into place, and each old
+/// file is removed.
+fn check_every_step(before: &Files, dir: &TempDir, old_state: &[String], new_state: &State) {
+    let (after, new_state) = (read_relative(dir.path()), dump_state(new_state));
+    let (manifest, temp_manifest) = (PathBuf::from("manifest"), PathBuf::from("manifest.new"));
+    assert_ne!(before[&manifest], after[&manifest]);
+    let new = after
+        .iter()
+        .filter(|(path, bytes)| **path != manifest && before.get(*path) != Some(*bytes));
 
-impl AtomicChange {
-    /// Checks startup after every step: each new file is written (first partially), the manifest
-    /// is renamed into place, and each old file is removed.
-    fn check_every_step(&self) {
-        let commit_file = "manifest";
-        let is_new =
-            |(path, bytes): &(&PathBuf, &Vec<u8>)| self.files_before.get(*path) != Some(*bytes);
-        let (committed, new): (Vec<_>, Vec<_>) = self
-            .files_after
-            .iter()
-            .filter(is_new)
-            .partition(|(path, _)| path.starts_with(commit_file));
-        assert_eq!(committed.len(), 1, "{committed:?}");
-        let mut on_disk = self.files_before.clone();
-        check_startup(&on_disk, &self.state_before, "before any change");
-        for (path, bytes) in new.into_iter().chain([(
-            &PathBuf::from(commit_file).with_extension("new"),
-            committed[0].1,
-        )]) {
-            on_disk.insert(path.clone(), bytes[..bytes.len() / 2].to_vec());
-            check_startup(
-                &on_disk,
-                &self.state_before,
-                &format!("half of {}", path.display()),
-            );
-            on_disk.insert(path.clone(), bytes.clone());
-            check_startup(
-                &on_disk,
-                &self.state_before,
-                &format!("all of {}", path.display()),
-            );
+    let mut on_disk = before.clone();
+    check_startup(&on_disk, old_state, "before any change");
+    for (path, bytes) in new.chain([(&temp_manifest, &after[&manifest])]) {
+        for len in [bytes.len() / 2, bytes.len()] {
+            on_disk.insert(path.clone(), bytes[..len].to_vec());
+            check_startup(&on_disk, old_state, &format!("{len} bytes of {path:?}"));
         }
-        on_disk.remove(&PathBuf::from(commit_file).with_extension("new"));
-        on_disk.insert(committed[0].0.clone(), committed[0].1.clone());
-        check_startup(&on_disk, &self.state_after, "after the commit");
-        for path in self
-            .files_before
-            .keys()
-            .filter(|path| !self.files_after.contains_key(*path))
-        {
-            on_disk.remove(path);
-            check_startup(
-                &on_disk,
-                &self.state_after,
-                &format!("after removing {}", path.display()),
-            );
-        }
+    }
+    let committed = on_disk.remove(&temp_manifest).unwrap();
+    on_disk.insert(manifest.clone(), committed);
+    check_startup(&on_disk, &new_state, "after the commit");
+    for path in before.keys().filter(|path| !after.contains_key(*path)) {
+        on_disk.remove(path);
+        check_startup(&on_disk, &new_state, &format!("after removing {path:?}"));
     }
 }
 
 /// Starts from the files `on_disk`, and verifies the value files that the state needs.
-fn start_from(on_disk: &BTreeMap<PathBuf, Vec<u8>>, step: &str) -> (TempDir, Checkpoints, View) {
+fn start_from(on_disk: &Files, step: &str) -> (TempDir, Checkpoints, View) {
     let dir = TempDir::new().unwrap();
     for (path, bytes) in on_disk {
         write(&dir.path().join(path), bytes);
@@ -101,12 +55,12 @@ fn start_from(on_disk: &BTreeMap<PathBuf, Vec<u8>>, step: &str) -> (TempDir, Che
     (dir, checkpoints, loaded)
 }
 
-fn check_startup(on_disk: &BTreeMap<PathBuf, Vec<u8>>, expected: &[String], step: &str) {
+fn check_startup(on_disk: &Files, expected: &[String], step: &str) {
     let (dir, checkpoints, loaded) = start_from(on_disk, step);
     assert_eq!(dump_state(&loaded), expected, "{step}");
     let mut next = State::from_checkpointed(&loaded);
     apply(&mut next, 9000, put("next", &[9; 2000]));
-    checkpoints.write_blocking(next.freeze()).unwrap();
+    checkpoints.save(&mut next);
     let (checkpoints, loaded) = restart(checkpoints, &dir);
     assert_eq!(dump_state(&loaded), dump_state(&next), "{step}");
     assert_only_live_files(&checkpoints);
@@ -115,109 +69,92 @@ fn check_startup(on_disk: &BTreeMap<PathBuf, Vec<u8>>, expected: &[String], step
 #[test]
 fn checkpoint_is_atomic() {
     for is_full in [false, true] {
-        let dir = TempDir::new().unwrap();
-        let (checkpoints, _) = open(dir.path()).unwrap();
+        let (dir, checkpoints) = create();
         let mut state = sample_state();
-        checkpoints.write_blocking(state.freeze()).unwrap();
-        let change = record_change(dir.path(), dump_state(&state), || {
-            apply_next(&mut state, put("a", b"new"));
-            apply_next(&mut state, put("b", &[3; 4000]));
-            let key = "large";
-            apply_next(&mut state, Op::delete(key));
-            apply_next(&mut state, age("Lukas", 9));
-            let mut frozen = state.freeze();
-            frozen.dirty.abandoned = is_full;
-            checkpoints.write_blocking(frozen).unwrap();
-            // Waits for the background cleanup.
-            drop(checkpoints);
-            dump_state(&state)
-        });
-        assert!(
-            change
-                .files_after
-                .contains_key(Path::new("values-00000002"))
-        );
-        change.check_every_step();
+        checkpoints.save(&mut state);
+        let (before, old) = (read_relative(dir.path()), dump_state(&state));
+        apply_next(&mut state, put("a", b"new"));
+        apply_next(&mut state, put("b", &[3; 4000]));
+        apply_next(&mut state, Op::delete("large"));
+        apply_next(&mut state, age("Lukas", 9));
+        let mut frozen = state.freeze();
+        frozen.dirty.abandoned = is_full;
+        checkpoints.write_blocking(frozen).unwrap();
+        // Waits for the background cleanup.
+        drop(checkpoints);
+        assert!(dir.path().join("values-00000002").exists());
+        check_every_step(&before, &dir, &old, &state);
     }
 }
 
 #[test]
 fn compaction_preserves_state_at_every_step() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let mut state = large_state();
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    checkpoints.compact_all(&state);
-    apply(&mut state, 2000, put("000", b"changed"));
-    apply(&mut state, 2001, age("long", 7));
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save_as_bases(&mut state);
+    apply_next(&mut state, put("000", b"changed"));
+    checkpoints.save_after(&mut state, age("long", 7));
     // Check the first base, a middle one followed by the remainder of the old base, and the last,
     // which releases the journals.
     for number in 0.. {
-        let mut is_written = true;
-        let change = record_change(dir.path(), dump_state(&state), || {
-            let mut source = checkpoints.compaction_source(&state);
-            is_written = checkpoints.compact_base(&mut source).unwrap();
-            dump_state(&state)
-        });
-        if !is_written {
+        let before = read_relative(dir.path());
+        if !checkpoints
+            .compact_base(&mut checkpoints.compaction_source(&state))
+            .unwrap()
+        {
             assert!(number > 3, "{number} bases");
             return;
         }
-        if number < 2 || checkpoints.base_and_journal_counts().1 == 0 {
-            change.check_every_step();
+        if number < 2 || checkpoints.journal_count() == 0 {
+            check_every_step(&before, &dir, &dump_state(&state), &state);
         }
     }
 }
 
 #[test]
 fn collection_preserves_state_at_every_step() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let mut state = checkpoint_garbage(&checkpoints);
     // The first rewrite deletes a file, and the second copies.
     for _ in 0..2 {
         let rewrite = plan_collection(&state).pop().unwrap();
-        let change = record_change(dir.path(), dump_state(&state), || {
-            rewrite_files(&checkpoints, &mut state, rewrite);
-            dump_state(&state)
-        });
+        let (before, old) = (read_relative(dir.path()), dump_state(&state));
+        rewrite_files(&checkpoints, &mut state, rewrite);
         assert_only_live_files(&checkpoints);
-        change.check_every_step();
+        check_every_step(&before, &dir, &old, &state);
     }
 }
 
 /// Returns checkpoints with a base, a journal and value files, and the dump of their state.
-fn open_follower(dir: &Path) -> (Checkpoints, Vec<String>) {
-    let (checkpoints, _) = open(dir).unwrap();
+fn create_follower() -> (TempDir, Checkpoints, Vec<String>) {
+    let (dir, checkpoints) = create();
     let mut old = state_after([put("old", &[1; 3000]), put("a", b"of the old")]);
-    checkpoints.write_blocking(old.freeze()).unwrap();
-    checkpoints.compact_all(&old);
-    apply_next(&mut old, put("a", b"changed"));
-    checkpoints.write_blocking(old.freeze()).unwrap();
-    (checkpoints, dump_state(&old))
+    checkpoints.save_as_bases(&mut old);
+    checkpoints.save_after(&mut old, put("a", b"changed"));
+    (dir, checkpoints, dump_state(&old))
 }
 
 #[test]
 fn snapshot_install_is_atomic() {
-    let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
-    let (checkpoints, old) = open_follower(dir.path());
-    let change = record_change(dir.path(), old, || {
-        checkpoints.install(leader.transfer(&checkpoints)).unwrap();
-        // Waits for the background cleanup.
-        drop(checkpoints);
-        dump_state(&leader.state)
-    });
-    let mut kept = change.files_before.keys();
-    assert!(kept.all(|path| path.ends_with("manifest") || !change.files_after.contains_key(path)));
-    change.check_every_step();
+    let leader = Leader::new(sample_state());
+    let (dir, checkpoints, old) = create_follower();
+    let before = read_relative(dir.path());
+    checkpoints.install(leader.transfer(&checkpoints)).unwrap();
+    // Waits for the background cleanup.
+    drop(checkpoints);
+    assert!(
+        before
+            .keys()
+            .all(|path| path.ends_with("manifest") || !dir.path().join(path).exists())
+    );
+    check_every_step(&before, &dir, &old, &leader.state);
 }
 
 /// Until the snapshot is installed, a crash leaves the old state, and another transfer succeeds.
 #[test]
 fn snapshot_transfer_can_be_repeated_after_any_step() {
-    let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
-    let (checkpoints, old) = open_follower(dir.path());
+    let leader = Leader::new(sample_state());
+    let (dir, checkpoints, old) = create_follower();
     let check = |step: &str| {
         let (_dir, checkpoints, loaded) = start_from(&read_relative(dir.path()), step);
         assert_eq!(dump_state(&loaded), old, "{step}");

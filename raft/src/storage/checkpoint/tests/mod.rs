@@ -11,7 +11,8 @@ use tempfile::TempDir;
 use super::*;
 use crate::command::op::Op;
 use crate::state::record::Record;
-use crate::state::tests::{age, apply, dump_state, put, sample_state, state_after};
+use crate::state::tests::disk::plan;
+use crate::state::tests::{age, apply, apply_next, dump_state, put, sample_state, state_after};
 use crate::storage::checkpoint::compaction::CompactionSource;
 use crate::storage::checkpoint::manifest::BaseV1;
 use crate::storage::snapshot::items::ItemKindV1;
@@ -19,10 +20,20 @@ use crate::testing::seed::seed;
 use crate::value_log::ValueFileV1;
 use crate::value_log::collection::Rewrite;
 
+/// The contents of files, by path.
+type Files = BTreeMap<PathBuf, Vec<u8>>;
+
 /// Opens the checkpoints in `dir`, creating them if necessary.
 fn open(dir: &Path) -> io::Result<(Checkpoints, View)> {
     Checkpoints::create(dir)?;
     reopen(dir)
+}
+
+/// Creates empty checkpoints in a new directory.
+fn create() -> (TempDir, Checkpoints) {
+    let dir = TempDir::new().unwrap();
+    let (checkpoints, _) = open(dir.path()).unwrap();
+    (dir, checkpoints)
 }
 
 fn reopen(dir: &Path) -> io::Result<(Checkpoints, View)> {
@@ -35,7 +46,31 @@ fn restart(checkpoints: Checkpoints, dir: &TempDir) -> (Checkpoints, View) {
     reopen(dir.path()).unwrap()
 }
 
+#[track_caller]
+fn assert_same_state(found: &State, expected: &State) {
+    assert_eq!(dump_state(found), dump_state(expected));
+}
+
+#[track_caller]
+fn assert_restart_loads(checkpoints: Checkpoints, dir: &TempDir, expected: &State) {
+    assert_same_state(&restart(checkpoints, dir).1, expected);
+}
+
 impl Checkpoints {
+    fn save(&self, state: &mut State) -> Arc<CheckpointPosition> {
+        self.write_blocking(state.freeze()).unwrap()
+    }
+
+    fn save_after(&self, state: &mut State, op: Op) {
+        apply_next(state, op);
+        self.save(state);
+    }
+
+    fn save_as_bases(&self, state: &mut State) {
+        self.save(state);
+        self.compact_all(state);
+    }
+
     /// Compacts every base from `view`, which must be the state as of the newest journal.
     pub(crate) fn compact_all(&self, view: &State) {
         let mut source = self.compaction_source(view);
@@ -47,15 +82,9 @@ impl Checkpoints {
         CompactionSource::new(Arc::new(view.clone()), journal)
     }
 
-    fn base_and_journal_counts(&self) -> (usize, usize) {
-        let manifest = &self.live().manifest;
-        (manifest.bases.len(), manifest.journals.len())
+    fn journal_count(&self) -> usize {
+        self.live().manifest.journals.len()
     }
-}
-
-fn apply_next(state: &mut State, op: Op) {
-    let index = state.applied_index() + 1;
-    apply(state, index, op);
 }
 
 /// Returns the number of entries that the directory needs.
@@ -72,9 +101,7 @@ fn assert_only_live_files(checkpoints: &Checkpoints) {
 
 /// Plans the collection of the value files of `state`, which must be checkpointed.
 fn plan_collection(state: &State) -> Vec<Rewrite> {
-    let values = || state.keys.values().filter_map(Record::stored_value);
-    let log = &state.history.log;
-    log.plan_collection(state.compacted_revision(), None, values)
+    plan(state, state.compacted_revision(), false)
 }
 
 /// Performs `rewrite` as the collector does.
@@ -107,11 +134,10 @@ fn checkpoint_garbage(checkpoints: &Checkpoints) -> State {
             let value = [state.applied_index().to_le_bytes(); 1000].concat();
             apply_next(&mut state, put(key, &value));
         }
-        checkpoints.write_blocking(state.freeze()).unwrap();
+        checkpoints.save(&mut state);
     }
     let revision = state.revision();
-    apply_next(&mut state, Op::Compact { revision });
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save_after(&mut state, Op::Compact { revision });
     state
 }
 
@@ -126,7 +152,7 @@ fn file_names(dir: &Path) -> Vec<String> {
 }
 
 /// Returns the contents of every file under `dir`, by path.
-fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_files(dir: &Path) -> Files {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -139,6 +165,12 @@ fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
+/// Makes writes to `path` fail as on a full disk, until it is removed.
+#[cfg(target_os = "linux")]
+fn fill_disk_at(path: &Path) {
+    std::os::unix::fs::symlink("/dev/full", path).unwrap();
+}
+
 fn write(path: &Path, content: &[u8]) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, content).unwrap();
@@ -149,8 +181,8 @@ fn large_state() -> State {
     let mut state = sample_state();
     let puts = (0..400).map(|n| put(&format!("{n:03}"), &[7; 300]));
     let ages = (0..300u32).map(|n| age("long", (n % 150) as u8));
-    for (index, op) in (8..).zip(puts.chain(ages)) {
-        apply(&mut state, index, op);
+    for op in puts.chain(ages) {
+        apply_next(&mut state, op);
     }
     state
 }
@@ -162,9 +194,9 @@ fn checkpoints_round_trip() {
     assert_eq!(empty.last_applied, None);
 
     let mut state = sample_state();
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save(&mut state);
     let (checkpoints, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&state));
+    assert_same_state(&loaded, &state);
 
     let ops = [
         put("large", &[1; 5000]),
@@ -174,54 +206,49 @@ fn checkpoints_round_trip() {
         Op::age_delete("Lukas"),
         age("Lukas", 1),
     ];
-    for (index, op) in (8..).zip(ops) {
-        apply(&mut state, index, op);
-        checkpoints.write_blocking(state.freeze()).unwrap();
+    for op in ops {
+        checkpoints.save_after(&mut state, op);
     }
-    let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&state));
+    assert_restart_loads(checkpoints, &dir, &state);
 }
 
 #[test]
 fn journals_only_new_entries_of_an_age_list() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let mut state = state_after((0..150_000u32).map(|n| age("n", (n % 150) as u8)));
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    apply(&mut state, 150_001, age("n", 5));
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save(&mut state);
+    checkpoints.save_after(&mut state, age("n", 5));
     let journals = checkpoints.live().manifest.journals.clone();
     assert!(
         journals[0].bytes > 150_000 && journals[1].bytes < 500,
         "{journals:?}"
     );
-    assert_eq!(
-        dump_state(&restart(checkpoints, &dir).1),
-        dump_state(&state)
-    );
+    assert_restart_loads(checkpoints, &dir, &state);
+}
+
+fn write_error(checkpoints: &Checkpoints) -> io::Error {
+    checkpoints
+        .write_blocking(sample_state().freeze())
+        .unwrap_err()
 }
 
 /// If the panic were ignored, journals would silently grow without bound.
 #[test]
 fn compaction_panic_fails_next_checkpoint() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (_dir, checkpoints) = create();
     checkpoints.run_and_record_error(|| panic!("injected panic"));
-    let error = checkpoints
-        .write_blocking(sample_state().freeze())
-        .unwrap_err();
+    let error = write_error(&checkpoints);
     assert!(error.to_string().contains("panicked"), "{error}");
 }
 
 #[test]
 fn older_view_does_not_replace_newer_checkpoint() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (_dir, checkpoints) = create();
     let mut older = state_after([put("k", b"1")]);
     let mut newer = State::from_checkpointed(&older);
     apply(&mut newer, 2, put("k", b"2"));
-    checkpoints.write_blocking(newer.freeze()).unwrap();
-    let durable = checkpoints.write_blocking(older.freeze()).unwrap();
+    checkpoints.save(&mut newer);
+    let durable = checkpoints.save(&mut older);
     assert_eq!(durable.index(), 2);
 }
 
@@ -230,39 +257,31 @@ fn older_view_does_not_replace_newer_checkpoint() {
 #[test]
 fn journals_stay_bounded_under_random_writes() {
     let mut rng = StdRng::seed_from_u64(seed());
-    let dir = TempDir::new().unwrap();
-    let (mut checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, mut checkpoints) = create();
     let mut state = large_state();
-    let (mut index, mut peak) = (1000, (0, 0.0_f64));
+    let mut peak = (0, 0.0_f64);
     for round in 0..60 {
         for _ in 0..rng.random_range(1..100) {
-            index += 1;
             let key = format!("{:03}", rng.random_range(0..400 + round));
-            match rng.random_range(0..10) {
-                0 => drop(apply(&mut state, index, Op::delete(key))),
-                1 => drop(apply(&mut state, index, age("long", 3))),
-                _ => drop(apply(&mut state, index, put(&key, &[1; 300]))),
-            }
+            let op = match rng.random_range(0..10) {
+                0 => Op::delete(key),
+                1 => age("long", 3),
+                _ => put(&key, &[1; 300]),
+            };
+            apply_next(&mut state, op);
         }
-        checkpoints.write_blocking(state.freeze()).unwrap();
+        checkpoints.save(&mut state);
         checkpoints.compact_blocking();
         if let Some(error) = lock(&checkpoints.compaction_error).take() {
             panic!("round {round}: {error}");
         }
-        let (_, journals) = checkpoints.base_and_journal_counts();
         let bytes: usize = read_files(dir.path())
             .iter()
-            .filter(|(path, _)| {
-                path.file_name()
-                    .unwrap()
-                    .to_str()
-                    .unwrap()
-                    .starts_with("journal-")
-            })
+            .filter(|(path, _)| path.to_string_lossy().contains("/journal-"))
             .map(|(_, content)| content.len())
             .sum();
         peak = (
-            peak.0.max(journals),
+            peak.0.max(checkpoints.journal_count()),
             peak.1.max(bytes as f64 / state.index_bytes() as f64),
         );
         if round % 20 == 19 {
@@ -271,54 +290,40 @@ fn journals_stay_bounded_under_random_writes() {
             (checkpoints, state) = (restarted, State::from_checkpointed(&loaded));
         }
     }
-    println!("{peak:?}");
+
     assert!(peak.0 < 20 && peak.1 < 0.8, "{peak:?}");
-    assert!(
-        checkpoints.base_and_journal_counts().0 > 3,
-        "{:?}",
-        checkpoints.base_and_journal_counts()
-    );
+    let bases = checkpoints.live().manifest.bases.len();
+    assert!(bases > 3, "{bases}");
 }
 
 /// The number of journals is also bounded when each one is tiny.
 #[test]
 fn small_journals_are_compacted() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let mut state = State::default();
-    for index in 1..=300 {
-        apply(&mut state, index, put("k", b"v"));
-        checkpoints.write_blocking(state.freeze()).unwrap();
+    for _ in 0..300 {
+        checkpoints.save_after(&mut state, put("k", b"v"));
         checkpoints.compact_blocking();
-        assert!(checkpoints.base_and_journal_counts().1 <= 130);
+        assert!(checkpoints.journal_count() <= 130);
     }
     // Journals are compacted sooner when disk space is low.
     checkpoints.set_disk_low(true);
-    apply(&mut state, 301, put("k", b"v"));
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save_after(&mut state, put("k", b"v"));
     checkpoints.compact_blocking();
-    assert!(
-        checkpoints.base_and_journal_counts().1 <= 16,
-        "{:?}",
-        checkpoints.base_and_journal_counts()
-    );
-    assert_eq!(
-        dump_state(&restart(checkpoints, &dir).1),
-        dump_state(&state)
-    );
+    assert!(checkpoints.journal_count() <= 16);
+    assert_restart_loads(checkpoints, &dir, &state);
 }
 
 /// Large values are not part of the index, so they must not delay compaction.
 #[test]
 fn compaction_thresholds_ignore_value_files() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (_dir, checkpoints) = create();
     let mut state = state_after([put("large", &vec![1; 1 << 20])]);
     for _ in 0..100 {
         apply_next(&mut state, put("k", &[2; 400]));
-        checkpoints.write_blocking(state.freeze()).unwrap();
+        checkpoints.save(&mut state);
         checkpoints.compact_blocking();
-        assert!(checkpoints.base_and_journal_counts().1 < 50);
+        assert!(checkpoints.journal_count() < 50);
     }
 }
 
@@ -326,8 +331,7 @@ fn compaction_thresholds_ignore_value_files() {
 #[test]
 fn checkpoint_does_not_resurrect_collected_files() {
     for is_full in [false, true] {
-        let dir = TempDir::new().unwrap();
-        let (checkpoints, _) = open(dir.path()).unwrap();
+        let (dir, checkpoints) = create();
         let mut state = checkpoint_garbage(&checkpoints);
         let first = state.history.log.files()[0].path().to_owned();
         apply_next(&mut state, put("d", &[4; 3000]));
@@ -339,18 +343,17 @@ fn checkpoint_does_not_resurrect_collected_files() {
         let (checkpoints, loaded) = restart(checkpoints, &dir);
         assert!(!first.exists());
         assert_only_live_files(&checkpoints);
-        assert_eq!(dump_state(&loaded), dump_state(&state));
+        assert_same_state(&loaded, &state);
     }
 }
 
 #[test]
 #[cfg(target_os = "linux")]
 fn collection_does_not_wait_for_disk_space() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let mut state = checkpoint_garbage(&checkpoints);
     let before = read_files(dir.path());
-    std::os::unix::fs::symlink("/dev/full", dir.path().join("manifest.new")).unwrap();
+    fill_disk_at(&dir.path().join("manifest.new"));
     let replaced = checkpoints.replace_value_files(&state.history.log.files()[..1], None);
     assert_eq!(replaced.unwrap_err().kind(), io::ErrorKind::StorageFull);
     assert!(read_files(dir.path()) == before);
@@ -373,10 +376,9 @@ fn refuses_older_manifest_untouched() {
 /// base is written.
 #[test]
 fn compaction_releases_written_items() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (_dir, checkpoints) = create();
     let mut state = large_state();
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save(&mut state);
     // This holds the complete view until compaction runs.
     *lock(&checkpoints.compaction_input) = None;
     let values = ["000", "399"].map(|key| state.get(key).unwrap().clone());
@@ -391,13 +393,10 @@ fn compaction_releases_written_items() {
 /// been dropped from the view.
 #[test]
 fn compaction_stops_at_already_compacted_range() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let mut state = large_state();
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    checkpoints.compact_all(&state);
-    apply(&mut state, 2000, put("000", b"changed"));
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save_as_bases(&mut state);
+    checkpoints.save_after(&mut state, put("000", b"changed"));
     // Compact only the first base, so that the other bases are older at the next compaction.
     assert!(
         checkpoints
@@ -405,14 +404,10 @@ fn compaction_stops_at_already_compacted_range() {
             .unwrap()
     );
     for key in 0..30 {
-        apply(&mut state, 2001 + key, Op::delete(format!("{key:03}")));
+        apply_next(&mut state, Op::delete(format!("{key:03}")));
     }
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    checkpoints.compact_all(&state);
-    assert_eq!(
-        dump_state(&restart(checkpoints, &dir).1),
-        dump_state(&state)
-    );
+    checkpoints.save_as_bases(&mut state);
+    assert_restart_loads(checkpoints, &dir, &state);
 }
 
 /// Ranges grow and shrink, and only some of them are compacted before the next change.
@@ -422,55 +417,43 @@ fn partial_compaction_loses_no_data() {
     const CHANGES: usize = 25;
     let mut rng = StdRng::seed_from_u64(seed());
     for _ in 0..RUNS {
-        let dir = TempDir::new().unwrap();
-        let (mut checkpoints, _) = open(dir.path()).unwrap();
+        let (dir, mut checkpoints) = create();
         let mut state = large_state();
         for _ in 0..CHANGES {
             let keys = rng.random_range(0..400)..rng.random_range(0..500);
             let is_removed = rng.random_bool(0.5);
             for key in keys.map(|key| format!("{key:03}")) {
-                let index = state.applied_index() + 1;
                 let op = if is_removed {
                     Op::delete(key)
                 } else {
                     put(&key, &[8; 300])
                 };
-                apply(&mut state, index, op);
+                apply_next(&mut state, op);
             }
-            let index = state.applied_index() + 1;
-            apply(&mut state, index, age("long", 1));
-            checkpoints.write_blocking(state.freeze()).unwrap();
+            checkpoints.save_after(&mut state, age("long", 1));
             let mut source = checkpoints.compaction_source(&state);
             let mut bases = rng.random_range(0..6);
             while bases > 0 && checkpoints.compact_base(&mut source).unwrap() {
                 bases -= 1;
                 if rng.random_bool(0.2) {
-                    let index = state.applied_index() + 1;
-                    apply(&mut state, index, put("000", b"meanwhile"));
-                    checkpoints.write_blocking(state.freeze()).unwrap();
+                    checkpoints.save_after(&mut state, put("000", b"meanwhile"));
                 }
             }
             if rng.random_bool(0.3) {
                 let loaded;
                 (checkpoints, loaded) = restart(checkpoints, &dir);
-                assert_eq!(dump_state(&loaded), dump_state(&state));
+                assert_same_state(&loaded, &state);
             }
         }
-        assert_eq!(
-            dump_state(&restart(checkpoints, &dir).1),
-            dump_state(&state)
-        );
+        assert_restart_loads(checkpoints, &dir, &state);
     }
 }
 
 #[test]
 fn rejects_writes_after_close() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (_dir, checkpoints) = create();
     checkpoints.close();
-    let error = checkpoints
-        .write_blocking(sample_state().freeze())
-        .unwrap_err();
+    let error = write_error(&checkpoints);
     assert_eq!(error.to_string(), "the store is closed");
 }
 
@@ -478,14 +461,11 @@ fn rejects_writes_after_close() {
 /// it verifies only the size and the index.
 #[test]
 fn detects_and_names_corrupt_files() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let mut state = large_state();
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    checkpoints.compact_all(&state);
-    for index in 2000..2002 {
-        apply(&mut state, index, put("a", b"later"));
-        checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save_as_bases(&mut state);
+    for _ in 0..2 {
+        checkpoints.save_after(&mut state, put("a", b"later"));
     }
     let value_files = checkpoints.live().value_files.clone();
     drop(checkpoints);
@@ -528,36 +508,29 @@ fn detects_and_names_corrupt_files() {
         );
         fs::write(path, content).unwrap();
     }
-    assert_eq!(
-        crate::state::tests::dump_state(&reopen(dir.path()).unwrap().1),
-        crate::state::tests::dump_state(&state)
-    );
+    assert_same_state(&reopen(dir.path()).unwrap().1, &state);
 }
 
 /// The first attempts to write the journal and the manifest hit a full disk.
 #[test]
 #[cfg(target_os = "linux")]
 fn checkpoint_is_postponed_until_there_is_disk_space() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
-    std::os::unix::fs::symlink("/dev/full", journal::temp_path(dir.path())).unwrap();
-    std::os::unix::fs::symlink("/dev/full", dir.path().join("manifest.new")).unwrap();
+    let (dir, checkpoints) = create();
+    fill_disk_at(&journal::temp_path(dir.path()));
+    fill_disk_at(&dir.path().join("manifest.new"));
     let mut state = sample_state();
     // Each failed attempt removes one of the links.
     for durable_index in [0, 0, 7] {
-        let position = checkpoints.write_blocking(state.freeze()).unwrap();
+        let position = checkpoints.save(&mut state);
         assert_eq!(position.index(), durable_index);
     }
     assert!(!checkpoints.is_disk_full.load(Ordering::Relaxed));
 
     // During shutdown, the write returns the last durable position instead of waiting.
-    std::os::unix::fs::symlink("/dev/full", journal::temp_path(dir.path())).unwrap();
+    fill_disk_at(&journal::temp_path(dir.path()));
     apply(&mut state, 8, put("a", b"8"));
     checkpoints.unthrottle_permanently();
-    assert_eq!(
-        checkpoints.write_blocking(state.freeze()).unwrap().index(),
-        7
-    );
+    assert_eq!(checkpoints.save(&mut state).index(), 7);
     let (_, loaded) = restart(checkpoints, &dir);
     assert_eq!(loaded.applied_index(), 7);
     assert_eq!(
@@ -569,14 +542,10 @@ fn checkpoint_is_postponed_until_there_is_disk_space() {
 /// Any other error is returned to the caller, which stops the node.
 #[test]
 fn returns_other_io_errors() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     fs::create_dir(journal::temp_path(dir.path())).unwrap();
     assert_eq!(
-        checkpoints
-            .write_blocking(sample_state().freeze())
-            .unwrap_err()
-            .kind(),
+        write_error(&checkpoints).kind(),
         io::ErrorKind::IsADirectory
     );
 }
@@ -586,15 +555,14 @@ fn returns_other_io_errors() {
 fn golden_bytes() {
     use crate::testing::golden;
 
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let initial_manifest = fs::read(manifest::path(dir.path())).unwrap();
     let mut state = state_after([put("a", b"1"), put("b", b"2"), age("n", 9), age("m", 1)]);
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save(&mut state);
     apply(&mut state, 5, Op::delete("b"));
     apply(&mut state, 6, Op::age_delete("m"));
     apply(&mut state, 7, age("n", 8));
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save(&mut state);
     let base = |from, journal, number| BaseV1 {
         from,
         journal,
@@ -645,10 +613,9 @@ fn golden_bytes() {
 
 #[test]
 fn postponed_checkpoint_is_merged_into_the_next_and_omits_compacted_history() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let mut state = state_after([put("old", &[1; 2000]), put("kept", b"v")]);
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save(&mut state);
     // As `write_blocking` does when the disk is full.
     let postpone = |state: &mut State| {
         let mut frozen = state.freeze();
@@ -669,15 +636,14 @@ fn postponed_checkpoint_is_merged_into_the_next_and_omits_compacted_history() {
     postpone(&mut state);
     let revision = state.revision();
     apply_next(&mut state, Op::Compact { revision });
-    apply_next(&mut state, put("replaced", b"v"));
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    assert_eq!(checkpoints.base_and_journal_counts().1, 2);
+    checkpoints.save_after(&mut state, put("replaced", b"v"));
+    assert_eq!(checkpoints.journal_count(), 2);
     // Two of the six segments are garbage.
     assert_eq!(checkpoints.live().value_files.len(), 4);
     state.history.log.remove_obsolete_segments();
     assert_eq!(state.history.log.segments().len(), 4);
     let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&state));
+    assert_same_state(&loaded, &state);
     assert_eq!(
         snapshots::value_at(&loaded, "replaced", revision),
         [2; 2000]
@@ -686,20 +652,17 @@ fn postponed_checkpoint_is_merged_into_the_next_and_omits_compacted_history() {
 
 #[test]
 fn shrunken_index_is_compacted_while_disk_is_low() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (_dir, checkpoints) = create();
     let mut state = state_after((0..1000).map(|n| put(&format!("k{n:03}"), &[1; 500])));
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    checkpoints.compact_all(&state);
+    checkpoints.save_as_bases(&mut state);
     checkpoints.set_disk_low(true);
-    apply_next(
+    checkpoints.save_after(
         &mut state,
         Op::DeletePrefix {
             prefix: "k0".into(),
         },
     );
-    checkpoints.write_blocking(state.freeze()).unwrap();
     assert!(checkpoints.needs_compaction());
     checkpoints.compact_blocking();
-    assert_eq!(checkpoints.base_and_journal_counts().1, 0);
+    assert_eq!(checkpoints.journal_count(), 0);
 }

@@ -15,10 +15,8 @@ pub(super) struct Leader {
 
 impl Leader {
     pub(super) fn new(mut state: State) -> Self {
-        let dir = TempDir::new().unwrap();
-        let (checkpoints, _) = open(dir.path()).unwrap();
-        checkpoints.write_blocking(state.freeze()).unwrap();
-        checkpoints.compact_all(&state);
+        let (dir, checkpoints) = create();
+        checkpoints.save_as_bases(&mut state);
         let mut leader = Self {
             state,
             checkpoints,
@@ -30,10 +28,7 @@ impl Leader {
     }
 
     fn checkpoint(&mut self, op: Op) {
-        apply_next(&mut self.state, op);
-        self.checkpoints
-            .write_blocking(self.state.freeze())
-            .unwrap();
+        self.checkpoints.save_after(&mut self.state, op);
     }
 
     pub(super) fn begin(&self, follower: &Checkpoints) -> (OutgoingFiles, IncomingSnapshot) {
@@ -45,6 +40,10 @@ impl Leader {
     /// Transfers and loads the last checkpoint, but does not install it.
     pub(super) fn transfer(&self, follower: &Checkpoints) -> ReceivedSnapshot {
         follower.receive_from(self.checkpoints.pin()).unwrap()
+    }
+
+    fn install_in(&self, follower: &Checkpoints) {
+        follower.install(self.transfer(follower)).unwrap();
     }
 }
 
@@ -86,45 +85,44 @@ fn mismatched_file(error: &io::Error) -> usize {
 
 #[test]
 fn received_snapshot_takes_effect_only_when_installed() {
-    let (leader, dir) = (Leader::new(large_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let leader = Leader::new(large_state());
+    let (dir, checkpoints) = create();
     let mut old = state_after([put("old", &[1; 3000])]);
-    checkpoints.write_blocking(old.freeze()).unwrap();
+    checkpoints.save(&mut old);
     let before = file_names(dir.path());
 
     // A complete snapshot that is never installed leaves no files behind.
     drop(leader.transfer(&checkpoints));
     assert_eq!(file_names(dir.path()), before);
     let (checkpoints, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&old));
+    assert_same_state(&loaded, &old);
 
     // Checkpoints continue while a snapshot is received, and stay valid until it is installed.
     let snapshot = leader.transfer(&checkpoints);
     let mut next = State::from_checkpointed(snapshot.view());
     let mut later = State::from_checkpointed(&loaded);
     apply_next(&mut later, put("later", &[2; 3000]));
-    checkpoints.write_blocking(later.freeze()).unwrap();
+    checkpoints.save(&mut later);
     drop((loaded, later));
     checkpoints.install(snapshot).unwrap();
     let installed = checkpoints.last_position();
     assert_eq!(installed.meta(), leader.state.snapshot_meta());
-    assert_eq!(dump_state(&next), dump_state(&leader.state));
+    assert_same_state(&next, &leader.state);
     apply_next(&mut next, put("next", &[3; 3000]));
-    checkpoints.write_blocking(next.freeze()).unwrap();
+    checkpoints.save(&mut next);
     checkpoints.close();
     assert_only_live_files(&checkpoints);
-    let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&next));
+    assert_restart_loads(checkpoints, &dir, &next);
 }
 
 #[test]
 fn installed_snapshot_includes_history() {
-    let (mut leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
+    let mut leader = Leader::new(sample_state());
     let revision = leader.state.revision() - 1;
     leader.checkpoint(Op::delete("a"));
     leader.checkpoint(Op::Compact { revision });
-    let (checkpoints, _) = open(dir.path()).unwrap();
-    checkpoints.install(leader.transfer(&checkpoints)).unwrap();
+    let (dir, checkpoints) = create();
+    leader.install_in(&checkpoints);
     let (_checkpoints, loaded) = restart(checkpoints, &dir);
     assert_eq!(loaded.compacted_revision(), revision);
     assert!(loaded.get("a").is_none());
@@ -143,8 +141,8 @@ pub(super) fn value_at(state: &State, key: &str, revision: u64) -> Vec<u8> {
 
 #[test]
 fn interrupted_transfer_resumes_after_restart() {
-    let (leader, dir) = (Leader::new(large_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let leader = Leader::new(large_state());
+    let (dir, checkpoints) = create();
     let (files, mut incoming) = leader.begin(&checkpoints);
     let all = missing_bytes(&files, &incoming);
     let (first, rest) = all.split_at(all.len() / 2 + 1);
@@ -158,13 +156,13 @@ fn interrupted_transfer_resumes_after_restart() {
     assert!(missing_bytes(&files, &incoming) == rest);
     store(&mut incoming, rest).unwrap();
     let snapshot = checkpoints.load_received(incoming).unwrap();
-    assert_eq!(dump_state(snapshot.view()), dump_state(&leader.state));
+    assert_same_state(snapshot.view(), &leader.state);
 }
 
 #[test]
 fn newer_checkpoint_reuses_received_files() {
-    let (mut leader, dir) = (Leader::new(large_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let mut leader = Leader::new(large_state());
+    let (dir, checkpoints) = create();
     let (files, mut incoming) = leader.begin(&checkpoints);
     let all = missing_bytes(&files, &incoming);
     store(&mut incoming, &all).unwrap();
@@ -188,26 +186,24 @@ fn newer_checkpoint_reuses_received_files() {
 
 #[test]
 fn second_snapshot_reuses_installed_value_files() {
-    let (mut leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
+    let mut leader = Leader::new(sample_state());
     leader.checkpoint(put("large", &[3; 200_000]));
-    let (checkpoints, _) = open(dir.path()).unwrap();
-    checkpoints.install(leader.transfer(&checkpoints)).unwrap();
+    let (dir, checkpoints) = create();
+    leader.install_in(&checkpoints);
 
     leader.checkpoint(put("a", b"3"));
     let (files, incoming) = leader.begin(&checkpoints);
     let missing = missing_bytes(&files, &incoming).len() as u64;
     assert!(missing + 200_000 < files.sizes().sum(), "{missing} bytes");
     drop(incoming);
-    checkpoints.install(leader.transfer(&checkpoints)).unwrap();
-    drop(checkpoints);
-    let (_, view) = open(dir.path()).unwrap();
-    assert_eq!(dump_state(&view), dump_state(&leader.state));
+    leader.install_in(&checkpoints);
+    assert_restart_loads(checkpoints, &dir, &leader.state);
 }
 
 #[test]
 fn corrupt_file_is_rejected_and_received_again() {
-    let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let leader = Leader::new(sample_state());
+    let (_dir, checkpoints) = create();
     let sizes: Vec<u64> = leader.checkpoints.pin().into_files().sizes().collect();
     for index in (0..sizes.len()).filter(|index| sizes[*index] > 0) {
         let (files, mut incoming) = leader.begin(&checkpoints);
@@ -221,14 +217,14 @@ fn corrupt_file_is_rejected_and_received_again() {
         files.verify(index).unwrap();
     }
     let snapshot = leader.transfer(&checkpoints);
-    assert_eq!(dump_state(snapshot.view()), dump_state(&leader.state));
+    assert_same_state(snapshot.view(), &leader.state);
     assert!(!leader.checkpoints.live().value_files[0].is_suspect());
 }
 
 #[test]
 fn excess_bytes_are_rejected() {
-    let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let leader = Leader::new(sample_state());
+    let (_dir, checkpoints) = create();
     let (files, mut incoming) = leader.begin(&checkpoints);
     let mut bytes = missing_bytes(&files, &incoming);
     bytes.push(0);
@@ -252,13 +248,13 @@ fn sender_reports_its_own_corrupt_files() {
     }
     assert!(value_file.is_suspect());
     leader.checkpoint(put("a", b"3"));
-    assert_eq!(leader.checkpoints.base_and_journal_counts().1, 0);
+    assert_eq!(leader.checkpoints.journal_count(), 0);
 }
 
 #[test]
 fn invalid_manifests_are_rejected() {
-    let (leader, dir) = (Leader::new(large_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let leader = Leader::new(large_state());
+    let (dir, checkpoints) = create();
     let changes: [fn(&mut ManifestV3); 9] = [
         |manifest| manifest.bases[0].files[0].name = "../manifest".into(),
         |manifest| manifest.bases[0].files[0].name = "/etc/passwd".into(),
@@ -287,8 +283,8 @@ fn invalid_manifests_are_rejected() {
 
 #[test]
 fn pinned_files_outlive_compaction_and_collection() {
-    let (mut leader, dir) = (Leader::new(large_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let mut leader = Leader::new(large_state());
+    let (_dir, checkpoints) = create();
     let expected = dump_state(&leader.state);
     let (files, mut incoming) = leader.begin(&checkpoints);
     let revision = leader.state.revision();
@@ -310,8 +306,8 @@ fn pinned_files_outlive_compaction_and_collection() {
 
 #[test]
 fn only_one_snapshot_is_received_at_a_time() {
-    let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let leader = Leader::new(sample_state());
+    let (_dir, checkpoints) = create();
     assert!(!checkpoints.is_receiving());
     let snapshot = leader.transfer(&checkpoints);
     assert!(checkpoints.is_receiving());
@@ -324,63 +320,58 @@ fn only_one_snapshot_is_received_at_a_time() {
 
 #[test]
 fn abandoned_transfer_is_removed_once_the_log_has_caught_up() {
-    let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let leader = Leader::new(sample_state());
+    let (dir, checkpoints) = create();
     drop(leader.begin(&checkpoints));
     let mut state = State::default();
     while state.applied_index() < leader.state.applied_index() {
         assert!(dir.path().join("incoming").exists());
-        apply_next(&mut state, put("k", b"v"));
-        checkpoints.write_blocking(state.freeze()).unwrap();
+        checkpoints.save_after(&mut state, put("k", b"v"));
     }
     assert!(!dir.path().join("incoming").exists());
 }
 
 #[test]
 fn stale_snapshot_is_refused() {
-    let (leader, dir) = (Leader::new(sample_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let leader = Leader::new(sample_state());
+    let (dir, checkpoints) = create();
     let snapshot = leader.transfer(&checkpoints);
     let mut newer = large_state();
-    checkpoints.write_blocking(newer.freeze()).unwrap();
+    checkpoints.save(&mut newer);
     checkpoints.install(snapshot).unwrap_err();
     assert_only_live_files(&checkpoints);
-    let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&newer));
+    assert_restart_loads(checkpoints, &dir, &newer);
 }
 
 /// Files written from the old state must not be mixed with those of a snapshot.
 #[test]
 fn snapshot_aborts_compaction_and_collection_of_old_state() {
     let leader = Leader::new(state_after((0..999).map(|_| put("k", b"new"))));
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let (dir, checkpoints) = create();
     let mut old = large_state();
     for _ in 0..5 {
-        apply_next(&mut old, put("k", b"old"));
-        checkpoints.write_blocking(old.freeze()).unwrap();
+        checkpoints.save_after(&mut old, put("k", b"old"));
     }
     let mut source = checkpoints.compaction_source(&old);
-    checkpoints.install(leader.transfer(&checkpoints)).unwrap();
+    leader.install_in(&checkpoints);
     assert!(!checkpoints.compact_base(&mut source).unwrap());
     let old_files = old.history.log.files();
     assert!(!checkpoints.replace_value_files(&old_files, None).unwrap());
-    let (_, loaded) = restart(checkpoints, &dir);
-    assert_eq!(dump_state(&loaded), dump_state(&leader.state));
+    assert_restart_loads(checkpoints, &dir, &leader.state);
 }
 
 /// A crash at any later point leaves some of the old files and some of the received ones.
 #[test]
 fn discarded_state_stays_a_placeholder_until_a_snapshot_is_installed() {
-    let (leader, dir) = (Leader::new(large_state()), TempDir::new().unwrap());
-    let (checkpoints, _) = open(dir.path()).unwrap();
+    let leader = Leader::new(large_state());
+    let (dir, checkpoints) = create();
     let mut old = state_after([put("old", &[1; 3000])]);
-    checkpoints.write_blocking(old.freeze()).unwrap();
+    checkpoints.save(&mut old);
     let position = checkpoints.last_position().meta();
     checkpoints.discard().unwrap();
     // A checkpoint of the old state that was already requested must not bring it back.
     apply_next(&mut old, put("later", b"v"));
-    let written = checkpoints.write_blocking(old.freeze()).unwrap();
+    let written = checkpoints.save(&mut old);
     assert_eq!(written.meta(), position);
     assert!(file_names(dir.path()).len() > 1, "a view holds the values");
 
@@ -394,12 +385,12 @@ fn discarded_state_stays_a_placeholder_until_a_snapshot_is_installed() {
     std::mem::forget(leader.transfer(&checkpoints));
     let (checkpoints, loaded) = restart(checkpoints, &dir);
     assert!(loaded.is_discarded);
-    checkpoints.install(leader.transfer(&checkpoints)).unwrap();
+    leader.install_in(&checkpoints);
     assert_only_live_files(&checkpoints);
 
     fs::write(discard::path(dir.path()), marker).unwrap();
     let (checkpoints, loaded) = restart(checkpoints, &dir);
     assert!(!loaded.is_discarded);
-    assert_eq!(dump_state(&loaded), dump_state(&leader.state));
+    assert_same_state(&loaded, &leader.state);
     assert_only_live_files(&checkpoints);
 }

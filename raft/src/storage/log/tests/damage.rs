@@ -7,19 +7,16 @@ use super::*;
 /// detected when the log is opened, and the file is left unchanged.
 #[tokio::test]
 async fn bit_flip_is_never_mistaken_for_torn_write() {
-    let dir = TempDir::new().unwrap();
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
+    let (dir, mut log) = create_log(&LogOptions::default());
     log.save_vote(&Vote::new_committed(1, 2)).await.unwrap();
     for index in 0..6 {
-        append(&mut log, vec![entry(index, 20)]).await.unwrap();
+        append(&mut log, [entry(index, 20)]).await;
     }
     // Longer than a sector.
-    append(&mut log, vec![zero_filled_entry(6, 700)])
-        .await
-        .unwrap();
+    append(&mut log, [zero_filled_entry(6, 700)]).await;
     drop(log);
     let file = oldest_wal_file(dir.path());
-    let mut good = std::fs::read(&file).unwrap();
+    let mut good = fs::read(&file).unwrap();
     let used = good.iter().rposition(|byte| *byte != 0).unwrap();
     good.truncate((used / 512 + 3) * 512);
     for at in 0..good.len() {
@@ -28,53 +25,40 @@ async fn bit_flip_is_never_mistaken_for_torn_write() {
         for bit in bits {
             let mut damaged = good.clone();
             damaged[at] ^= 1 << bit;
-            std::fs::write(&file, &damaged).unwrap();
-            let opened = open_log(dir.path(), &LogOptions::default());
+            fs::write(&file, &damaged).unwrap();
+            let opened = open_default(dir.path());
             let error = opened
                 .err()
                 .unwrap_or_else(|| panic!("bit {bit} of byte {at} of {used}"));
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
             assert!(error.to_string().contains("at offset"), "{error}");
-            assert_eq!(std::fs::read(&file).unwrap(), damaged);
+            assert_eq!(fs::read(&file).unwrap(), damaged);
         }
     }
-    std::fs::write(&file, &good).unwrap();
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
-    assert_eq!(log.try_get_log_entries(..).await.unwrap().len(), 7);
+    fs::write(&file, &good).unwrap();
+    let mut log = open_default(dir.path()).unwrap();
+    assert_eq!(read_all(&mut log).await.len(), 7);
 }
 
 /// If the file ends in the middle of the last write, recovery discards that write and nothing else.
 #[tokio::test]
 async fn discards_truncated_last_frame() {
-    let dir = TempDir::new().unwrap();
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
-    append(&mut log, vec![entry(0, 20), entry(1, 20)])
-        .await
-        .unwrap();
+    let (dir, mut log) = create_log(&LogOptions::default());
+    append(&mut log, [entry(0, 20), entry(1, 20)]).await;
     let before = written_len(dir.path());
-    append(&mut log, vec![zero_filled_entry(2, 1200)])
-        .await
-        .unwrap();
+    append(&mut log, [zero_filled_entry(2, 1200)]).await;
     let after = written_len(dir.path());
     drop(log);
-    let good = std::fs::read(oldest_wal_file(dir.path())).unwrap();
+    let good = fs::read(oldest_wal_file(dir.path())).unwrap();
     for len in (before..after).step_by(5) {
         let copy = copy_log(&dir);
-        std::fs::write(oldest_wal_file(copy.path()), &good[..len]).unwrap();
-        let mut log = open_log(copy.path(), &LogOptions::default()).unwrap();
-        assert_eq!(
-            log.try_get_log_entries(..).await.unwrap().len(),
-            2,
-            "truncated at {len}"
-        );
-        append(&mut log, vec![entry(2, 20)]).await.unwrap();
+        fs::write(oldest_wal_file(copy.path()), &good[..len]).unwrap();
+        let mut log = open_default(copy.path()).unwrap();
+        assert_eq!(read_all(&mut log).await.len(), 2, "truncated at {len}");
+        append(&mut log, [entry(2, 20)]).await;
         drop(log);
-        let mut log = open_log(copy.path(), &LogOptions::default()).unwrap();
-        assert_eq!(
-            log.try_get_log_entries(..).await.unwrap().len(),
-            3,
-            "truncated at {len}"
-        );
+        let mut log = open_default(copy.path()).unwrap();
+        assert_eq!(read_all(&mut log).await.len(), 3, "truncated at {len}");
     }
 }
 
@@ -82,25 +66,21 @@ async fn discards_truncated_last_frame() {
 /// frame follows, the write was durable, so the missing sectors are corruption.
 #[tokio::test]
 async fn missing_sectors_are_torn_write_or_corruption() {
-    let dir = TempDir::new().unwrap();
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
-    append(&mut log, vec![entry(0, 20), entry(1, 300)])
-        .await
-        .unwrap();
+    let (dir, mut log) = create_log(&LogOptions::default());
+    append(&mut log, [entry(0, 20), entry(1, 300)]).await;
     let start = written_len(dir.path());
     append(
         &mut log,
-        vec![
+        [
             zero_filled_entry(2, 1000),
             entry(3, 900),
             zero_filled_entry(4, 600),
         ],
     )
-    .await
-    .unwrap();
+    .await;
     let end = written_len(dir.path());
     let last = copy_log(&dir);
-    append(&mut log, vec![entry(5, 20)]).await.unwrap();
+    append(&mut log, [entry(5, 20)]).await;
     drop(log);
     let sectors: Vec<(usize, usize)> = (start / 512..=(end - 1) / 512)
         .map(|sector| (start.max(sector * 512), end.min((sector + 1) * 512)))
@@ -110,34 +90,30 @@ async fn missing_sectors_are_torn_write_or_corruption() {
         for (source, torn) in [(&last, true), (&dir, false)] {
             let copy = copy_log(source);
             let file = oldest_wal_file(copy.path());
-            let mut bytes = std::fs::read(&file).unwrap();
+            let mut bytes = fs::read(&file).unwrap();
             for (number, (from, to)) in sectors.iter().enumerate() {
                 if missing & 1 << number != 0 {
                     bytes[*from..*to].fill(0);
                 }
             }
-            std::fs::write(&file, &bytes).unwrap();
-            let opened_log = open_log(copy.path(), &LogOptions::default());
+            fs::write(&file, &bytes).unwrap();
+            let opened_log = open_default(copy.path());
             if torn {
                 let mut log =
                     opened_log.unwrap_or_else(|error| panic!("without {missing:b}: {error}"));
-                assert_eq!(
-                    log.try_get_log_entries(..).await.unwrap().len(),
-                    2,
-                    "without {missing:b}"
-                );
+                assert_eq!(read_all(&mut log).await.len(), 2, "without {missing:b}");
                 assert_eq!(
                     written_len(copy.path()),
                     start,
                     "the torn frame was not fully erased"
                 );
-                append(&mut log, vec![entry(2, 20)]).await.unwrap();
+                append(&mut log, [entry(2, 20)]).await;
             } else {
                 let error = opened_log
                     .err()
                     .unwrap_or_else(|| panic!("without {missing:b}: corruption not detected"));
                 assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-                assert_eq!(std::fs::read(&file).unwrap(), bytes);
+                assert_eq!(fs::read(&file).unwrap(), bytes);
             }
         }
     }
@@ -146,21 +122,17 @@ async fn missing_sectors_are_torn_write_or_corruption() {
 /// Once the log has been reopened, its last write is known to be durable.
 #[tokio::test]
 async fn recovered_frame_is_never_treated_as_torn_later() {
-    let dir = TempDir::new().unwrap();
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
-    append(&mut log, vec![entry(0, 20)]).await.unwrap();
+    let (dir, mut log) = create_log(&LogOptions::default());
+    append(&mut log, [entry(0, 20)]).await;
     let start = written_len(dir.path());
-    append(&mut log, vec![entry(1, 20)]).await.unwrap();
+    append(&mut log, [entry(1, 20)]).await;
     drop(log);
-    drop(open_log(dir.path(), &LogOptions::default()).unwrap());
+    drop(open_default(dir.path()).unwrap());
     let file = oldest_wal_file(dir.path());
-    let mut bytes = std::fs::read(&file).unwrap();
+    let mut bytes = fs::read(&file).unwrap();
     bytes[start..].fill(0);
-    std::fs::write(&file, bytes).unwrap();
-    let error = open_log(dir.path(), &LogOptions::default())
-        .err()
-        .unwrap()
-        .to_string();
+    fs::write(&file, bytes).unwrap();
+    let error = open_default(dir.path()).err().unwrap().to_string();
     assert!(
         error.contains("the log ends here, expected at least"),
         "{error}"
@@ -173,32 +145,24 @@ type CorruptFn<'a> = &'a dyn Fn(&Path);
 /// modified.
 #[tokio::test]
 async fn detects_missing_files() {
-    let dir = TempDir::new().unwrap();
-    let options = LogOptions {
-        segment_bytes: 16 << 10,
-        cache_bytes_max: 0,
-        ..LogOptions::default()
-    };
-    let mut log = open_log(dir.path(), &options).unwrap();
+    let options = uncached_segments(16 << 10);
+    let (dir, mut log) = create_log(&options);
     for index in 0..60 {
-        append(&mut log, vec![entry(index, 1000)]).await.unwrap();
+        append(&mut log, [entry(index, 1000)]).await;
     }
     let live = copy_log(&dir);
     drop(log);
     let files = wal_files(dir.path());
     assert!(files.len() >= 4, "{files:?}");
+    let open = |dir: &TempDir| LogStore::open(&dir.path().join("log"), &options, &Registry::new());
     // After a clean shutdown, and after a kill.
     for source in [&dir, &live] {
         for removed in 0..files.len() {
             let copy = copy_log(source);
             let file = wal_files(copy.path()).swap_remove(removed);
-            let name = file.file_name().unwrap().to_string_lossy().into_owned();
-            std::fs::remove_file(&file).unwrap();
+            fs::remove_file(&file).unwrap();
             let remaining = wal_files(copy.path());
-            let error = LogStore::open(&copy.path().join("log"), &options, &Registry::new())
-                .err()
-                .unwrap();
-            println!("without {name}: {error}");
+            assert!(open(&copy).is_err(), "without {file:?}");
             assert_eq!(
                 wal_files(copy.path()),
                 remaining,
@@ -209,7 +173,7 @@ async fn detects_missing_files() {
         let cases: [(&str, CorruptFn<'_>, &str); 4] = [
             (
                 "the newest file is empty",
-                &|dir| std::fs::write(&wal_files(dir)[newest], "").unwrap(),
+                &|dir| fs::write(&wal_files(dir)[newest], "").unwrap(),
                 "ends at offset 0",
             ),
             (
@@ -217,36 +181,29 @@ async fn detects_missing_files() {
                 &|dir| {
                     wal_files(dir)
                         .iter()
-                        .for_each(|file| std::fs::remove_file(file).unwrap())
+                        .for_each(|file| fs::remove_file(file).unwrap())
                 },
                 "no segment files",
             ),
             (
                 "no marker",
-                &|dir| std::fs::remove_file(dir.join("log-newest")).unwrap(),
+                &|dir| fs::remove_file(dir.join("log-newest")).unwrap(),
                 "log-newest is missing",
             ),
             (
                 "no directory",
-                &|dir| std::fs::remove_dir_all(dir.join("log")).unwrap(),
+                &|dir| fs::remove_dir_all(dir.join("log")).unwrap(),
                 "the directory is missing",
             ),
         ];
         for (case, damage, message) in cases {
             let copy = copy_log(source);
             damage(copy.path());
-            let error = LogStore::open(&copy.path().join("log"), &options, &Registry::new()).err();
+            let error = open(&copy).err();
             let error = error.unwrap_or_else(|| panic!("{case}: not detected"));
             assert!(error.to_string().contains(message), "{case}: {error}");
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         }
-        assert!(
-            LogStore::open(
-                &copy_log(source).path().join("log"),
-                &options,
-                &Registry::new()
-            )
-            .is_ok()
-        );
+        open(&copy_log(source)).unwrap();
     }
 }

@@ -5,14 +5,17 @@ mod damage;
 #[cfg(target_os = "linux")]
 mod page_cache;
 
+use std::fs;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::TryStreamExt;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, StorageError};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;
@@ -20,7 +23,7 @@ use crate::command::Command;
 use crate::command::op::Op;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::consensus::state_machine::{StateHandle, StateMachine};
-use crate::storage::checkpoint::Checkpoints;
+use crate::state::tests::open_checkpoints;
 use crate::testing::seed::seed;
 use crate::watch::Watches;
 
@@ -37,9 +40,37 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
 /// Opens the log in `dir/log`, creating it if necessary.
 fn open_log(dir: &Path, options: &LogOptions) -> io::Result<LogStore> {
     let dir = dir.join("log");
-    std::fs::create_dir_all(&dir)?;
+    fs::create_dir_all(&dir)?;
     LogStore::create(&dir)?;
     LogStore::open(&dir, options, &Registry::new())
+}
+
+fn open_default(dir: &Path) -> io::Result<LogStore> {
+    open_log(dir, &LogOptions::default())
+}
+
+fn create_log(options: &LogOptions) -> (TempDir, LogStore) {
+    let dir = TempDir::new().unwrap();
+    let log = open_log(dir.path(), options).unwrap();
+    (dir, log)
+}
+
+/// Returns options with small segments and no cache, so that entries are read from disk.
+fn uncached_segments(segment_bytes: u64) -> LogOptions {
+    LogOptions {
+        segment_bytes,
+        cache_bytes_max: 0,
+        ..LogOptions::default()
+    }
+}
+
+/// Returns the ID of an entry of the first term.
+fn log_id(index: u64) -> LogId {
+    LogId::new_term_index(1, index)
+}
+
+async fn read_all(log: &mut LogStore) -> Vec<Entry> {
+    log.try_get_log_entries(..).await.unwrap()
 }
 
 /// Waits until the writer has finished the accounting and segment deletion for all earlier
@@ -52,17 +83,9 @@ async fn wait_for_writer(log: &mut LogStore) {
 }
 
 fn open_storage(dir: &Path) -> (LogStore, StateMachine) {
-    let registry = Registry::new();
-    let log = open_log(dir, &LogOptions::default()).unwrap();
-    let metrics = StateMetrics::register(&registry).unwrap();
-    Checkpoints::create(&dir.join("state")).unwrap();
-    let (checkpoints, view) = Checkpoints::open(
-        &dir.join("state"),
-        1 << 20,
-        metrics.checkpoint_duration_seconds.clone(),
-        metrics.checkpoint_written_unix_seconds.clone(),
-    )
-    .unwrap();
+    let log = open_default(dir).unwrap();
+    let metrics = StateMetrics::register(&Registry::new()).unwrap();
+    let (checkpoints, view) = open_checkpoints(&dir.join("state"));
     let published = StateHandle::new(Arc::clone(&view));
     let watches = Watches::new(&view);
     let machine = StateMachine::new(published, Arc::new(checkpoints), watches, metrics);
@@ -77,7 +100,7 @@ async fn openraft_suite() {
 fn put_entry(index: u64, value: Vec<u8>) -> Entry {
     let op = Op::put(format!("k{index}"), value);
     Entry {
-        log_id: LogId::new_term_index(1, index),
+        log_id: log_id(index),
         payload: EntryPayload::Normal(Command::encode(&op).unwrap().into()),
     }
 }
@@ -91,29 +114,34 @@ fn zero_filled_entry(index: u64, value_bytes: usize) -> Entry {
     put_entry(index, vec![0; value_bytes])
 }
 
-async fn append(log: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
+fn entries(indexes: Range<u64>, value_bytes: usize) -> Vec<Entry> {
+    indexes.map(|index| entry(index, value_bytes)).collect()
+}
+
+/// Appends `entries` and waits until they are durable.
+async fn append(log: &mut LogStore, entries: impl Into<Vec<Entry>>) {
     let (done, synced) = TypeConfig::oneshot();
-    log.append(entries, IOFlushed::signal(done)).await?;
-    synced.await.unwrap()
+    log.append(entries.into(), IOFlushed::signal(done))
+        .await
+        .unwrap();
+    synced.await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn log_keeps_only_entries_that_continue_a_checkpoint() {
     // The log has the entries 0 to 9 of term 1.
-    for (term, index, last_log_id) in [(1, 4, (1, 9)), (2, 4, (2, 4)), (1, 20, (1, 20))] {
-        let dir = TempDir::new().unwrap();
-        let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
-        let entries = (0..10).map(|i| entry(i, 100)).collect();
-        append(&mut log, entries).await.unwrap();
+    for (term, index, last) in [(1, 4, (1, 9)), (2, 4, (2, 4)), (1, 20, (1, 20))] {
+        let (dir, mut log) = create_log(&LogOptions::default());
+        append(&mut log, entries(0..10, 100)).await;
         log.save_vote(&Vote::new(3, 2)).await.unwrap();
         log.continue_from(LogId::new_term_index(term, index))
             .await
             .unwrap();
         drop(log);
-        let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
+        let mut log = open_default(dir.path()).unwrap();
         assert_eq!(
             log.get_log_state().await.unwrap().last_log_id,
-            Some(LogId::new_term_index(last_log_id.0, last_log_id.1))
+            Some(LogId::new_term_index(last.0, last.1))
         );
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 2)));
     }
@@ -121,12 +149,11 @@ async fn log_keeps_only_entries_that_continue_a_checkpoint() {
 
 #[tokio::test]
 async fn scrub_accepts_a_log_that_is_being_written() {
-    let dir = TempDir::new().unwrap();
     let options = LogOptions {
         segment_bytes: 16 << 10,
         ..LogOptions::default()
     };
-    let mut log = open_log(dir.path(), &options).unwrap();
+    let (_dir, mut log) = create_log(&options);
     let scrubbed = log.clone();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let scrub = std::thread::spawn(move || {
@@ -135,11 +162,9 @@ async fn scrub_accepts_a_log_that_is_being_written() {
         }
     });
     for index in 0..200 {
-        append(&mut log, vec![entry(index, 1500)]).await.unwrap();
+        append(&mut log, [entry(index, 1500)]).await;
         if index % 30 == 29 {
-            log.purge(LogId::new_term_index(1, index - 10))
-                .await
-                .unwrap();
+            log.purge(log_id(index - 10)).await.unwrap();
         }
     }
     drop(stop);
@@ -148,20 +173,14 @@ async fn scrub_accepts_a_log_that_is_being_written() {
 
 #[tokio::test]
 async fn entries_vote_and_committed_survive_restart() {
-    let dir = TempDir::new().unwrap();
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
-    append(&mut log, (0..10).map(|i| entry(i, 100)).collect())
-        .await
-        .unwrap();
-    log.save_committed(Some(LogId::new_term_index(1, 7)))
-        .await
-        .unwrap();
+    let (dir, mut log) = create_log(&LogOptions::default());
+    append(&mut log, entries(0..10, 100)).await;
+    log.save_committed(Some(log_id(7))).await.unwrap();
     log.save_vote(&Vote::new_committed(3, 2)).await.unwrap();
     drop(log);
 
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
-    let entries = log.try_get_log_entries(..).await.unwrap();
-    assert_eq!(entries, (0..10).map(|i| entry(i, 100)).collect::<Vec<_>>());
+    let mut log = open_default(dir.path()).unwrap();
+    assert_eq!(read_all(&mut log).await, entries(0..10, 100));
     assert_eq!(
         log.read_vote().await.unwrap(),
         Some(Vote::new_committed(3, 2))
@@ -170,36 +189,26 @@ async fn entries_vote_and_committed_survive_restart() {
         Vote::from(log.current_vote().get()),
         Vote::new_committed(3, 2)
     );
-    assert_eq!(
-        log.read_committed().await.unwrap(),
-        Some(LogId::new_term_index(1, 7))
-    );
+    assert_eq!(log.read_committed().await.unwrap(), Some(log_id(7)));
 }
 
 /// Appends that arrive while an fdatasync is in flight share the next one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_appends_share_one_fsync() {
-    let dir = TempDir::new().unwrap();
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
+    let (_dir, mut log) = create_log(&LogOptions::default());
     let appends = 500;
-    let durable = Arc::new(AtomicU64::new(0));
     let mut waiters = Vec::new();
     for index in 0..appends {
         let (done, synced) = TypeConfig::oneshot();
         log.append([entry(index, 100)], IOFlushed::signal(done))
             .await
             .unwrap();
-        let durable = Arc::clone(&durable);
-        waiters.push(tokio::spawn(async move {
-            synced.await.unwrap().unwrap();
-            durable.fetch_add(1, Ordering::Relaxed);
-        }));
+        waiters.push(synced);
     }
     for waiter in waiters {
-        waiter.await.unwrap();
+        waiter.await.unwrap().unwrap();
     }
-    assert_eq!(durable.load(Ordering::Relaxed), appends);
-    let fsyncs = log.shared.fsync_seconds.get_sample_count();
+    let fsyncs = log.synced_group_count();
     assert!(
         (1..appends / 2).contains(&fsyncs),
         "{fsyncs} fsyncs for {appends} appends"
@@ -208,23 +217,21 @@ async fn waiting_appends_share_one_fsync() {
 
 #[tokio::test]
 async fn read_is_size_limited_but_never_empty() {
-    let dir = TempDir::new().unwrap();
     let options = LogOptions {
         read_bytes_max: 2500,
         ..LogOptions::default()
     };
-    let mut log = open_log(dir.path(), &options).unwrap();
+    let (_dir, mut log) = create_log(&options);
     append(
         &mut log,
-        vec![
+        [
             entry(0, 5000),
             entry(1, 1000),
             entry(2, 1000),
             entry(3, 1000),
         ],
     )
-    .await
-    .unwrap();
+    .await;
     let lens = [(0, 1), (1, 2), (3, 1)];
     for (start, expected) in lens {
         assert_eq!(
@@ -233,7 +240,7 @@ async fn read_is_size_limited_but_never_empty() {
             "from {start}"
         );
     }
-    let all = log.try_get_log_entries(..).await.unwrap();
+    let all = read_all(&mut log).await;
     let streamed: Vec<Entry> = log.entries_stream(..).await.try_collect().await.unwrap();
     assert_eq!(streamed, all, "a stream continues past the limit");
 }
@@ -241,22 +248,10 @@ async fn read_is_size_limited_but_never_empty() {
 /// Purging reclaims disk space and keeps the entries after the purge index.
 #[tokio::test]
 async fn purged_files_are_removed() {
-    let dir = TempDir::new().unwrap();
-    let options = LogOptions {
-        segment_bytes: 64 << 10,
-        cache_bytes_max: 0,
-        ..LogOptions::default()
-    };
-    let mut log = open_log(dir.path(), &options).unwrap();
+    let options = uncached_segments(64 << 10);
+    let (dir, mut log) = create_log(&options);
     for index in (0..5000).step_by(50) {
-        append(
-            &mut log,
-            (index..index + 50)
-                .map(|index| entry(index, 1000))
-                .collect(),
-        )
-        .await
-        .unwrap();
+        append(&mut log, entries(index..index + 50, 1000)).await;
     }
     wait_for_writer(&mut log).await;
     let before = log.disk_bytes();
@@ -267,17 +262,15 @@ async fn purged_files_are_removed() {
     // The newest segment is preallocated and is never deleted.
     let purge_index = log.purge_index_for_size(2500 * 1100);
     assert!((2400..2600).contains(&purge_index), "{purge_index}");
-    log.purge(LogId::new_term_index(1, purge_index))
-        .await
-        .unwrap();
+    log.purge(log_id(purge_index)).await.unwrap();
     wait_for_writer(&mut log).await;
     assert!(
         (before / 4..before / 3 * 2).contains(&log.disk_bytes()),
         "{} of {before}",
         log.disk_bytes()
     );
-    log.purge(LogId::new_term_index(1, 4900)).await.unwrap();
-    append(&mut log, vec![entry(5000, 10)]).await.unwrap();
+    log.purge(log_id(4900)).await.unwrap();
+    append(&mut log, [entry(5000, 10)]).await;
     wait_for_writer(&mut log).await;
     assert!(
         log.disk_bytes() < before / 2,
@@ -290,44 +283,31 @@ async fn purged_files_are_removed() {
 
     let mut log = open_log(dir.path(), &options).unwrap();
     let state = log.get_log_state().await.unwrap();
-    assert_eq!(
-        state.last_purged_log_id,
-        Some(LogId::new_term_index(1, 4900))
-    );
-    let expected: Vec<Entry> = (4901..5000)
-        .map(|index| entry(index, 1000))
-        .chain([entry(5000, 10)])
-        .collect();
-    assert_eq!(log.try_get_log_entries(..).await.unwrap(), expected);
+    assert_eq!(state.last_purged_log_id, Some(log_id(4900)));
+    let expected = [entries(4901..5000, 1000), vec![entry(5000, 10)]].concat();
+    assert_eq!(read_all(&mut log).await, expected);
 }
 
 /// A crash may undo the deletion of any subset of the purged segments.
 #[tokio::test]
 async fn reappearing_purged_segment_is_removed_again() {
-    let dir = TempDir::new().unwrap();
-    let options = LogOptions {
-        segment_bytes: 8 << 10,
-        cache_bytes_max: 0,
-        ..LogOptions::default()
-    };
-    let mut log = open_log(dir.path(), &options).unwrap();
+    let options = uncached_segments(8 << 10);
+    let (dir, mut log) = create_log(&options);
     for index in 0..60 {
-        append(&mut log, vec![entry(index, 1000)]).await.unwrap();
+        append(&mut log, [entry(index, 1000)]).await;
     }
     let before = copy_log(&dir);
-    log.purge(LogId::new_term_index(1, 50)).await.unwrap();
-    append(&mut log, vec![entry(60, 1000)]).await.unwrap();
+    log.purge(log_id(50)).await.unwrap();
+    append(&mut log, [entry(60, 1000)]).await;
     drop(log);
     let remaining = wal_files(dir.path());
-    let removed: Vec<PathBuf> = wal_files(before.path())
-        .into_iter()
-        .filter(|path| {
-            !dir.path()
-                .join("log")
-                .join(path.file_name().unwrap())
-                .exists()
-        })
-        .collect();
+    let mut removed = wal_files(before.path());
+    removed.retain(|path| {
+        !dir.path()
+            .join("log")
+            .join(path.file_name().unwrap())
+            .exists()
+    });
     assert!(removed.len() >= 3, "{removed:?}");
     // Restore segments with and without a gap after them.
     for (restored, is_kept) in [
@@ -337,24 +317,20 @@ async fn reappearing_purged_segment_is_removed_again() {
     ] {
         let copy = copy_log(&dir);
         for path in restored {
-            std::fs::copy(
+            fs::copy(
                 path,
                 copy.path().join("log").join(path.file_name().unwrap()),
             )
             .unwrap();
         }
         let mut log = open_log(copy.path(), &options).unwrap();
-        let entries = log.try_get_log_entries(..).await.unwrap();
-        assert_eq!(
-            entries,
-            (51..61).map(|index| entry(index, 1000)).collect::<Vec<_>>()
-        );
+        assert_eq!(read_all(&mut log).await, entries(51..61, 1000));
         assert_eq!(
             wal_files(copy.path()).len(),
             remaining.len() + if is_kept { restored.len() } else { 0 }
         );
         // Segments that recovery kept are deleted by the next purge.
-        log.purge(LogId::new_term_index(1, 51)).await.unwrap();
+        log.purge(log_id(51)).await.unwrap();
         wait_for_writer(&mut log).await;
         assert!(wal_files(copy.path()).len() <= remaining.len() + 1);
     }
@@ -364,15 +340,14 @@ async fn reappearing_purged_segment_is_removed_again() {
 /// after a kill. Segments and the cache are small, so most entries are read from disk.
 #[tokio::test]
 async fn log_matches_model_under_random_operations() {
-    let mut random = <rand::rngs::StdRng as rand::SeedableRng>::seed_from_u64(seed());
-    let mut random = |below: u64| rand::RngExt::random_range(&mut random, 0..below);
-    let dir = TempDir::new().unwrap();
+    let mut rng = StdRng::seed_from_u64(seed());
+    let mut random = |below: u64| rng.random_range(0..below);
     let options = LogOptions {
         segment_bytes: 6 << 10,
         cache_bytes_max: 3000,
         read_bytes_max: 4000,
     };
-    let mut log = open_log(dir.path(), &options).unwrap();
+    let (dir, mut log) = create_log(&options);
     // The model.
     let (mut entries, mut purged, mut vote): (Vec<Entry>, Option<u64>, Option<Vote>) =
         (Vec::new(), None, None);
@@ -383,15 +358,13 @@ async fn log_matches_model_under_random_operations() {
             0 => {
                 let keep = random(entries.len() as u64 + 1);
                 let last = (first + keep).checked_sub(1);
-                log.truncate_after(last.map(|index| LogId::new_term_index(1, index)))
-                    .await
-                    .unwrap();
+                log.truncate_after(last.map(log_id)).await.unwrap();
                 entries.truncate(usize::try_from(keep).unwrap());
             }
             1 => {
                 // Sometimes purge past the end, as installing a snapshot does.
                 let upto = first + random(entries.len() as u64 + 3);
-                log.purge(LogId::new_term_index(1, upto)).await.unwrap();
+                log.purge(log_id(upto)).await.unwrap();
                 let purged_count = usize::try_from(upto + 1 - first)
                     .unwrap()
                     .min(entries.len());
@@ -413,10 +386,7 @@ async fn log_matches_model_under_random_operations() {
                 vote = Some(last_vote);
                 let copy = copy_log(&dir);
                 let mut copied = open_log(copy.path(), &options).unwrap();
-                assert!(
-                    copied.try_get_log_entries(..).await.unwrap() == entries,
-                    "step {step}"
-                );
+                assert!(read_all(&mut copied).await == entries, "step {step}");
                 assert_eq!(copied.read_vote().await.unwrap(), vote, "step {step}");
                 drop(log);
                 log = open_log(dir.path(), &options).unwrap();
@@ -425,16 +395,13 @@ async fn log_matches_model_under_random_operations() {
                 let new_entries: Vec<Entry> = (0..1 + random(4))
                     .map(|at| {
                         let bytes = usize::try_from(random(1500)).unwrap();
-                        if random(2) == 0 {
-                            zero_filled_entry(next + at, bytes)
-                        } else {
-                            entry(next + at, bytes)
-                        }
+                        let fill = if random(2) == 0 { 0 } else { b'x' };
+                        put_entry(next + at, vec![fill; bytes])
                     })
                     .collect();
                 entries.extend(new_entries.clone());
                 if random(3) == 0 {
-                    append(&mut log, new_entries).await.unwrap();
+                    append(&mut log, new_entries).await;
                 } else {
                     log.append(new_entries, IOFlushed::noop()).await.unwrap();
                 }
@@ -450,10 +417,7 @@ async fn log_matches_model_under_random_operations() {
         assert_eq!(state.last_log_id.map(|id| id.index), last, "step {step}");
         assert_eq!(log.read_vote().await.unwrap(), vote, "step {step}");
         if step % 10 == 0 {
-            assert!(
-                log.try_get_log_entries(..).await.unwrap() == entries,
-                "step {step}"
-            );
+            assert!(read_all(&mut log).await == entries, "step {step}");
             if let Some(first) = entries.first() {
                 let from = first.log_id.index + random(entries.len() as u64);
                 let read = log.limited_get_log_entries(from, u64::MAX).await.unwrap();
@@ -469,7 +433,7 @@ async fn log_matches_model_under_random_operations() {
 
 /// Returns the offset just past the last written byte of the oldest segment.
 fn written_len(dir: &Path) -> usize {
-    let bytes = std::fs::read(oldest_wal_file(dir)).unwrap();
+    let bytes = fs::read(oldest_wal_file(dir)).unwrap();
     recovery::len_without_trailing_zeros(&bytes)
 }
 
@@ -477,12 +441,12 @@ fn written_len(dir: &Path) -> usize {
 /// leave.
 fn copy_log(dir: &TempDir) -> TempDir {
     let copy = TempDir::new().unwrap();
-    std::fs::create_dir(copy.path().join("log")).unwrap();
+    fs::create_dir(copy.path().join("log")).unwrap();
     for path in wal_files(dir.path())
         .into_iter()
         .chain([dir.path().join("log-newest")])
     {
-        std::fs::copy(
+        fs::copy(
             &path,
             copy.path().join(path.strip_prefix(dir.path()).unwrap()),
         )
@@ -506,35 +470,29 @@ fn oldest_wal_file(dir: &Path) -> PathBuf {
 /// A snapshot install, which bypasses the log, may follow. See [`LogStore::truncate_after`].
 #[tokio::test]
 async fn truncation_is_durable() {
-    let dir = TempDir::new().unwrap();
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
-    append(&mut log, (0..6).map(|index| entry(index, 20)).collect())
-        .await
-        .unwrap();
-    log.truncate_after(Some(LogId::new_term_index(1, 2)))
-        .await
-        .unwrap();
+    let (dir, mut log) = create_log(&LogOptions::default());
+    append(&mut log, entries(0..6, 20)).await;
+    log.truncate_after(Some(log_id(2))).await.unwrap();
     let copy = copy_log(&dir);
-    let mut log = open_log(copy.path(), &LogOptions::default()).unwrap();
+    let mut log = open_default(copy.path()).unwrap();
     assert_eq!(
         log.get_log_state().await.unwrap().last_log_id,
-        Some(LogId::new_term_index(1, 2))
+        Some(log_id(2))
     );
 }
 
 /// The marker may only lag by data that has not been reported durable.
 #[tokio::test]
 async fn marker_is_updated_before_new_segment_is_reported_durable() {
-    let dir = TempDir::new().unwrap();
     let options = LogOptions {
         segment_bytes: 8 << 10,
         ..LogOptions::default()
     };
-    let mut log = open_log(dir.path(), &options).unwrap();
+    let (dir, mut log) = create_log(&options);
     let mut previous_copy = copy_log(&dir);
     let mut segment_count = 1;
     for index in 0..40 {
-        append(&mut log, vec![entry(index, 1000)]).await.unwrap();
+        append(&mut log, [entry(index, 1000)]).await;
         let newest = SegmentMarker::read(&dir.path().join("log-newest"))
             .unwrap()
             .unwrap()
@@ -550,28 +508,28 @@ async fn marker_is_updated_before_new_segment_is_reported_durable() {
             // Simulate crashes at several points before the marker is updated. A complete frame is
             // kept and an incomplete one is discarded.
             let new = segment::path(&dir.path().join("log"), newest);
-            let bytes = std::fs::read(&new).unwrap();
-            let written = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+            let bytes = fs::read(&new).unwrap();
+            let written = recovery::len_without_trailing_zeros(&bytes);
             for (len, complete) in [(0, false), (20, false), (600, false), (written, true)] {
                 let copy = copy_log(&dir);
-                std::fs::copy(
+                fs::copy(
                     previous_copy.path().join("log-newest"),
                     copy.path().join("log-newest"),
                 )
                 .unwrap();
-                std::fs::write(
+                fs::write(
                     segment::path(&copy.path().join("log"), newest),
                     &bytes[..len],
                 )
                 .unwrap();
                 let mut log = open_log(copy.path(), &options).unwrap();
-                let found = log.try_get_log_entries(..).await.unwrap().len() as u64;
+                let found = read_all(&mut log).await.len() as u64;
                 assert_eq!(
                     found,
                     index + u64::from(complete),
                     "{len} bytes of file {newest}"
                 );
-                append(&mut log, vec![entry(found, 1000)]).await.unwrap();
+                append(&mut log, [entry(found, 1000)]).await;
             }
             segment_count = newest;
         }

@@ -3,12 +3,13 @@
 //!
 //! tmpfs and overlayfs do not report dirty pages, so each test mounts its own ext4 file system.
 
+use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use super::*;
 
 /// An ext4 file system on a loop device, which is unmounted on drop.
-struct Volume(std::path::PathBuf);
+struct Volume(PathBuf);
 
 impl Volume {
     fn path(&self) -> &Path {
@@ -36,12 +37,12 @@ fn mount(parent: &TempDir) -> Volume {
     );
     let volume = Volume(parent.path().join("disk"));
     let probe = volume.path().join("probe");
-    std::fs::write(&probe, [1; 5000]).unwrap();
+    fs::write(&probe, [1; 5000]).unwrap();
     assert_ne!(
         unwritten_pages(&probe).expect("cachestat needs Linux 6.5 or later"),
         0
     );
-    std::fs::File::open(&probe).unwrap().sync_data().unwrap();
+    File::open(&probe).unwrap().sync_data().unwrap();
     assert_eq!(unwritten_pages(&probe).unwrap(), 0);
     volume
 }
@@ -53,16 +54,10 @@ fn mount(parent: &TempDir) -> Volume {
 async fn startup_syncs_dirty_pages_left_by_killed_process() {
     let parent = TempDir::new().unwrap();
     let dir = mount(&parent);
-    let mut log = open_log(dir.path(), &LogOptions::default()).unwrap();
-    append(&mut log, (0..50).map(|index| entry(index, 1000)).collect())
-        .await
-        .unwrap();
+    let mut log = open_default(dir.path()).unwrap();
+    append(&mut log, entries(0..50, 1000)).await;
     drop(log);
-    let files = || {
-        segment::list_files(&dir.path().join("log"))
-            .unwrap()
-            .into_values()
-    };
+    let files = || wal_files(dir.path()).into_iter();
     let unwritten = || {
         files()
             .map(|path| unwritten_pages(&path))
@@ -71,17 +66,13 @@ async fn startup_syncs_dirty_pages_left_by_killed_process() {
     assert_eq!(unwritten().unwrap(), 0, "after an append");
     // Rewrite the same bytes, as if this had been the process's last action before it was killed.
     for path in files() {
-        let bytes = std::fs::read(&path).unwrap();
-        std::os::unix::fs::FileExt::write_all_at(
-            &std::fs::OpenOptions::new().write(true).open(&path).unwrap(),
-            &bytes,
-            0,
-        )
-        .unwrap();
+        let bytes = fs::read(&path).unwrap();
+        let file = File::options().write(true).open(&path).unwrap();
+        file.write_all_at(&bytes, 0).unwrap();
     }
     let before = unwritten().unwrap();
     assert_ne!(before, 0, "rewriting the files must dirty their pages");
-    let log = open_log(dir.path(), &LogOptions::default()).unwrap();
+    let log = open_default(dir.path()).unwrap();
     assert_eq!(unwritten().unwrap(), 0, "of {before} pages");
     drop(log);
 }
@@ -101,14 +92,12 @@ async fn data_reported_durable_is_on_disk() {
     // their last frame.
     let unwritten = || unwritten_pages(wal_files(dir.path()).last().unwrap()).unwrap();
     for index in 0..200 {
-        append(&mut log, vec![entry(index, 1000)]).await.unwrap();
+        append(&mut log, [entry(index, 1000)]).await;
         assert_eq!(unwritten(), 0, "after entry {index}");
     }
     log.save_vote(&Vote::new(1, 2)).await.unwrap();
     assert_eq!(unwritten(), 0, "after a vote");
-    log.truncate_after(Some(LogId::new_term_index(1, 2)))
-        .await
-        .unwrap();
+    log.truncate_after(Some(log_id(2))).await.unwrap();
     assert_eq!(unwritten(), 0, "after a truncation");
 }
 
@@ -117,7 +106,7 @@ fn unwritten_pages(path: &Path) -> io::Result<u64> {
     use std::os::fd::AsRawFd;
     /// The syscall number, which is the same on every architecture.
     const CACHESTAT: libc::c_long = 451;
-    let file = std::fs::File::open(path)?;
+    let file = File::open(path)?;
     // Offset and length. A length of 0 means the rest of the file.
     let range = [0u64; 2];
     // Cached, dirty, in writeback, evicted, recently evicted.
