@@ -25,6 +25,7 @@ use crate::storage::disk::marker;
 use crate::storage::disk::staging_dir::StagingDir;
 use crate::storage::log::{LogOptions, LogStore};
 use crate::store::startup::storage::INSPECTION_CACHE_BYTES;
+use crate::sys::free_disk_bytes;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::member::Member;
 use crate::types::raft::{Membership, StoredMembership};
@@ -236,8 +237,7 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
 
 /// Checks that the disk has enough free space for a state of `data_bytes` in `items` items.
 fn check_free_space(dir: &Path, data_bytes: u64, items: u64) -> Result<(), RecoveryError> {
-    let disk = rustix::fs::statvfs(dir).map_err(|error| RecoveryError::io_in(dir)(error.into()))?;
-    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let free_bytes = free_disk_bytes(dir).map_err(RecoveryError::io_in(dir))?;
     // The files are somewhat larger than the data, and even an empty log has one segment. The
     // arithmetic saturates, because the header of a backup has not been verified yet.
     let needed_bytes = data_bytes

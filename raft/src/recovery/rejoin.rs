@@ -148,10 +148,7 @@ pub async fn rejoin(options: &StoreOptions) -> Result<Option<PathBuf>, RecoveryE
         )?;
         staging.commit()
     };
-    let aside = replace_data().map_err(|source| RecoveryError::Io {
-        path: path(),
-        source,
-    })?;
+    let aside = replace_data().map_err(RecoveryError::io_in(data_dir))?;
     tracing::warn!(
         id = reserved.node_id,
         aside = aside.as_ref().map(|aside| aside.display().to_string()),

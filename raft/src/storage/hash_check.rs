@@ -67,7 +67,7 @@ impl HashChecks {
     /// Starts hashing `view`, the state right after a hash-check entry, in the background.
     pub(crate) fn start(&self, view: View) {
         let (checks, index) = (self.clone(), view.applied_index());
-        self.with_latest(|latest| *latest = Some((index, HashStatus::InProgress)));
+        *self.0.latest.lock() = Some((index, HashStatus::InProgress));
         let hashing = background::run("state-hash", move || {
             Ok(digest(&view, &checks.0.throttle_control, || {
                 checks.status_at(index).is_some()
@@ -81,35 +81,24 @@ impl HashChecks {
                 Ok(None) => return,
                 Err(error) => HashStatus::Failed(error.to_string()),
             };
-            checks.with_latest(|latest| {
-                if let Some((latest_index, latest_status)) = latest
-                    && *latest_index == index
-                {
-                    *latest_status = status;
-                }
-            });
+            if let Some((latest_index, latest_status)) = &mut *checks.0.latest.lock()
+                && *latest_index == index
+            {
+                *latest_status = status;
+            }
         });
     }
 
     /// Returns the status of the hash check at log index `index`, or `None` if the latest check is
     /// not at that index.
     pub(crate) fn status_at(&self, index: u64) -> Option<HashStatus> {
-        self.with_latest(|latest| {
-            latest
-                .as_ref()
-                .filter(|(latest_index, _)| *latest_index == index)
-                .map(|(_, status)| status.clone())
-        })
+        let (latest_index, status) = self.0.latest.lock().clone()?;
+        (latest_index == index).then_some(status)
     }
 
     /// Returns whether the latest hash check is still running.
     pub(crate) fn is_in_progress(&self) -> bool {
-        self.with_latest(|latest| matches!(latest, Some((_, HashStatus::InProgress))))
-    }
-
-    fn with_latest<T>(&self, f: impl FnOnce(&mut Option<(u64, HashStatus)>) -> T) -> T {
-        // Nothing in this file panics while it holds the lock.
-        f(&mut self.0.latest.lock())
+        matches!(*self.0.latest.lock(), Some((_, HashStatus::InProgress)))
     }
 }
 

@@ -1,28 +1,23 @@
 //! Helpers that create and register the store's metrics. The registry is passed in, so there is no
 //! global state.
 
+use prometheus::core::Collector;
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
+    Result,
 };
 
-pub(crate) fn gauge(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-) -> Result<IntGauge, prometheus::Error> {
-    let gauge = IntGauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
-    Ok(gauge)
+fn register<T: Collector + Clone + 'static>(registry: &Registry, metric: T) -> Result<T> {
+    registry.register(Box::new(metric.clone()))?;
+    Ok(metric)
 }
 
-pub(crate) fn counter(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-) -> Result<IntCounter, prometheus::Error> {
-    let counter = IntCounter::new(name, help)?;
-    registry.register(Box::new(counter.clone()))?;
-    Ok(counter)
+pub(crate) fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge> {
+    register(registry, IntGauge::new(name, help)?)
+}
+
+pub(crate) fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter> {
+    register(registry, IntCounter::new(name, help)?)
 }
 
 pub(crate) fn counter_vec(
@@ -30,20 +25,18 @@ pub(crate) fn counter_vec(
     name: &str,
     help: &str,
     label: &str,
-) -> Result<IntCounterVec, prometheus::Error> {
-    let counters = IntCounterVec::new(Opts::new(name, help), &[label])?;
-    registry.register(Box::new(counters.clone()))?;
-    Ok(counters)
+) -> Result<IntCounterVec> {
+    register(
+        registry,
+        IntCounterVec::new(Opts::new(name, help), &[label])?,
+    )
 }
 
-pub(crate) fn peer_gauge_vec(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-) -> Result<IntGaugeVec, prometheus::Error> {
-    let gauges = IntGaugeVec::new(Opts::new(name, help), &["peer"])?;
-    registry.register(Box::new(gauges.clone()))?;
-    Ok(gauges)
+pub(crate) fn peer_gauge_vec(registry: &Registry, name: &str, help: &str) -> Result<IntGaugeVec> {
+    register(
+        registry,
+        IntGaugeVec::new(Opts::new(name, help), &["peer"])?,
+    )
 }
 
 pub(crate) fn histogram(
@@ -51,8 +44,9 @@ pub(crate) fn histogram(
     name: &str,
     help: &str,
     buckets: Vec<f64>,
-) -> Result<Histogram, prometheus::Error> {
-    let histogram = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?;
-    registry.register(Box::new(histogram.clone()))?;
-    Ok(histogram)
+) -> Result<Histogram> {
+    register(
+        registry,
+        Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?,
+    )
 }

@@ -35,6 +35,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::state::contents::{State, View};
 use crate::state::record::Record;
+use crate::storage::disk::files::{invalid_data, sync_directory};
 use crate::threads::background;
 use crate::types::id_codec::LogIdV1;
 use crate::value_log::builder::ValueImporter;
@@ -272,8 +273,8 @@ impl Backup {
         written.map_err(io_error_for(temp_path))?;
         BackupReader::open(temp_path)?.verify()?;
         let renamed = fs::rename(temp_path, path).and_then(|()| match path.parent() {
-            Some(dir) if !dir.as_os_str().is_empty() => File::open(dir)?.sync_all(),
-            _ => File::open(".")?.sync_all(),
+            Some(dir) if !dir.as_os_str().is_empty() => sync_directory(dir),
+            _ => sync_directory(Path::new(".")),
         });
         renamed.map_err(io_error_for(path))
     }
@@ -397,10 +398,7 @@ impl<R: Read> BackupReader<R> {
             let (expected, mut found) = (checksum_line(&input.hasher), [0; CHECKSUM_LINE_BYTES]);
             input.read_exact(&mut found)?;
             if found != expected.as_bytes() || !input.inner.fill_buf()?.is_empty() {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "its checksum does not match",
-                ));
+                return Err(invalid_data("its checksum does not match"));
             }
             Ok(items)
         });

@@ -40,10 +40,10 @@ use serde::Deserialize;
 use sled::IVec;
 
 use crate::codec;
-use crate::storage::checkpoint::files::{
-    RemoveOnDrop, corrupt_file_error, hash_file, missing_file_error,
-};
 use crate::storage::checkpoint::manifest::FileV1;
+use crate::storage::disk::files::{
+    RemoveOnDrop, corrupt_file_error, hash_file, sync_directory, verify_file,
+};
 use crate::storage::disk::lock::retry_while_locked;
 use crate::storage::snapshot::items::{ItemKindV1, ItemSink, ItemV2};
 use crate::sys::is_disk_full_error;
@@ -303,10 +303,9 @@ fn sync_files(dir: &Path) -> io::Result<Vec<FileV1>> {
         }
     }
     files.sort_by(|a, b| a.name.cmp(&b.name));
-    File::open(dir)?.sync_all()?;
+    sync_directory(dir)?;
     // The directory entry must be durable before a manifest refers to it.
-    dir.parent()
-        .map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+    dir.parent().map_or(Ok(()), sync_directory)?;
     Ok(files)
 }
 
@@ -347,22 +346,9 @@ pub(super) fn read(
 }
 
 fn verify_files(dir: &Path, files: &[FileV1]) -> io::Result<()> {
-    for file in files {
-        let path = dir.join(&file.name);
-        let (bytes, hash) = match hash_file(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(missing_file_error(&path));
-            }
-            other => other?,
-        };
-        if (bytes, hash) != (file.bytes, file.hash) {
-            return Err(corrupt_file_error(
-                &path,
-                "the size or checksum does not match the manifest",
-            ));
-        }
-    }
-    Ok(())
+    files
+        .iter()
+        .try_for_each(|file| verify_file(&dir.join(&file.name), (file.bytes, file.hash)))
 }
 
 /// Copies a base to a temporary directory beside it.

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use crate::state::contents::State;
 use crate::storage::checkpoint::base;
 use crate::storage::checkpoint::base::BaseWriter;
-use crate::storage::checkpoint::files::RemoveOnDrop;
 use crate::storage::checkpoint::manifest::BaseV1;
+use crate::storage::disk::files::{RemoveOnDrop, invalid_data};
 use crate::storage::snapshot::items;
 use crate::storage::snapshot::items::{ItemKindV1, ItemSink, ItemV2, Position};
 use crate::threads::throttle::ThrottleControl;
@@ -55,16 +55,15 @@ impl<'a> BaseBuilder<'a> {
         index_bytes: u64,
     ) -> Self {
         let from = (from.0, from.1.to_owned());
-        let base_bytes = target_base_bytes(index_bytes);
-        let (last, staged) = (from.clone(), StagedBases::default());
+
         Self {
             directories,
             throttle_control,
-            base_bytes,
+            base_bytes: target_base_bytes(index_bytes),
             writer: None,
-            range_start: from,
-            last_position: last,
-            staged,
+            range_start: from.clone(),
+            last_position: from,
+            staged: StagedBases::default(),
         }
     }
 
@@ -107,12 +106,7 @@ impl ItemSink for BaseBuilder<'_> {
     fn put(&mut self, item: &ItemV2<'_>) -> io::Result<()> {
         let last = (self.last_position.0, &*self.last_position.1);
         let position = item.position().filter(|position| *position >= last);
-        let position = position.ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the state items are out of order",
-            )
-        })?;
+        let position = position.ok_or_else(|| invalid_data("the state items are out of order"))?;
         if position > last {
             let is_full = self.is_full();
             self.last_position.0 = position.0;

@@ -7,11 +7,11 @@
 use std::io;
 use std::sync::{Arc, MutexGuard};
 
-use crate::storage::checkpoint::files::sync_directory;
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::position::CheckpointPosition;
 use crate::storage::checkpoint::{Checkpoints, lock};
+use crate::storage::disk::files::sync_directory;
 use crate::sys::is_disk_full_error;
 use crate::value_log::ValueFile;
 

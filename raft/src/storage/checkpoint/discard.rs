@@ -25,10 +25,10 @@ use std::{fs, io};
 
 use crate::state::contents::State;
 use crate::storage::checkpoint::Checkpoints;
-use crate::storage::checkpoint::files::{sync_directory, with_path};
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::{self, BaseV1, ManifestV3};
 use crate::storage::checkpoint::position::CheckpointPosition;
+use crate::storage::disk::files::{sync_directory, with_path};
 use crate::storage::snapshot::items;
 
 /// Returns the path to which the manifest in `dir` is renamed.

@@ -17,7 +17,10 @@ impl State {
         self.history.log.seal();
         let next = DirtySet::tracking_since(self.last_applied, self.revision);
         let dirty = std::mem::replace(&mut self.dirty, next);
-        FrozenState::new(Arc::new(self.clone()), dirty)
+        FrozenState {
+            view: Arc::new(self.clone()),
+            dirty,
+        }
     }
 }
 
@@ -29,11 +32,6 @@ pub(crate) struct FrozenState {
 }
 
 impl FrozenState {
-    /// Creates a frozen state. The live state must track its changes from this point on.
-    pub(crate) fn new(view: View, dirty: DirtySet) -> Self {
-        Self { view, dirty }
-    }
-
     /// Returns whether the dirty set covers all changes since the checkpoint at `last`.
     pub(crate) fn tracks_all_changes_since(&self, last: Option<LogId>) -> bool {
         !self.dirty.abandoned && self.dirty.since == last

@@ -25,15 +25,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::state::contents::View;
-use crate::storage::checkpoint::files::{RemoveOnDrop, hash_rest, sync_directory};
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::outgoing::{ContentId, ManifestEntry, all_files, distinct_files};
 use crate::storage::checkpoint::position::CheckpointPosition;
 use crate::storage::checkpoint::{
     Checkpoints, SPACE_RESERVE_BYTES, base, discard, journal, load, lock,
 };
+use crate::storage::disk::files::{RemoveOnDrop, hash_rest, invalid_data, sync_directory};
 use crate::storage::disk::space::BALLAST_BYTES;
-use crate::sys::is_disk_full_error;
+use crate::sys::{free_disk_bytes, is_disk_full_error};
 use crate::value_log::{ValueFileV1, ValueLog};
 
 const DIRECTORY: &str = "incoming";
@@ -136,7 +136,9 @@ impl IncomingSnapshot {
         let mut syncs = Vec::new();
         while !bytes.is_empty() {
             let Some(current) = &mut self.current else {
-                return Err(invalid("the snapshot is longer than its manifest states"));
+                return Err(invalid_data(
+                    "the snapshot is longer than its manifest states",
+                ));
             };
             let room = usize::try_from(current.id.bytes - current.written).unwrap_or(usize::MAX);
             let part;
@@ -262,7 +264,7 @@ impl Checkpoints {
         let (offsets, missing) = keep_reusable_files(&dir, &manifest)?;
         let needed =
             (total_bytes - offsets.iter().sum::<u64>()).saturating_add(SPACE_RESERVE_BYTES);
-        let free = self.free_bytes()?;
+        let free = free_disk_bytes(&self.dir)?;
         if free < needed {
             let reason = format!(
                 "the snapshot needs {needed} bytes of disk space, but only {free} are free; free \
@@ -295,7 +297,7 @@ impl Checkpoints {
     pub(crate) fn fits_only_in_place(&self, manifest: &[u8]) -> io::Result<bool> {
         let (total, free) = (
             total_bytes(&ManifestV3::parse(manifest)?)?,
-            self.free_bytes()?,
+            free_disk_bytes(&self.dir)?,
         );
         let available = free.saturating_add(discard::directory_bytes(&self.dir)?);
         Ok(!self.last_position().is_discarded
@@ -464,14 +466,14 @@ impl Checkpoints {
 fn total_bytes(manifest: &ManifestV3) -> io::Result<u64> {
     let files = all_files(manifest);
     if files.len() > FILES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_data(format!(
             "the snapshot has {} files, but at most {FILES_MAX} are allowed",
             files.len()
         )));
     }
     let mut sizes = files.iter().map(|(id, _)| id.bytes);
     let total = sizes.try_fold(0, u64::checked_add);
-    total.ok_or_else(|| invalid("the file sizes in the snapshot's manifest are invalid"))
+    total.ok_or_else(|| invalid_data("the file sizes in the snapshot's manifest are invalid"))
 }
 
 /// The offset from which each file must be sent, and the incomplete files with their positions.
@@ -501,8 +503,4 @@ fn keep_reusable_files(dir: &Path, manifest: &ManifestV3) -> io::Result<Progress
         fs::remove_file(path)?;
     }
     Ok((offsets, missing))
-}
-
-fn invalid(reason: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::storage::checkpoint::files::{corrupt_file_error, missing_file_error};
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::checkpoint::manifest::JournalV1;
+use crate::storage::disk::files::{MANIFEST_MISMATCH, corrupt_file_error, missing_file_error};
 use crate::storage::snapshot::items::{ItemReader, ItemSink, ItemV2, ItemWriter, StreamKind};
 use crate::threads::throttle::{Throttle, ThrottleControl};
 
@@ -91,10 +91,7 @@ pub(super) fn read(
     }
     drop(reader);
     if (bytes, hasher.digest()) != (journal.bytes, journal.hash) {
-        return Err(corrupt_file_error(
-            &path,
-            "the size or checksum does not match the manifest",
-        ));
+        return Err(corrupt_file_error(&path, MANIFEST_MISMATCH));
     }
     Ok(())
 }

@@ -13,9 +13,9 @@ use std::{io, thread};
 
 use crate::state::contents::State;
 use crate::state::history::History;
-use crate::storage::checkpoint::files::with_path;
 use crate::storage::checkpoint::manifest::{self, BaseV1, ManifestV3};
 use crate::storage::checkpoint::{base, discard, journal};
+use crate::storage::disk::files::with_path;
 use crate::storage::snapshot::restore::{RestoredRange, StateBuilder};
 use crate::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
 

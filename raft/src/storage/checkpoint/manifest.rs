@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, MIGRATION_ADVICE};
-use crate::storage::checkpoint::files::{RemoveOnDrop, missing_file_error, sync_directory};
+use crate::storage::disk::files::{RemoveOnDrop, invalid_data, missing_file_error, sync_directory};
 use crate::storage::snapshot::frames;
 use crate::storage::snapshot::items::{self, ItemKindV1, MetaV3, Position};
 use crate::value_log::ValueFileV1;
@@ -135,9 +135,8 @@ impl ManifestV3 {
     /// # Errors
     /// Returns `InvalidData` if the bytes are corrupt, have another format or violate an invariant.
     pub(super) fn parse(bytes: &[u8]) -> io::Result<Self> {
-        let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
         if bytes.starts_with(OLDER_MAGIC) {
-            return Err(invalid(format!(
+            return Err(invalid_data(format!(
                 "an older Hearth wrote this manifest; it was left untouched. {MIGRATION_ADVICE}"
             )));
         }
@@ -151,7 +150,7 @@ impl ManifestV3 {
         frames::read(&mut frame, MAGIC.len() as u64, &mut body)?;
         let manifest = codec::decode_v2::<Self>("manifest", &body)?;
         if !frame.is_empty() || !manifest.is_valid() {
-            return Err(invalid("the manifest is corrupt".to_owned()));
+            return Err(invalid_data("the manifest is corrupt"));
         }
         Ok(manifest)
     }
@@ -170,7 +169,7 @@ impl ManifestV3 {
     pub(super) fn to_bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = MAGIC.to_vec();
         let body = codec::encode_v2("manifest", self)?;
-        frames::write(&mut bytes, &[&body])?;
+        frames::write(&mut bytes, &body)?;
         Ok(bytes)
     }
 

@@ -48,7 +48,6 @@ mod base_builder;
 mod commit;
 mod compaction;
 mod discard;
-mod files;
 pub(crate) mod frozen_state;
 pub(crate) mod incoming;
 mod journal;
@@ -64,7 +63,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 use std::{fs, io};
 
 use arc_swap::ArcSwap;
@@ -74,13 +73,13 @@ use crate::state::contents::{State, View};
 use crate::state::dirty_set::DirtySet;
 use crate::state::record::Record;
 use crate::storage::checkpoint::base_builder::{DirectoryAllocator, StagedBases};
-use crate::storage::checkpoint::files::{RemoveOnDrop, sync_directory};
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::{JournalV1, ManifestV3};
 use crate::storage::checkpoint::position::CheckpointPosition;
+use crate::storage::disk::files::{RemoveOnDrop, sync_directory};
 use crate::storage::disk::space::Ballast;
-use crate::sys::{free_disk_bytes, is_disk_full_error};
+use crate::sys::is_disk_full_error;
 use crate::threads::background;
 use crate::threads::throttle::ThrottleControl;
 use crate::types::raft::LogId;
@@ -509,10 +508,6 @@ impl Checkpoints {
         !self.throttle_control.is_disabled()
     }
 
-    fn free_bytes(&self) -> io::Result<u64> {
-        free_disk_bytes(&self.dir)
-    }
-
     /// Waits for writes in progress and rejects all further writes.
     pub(crate) fn close(&self) {
         self.unthrottle_permanently();
@@ -534,9 +529,7 @@ impl Checkpoints {
         if self.is_disk_full.swap(false, Ordering::Relaxed) {
             tracing::info!("disk space is available again; the checkpoint was written");
         }
-        let now = std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .unwrap_or_default();
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         self.written_unix_seconds
             .set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
     }

@@ -12,10 +12,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::storage::checkpoint::files::{hash_file, with_path};
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::{Checkpoints, base, journal};
+use crate::storage::disk::files::{MANIFEST_MISMATCH, hash_file, invalid_data, with_path};
 use crate::sys::is_media_error;
 use crate::threads::background;
 use crate::types::raft::SnapshotMeta;
@@ -200,10 +200,7 @@ impl OutgoingFiles {
             if found == expected {
                 Ok(())
             } else {
-                Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "the size or checksum does not match the manifest",
-                ))
+                Err(invalid_data(MANIFEST_MISMATCH))
             }
         });
         verified.map_err(|error| self.handle_read_error(file, error))

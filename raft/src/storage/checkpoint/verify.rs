@@ -9,11 +9,9 @@ use std::{fs, io};
 
 use prometheus::IntCounter;
 
-use crate::storage::checkpoint::files::{
-    corrupt_file_error, hash_file, missing_file_error, with_path,
-};
 use crate::storage::checkpoint::manifest::{self, ManifestV3};
 use crate::storage::checkpoint::{Checkpoints, base, journal};
+use crate::storage::disk::files::{verify_file, with_path};
 use crate::sys::is_media_error;
 use crate::types::raft::StoredMembership;
 use crate::value_log::directory::file_name;
@@ -31,18 +29,6 @@ fn index_files(dir: &Path, manifest: &ManifestV3) -> Vec<ListedFile> {
     bases.chain(journals).collect()
 }
 
-fn verify_file((path, expected): &ListedFile) -> io::Result<()> {
-    match hash_file(path) {
-        Ok(found) if found == *expected => Ok(()),
-        Ok(_) => Err(corrupt_file_error(
-            path,
-            "the size or checksum does not match the manifest",
-        )),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing_file_error(path)),
-        Err(error) => Err(error),
-    }
-}
-
 /// Returns whether a file of the checkpoint in `dir`, which is not open, is corrupt. Reads all
 /// files if none is. Blocks on disk I/O.
 ///
@@ -53,7 +39,9 @@ pub(crate) fn is_corrupt(dir: &Path) -> io::Result<bool> {
         let values = manifest.value_files.iter();
         let values = values.map(|file| (dir.join(file_name(file.number)), (file.bytes, file.hash)));
         let mut files = index_files(dir, &manifest).into_iter().chain(values);
-        files.try_for_each(|file| verify_file(&file).map_err(|error| with_path(&file.0, error)))
+        files.try_for_each(|(path, expected)| {
+            verify_file(&path, expected).map_err(|error| with_path(&path, error))
+        })
     });
     match verified {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
@@ -76,8 +64,12 @@ pub(crate) fn is_corrupt(dir: &Path) -> io::Result<bool> {
 
 /// Returns whether the manifest, the bases and the journals in `dir` are readable and intact.
 pub(crate) fn has_intact_index(dir: &Path) -> bool {
-    let verify = |manifest| index_files(dir, &manifest).iter().try_for_each(verify_file);
-    ManifestV3::read(dir).and_then(verify).is_ok()
+    ManifestV3::read(dir).is_ok_and(|manifest| {
+        let files = index_files(dir, &manifest);
+        files
+            .iter()
+            .all(|(path, expected)| verify_file(path, *expected).is_ok())
+    })
 }
 
 /// Returns the membership in the manifest in `dir`, without loading the state.
@@ -114,8 +106,8 @@ impl Checkpoints {
             }
         })?;
         let live = self.live();
-        for file in index_files(&self.dir, &live.manifest) {
-            self.scrub_file(&file.0, || verify_file(&file))?;
+        for (path, expected) in index_files(&self.dir, &live.manifest) {
+            self.scrub_file(&path, || verify_file(&path, expected))?;
             pause();
         }
         Ok(())

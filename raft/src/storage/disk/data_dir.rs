@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::MIGRATION_ADVICE;
 use crate::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use crate::storage::disk::access::{check_writable, restrict_to_owner};
+use crate::storage::disk::files::sync_directory;
 use crate::storage::disk::lock::{FORKED_CHILD_TIMEOUT, RETRY_INTERVAL, retry_while_locked_for};
 use crate::storage::disk::marker;
 use crate::storage::disk::space::Ballast;
@@ -182,6 +183,16 @@ pub enum DataDirError {
     },
 }
 
+impl DataDirError {
+    /// Returns a function that attributes an I/O error to `path`.
+    pub(super) fn io_in(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
+        move |source| Self::Io {
+            path: path.display().to_string(),
+            source,
+        }
+    }
+}
+
 /// A data directory that is locked by this process.
 #[derive(Debug)]
 pub(crate) struct DataDir {
@@ -204,10 +215,7 @@ impl DataDir {
     /// Returns the identity stored in `path`, or `None` if the directory is new. Fails if the
     /// directory cannot be used by the node `name`. Modifies nothing.
     pub(crate) fn inspect(path: &Path, name: &str) -> Result<Option<Identity>, DataDirError> {
-        let io_error = |source| DataDirError::Io {
-            path: path.display().to_string(),
-            source,
-        };
+        let io_error = DataDirError::io_in(path);
         check_writable(path).map_err(io_error)?;
         let entries = match fs::read_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -245,20 +253,12 @@ impl DataDir {
     /// Validates, creates if necessary and locks `path` for the node `name`. Also returns the
     /// stored identity, or `None` if the directory is new.
     pub(crate) fn open(path: &Path, name: &str) -> Result<(Self, Option<Identity>), DataDirError> {
-        let io_error = |path: &Path| {
-            let path = path.display().to_string();
-            move |source| DataDirError::Io { path, source }
-        };
         // Validate before modifying anything.
         let is_new = Self::inspect(path, name)?.is_none();
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(path)
-            .map_err(io_error(path))?;
-        restrict_to_owner(path).map_err(io_error(path))?;
+        create_private_dir(path).map_err(DataDirError::io_in(path))?;
+        restrict_to_owner(path).map_err(DataDirError::io_in(path))?;
         if is_new {
-            sync_ancestors(path).map_err(io_error(path))?;
+            sync_ancestors(path).map_err(DataDirError::io_in(path))?;
         }
         let dir = Self::lock(path)?;
         // Read the identity again now that the lock excludes other writers.
@@ -268,10 +268,6 @@ impl DataDir {
 
     /// Locks the existing directory `path` for this process without validating its contents.
     pub(crate) fn lock(path: &Path) -> Result<Self, DataDirError> {
-        let io_error = |path: &Path| {
-            let path = path.display().to_string();
-            move |source| DataDirError::Io { path, source }
-        };
         let lock_path = path.join(LOCK_FILE);
         let lock = OpenOptions::new()
             .read(true)
@@ -279,7 +275,7 @@ impl DataDir {
             .create(true)
             .truncate(false)
             .open(&lock_path)
-            .map_err(io_error(&lock_path))?;
+            .map_err(DataDirError::io_in(&lock_path))?;
         retry_while_locked_for(FORKED_CHILD_TIMEOUT, || {
             Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?)
         })
@@ -287,13 +283,11 @@ impl DataDir {
             io::ErrorKind::WouldBlock => DataDirError::InUse {
                 path: path.display().to_string(),
             },
-            _ => io_error(&lock_path)(error),
+            _ => DataDirError::io_in(&lock_path)(error),
         })?;
         // Make the lock file durable before anything else is created. Without it, the directory
         // would not be recognized as Hearth's.
-        File::open(path)
-            .and_then(|dir| dir.sync_all())
-            .map_err(io_error(path))?;
+        sync_directory(path).map_err(DataDirError::io_in(path))?;
         Ok(Self {
             path: path.to_owned(),
             lock,
@@ -315,10 +309,7 @@ impl DataDir {
         };
         Ballast::new(&self.path)
             .retry_if_full(write)
-            .map_err(|source| DataDirError::Io {
-                path: path.display().to_string(),
-                source,
-            })
+            .map_err(DataDirError::io_in(&path))
     }
 
     /// Rewrites the identity file and its copy if they differ, or the copy is missing. Returns
@@ -343,7 +334,7 @@ impl DataDir {
     pub(crate) fn remove_identity_copy(&self) -> io::Result<()> {
         match fs::remove_file(self.path.join(IDENTITY_COPY_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| File::open(self.path.join(LOG_DIR))?.sync_all()),
+            removed => removed.and_then(|()| sync_directory(&self.path.join(LOG_DIR))),
         }
     }
 
@@ -355,10 +346,7 @@ impl DataDir {
         let (dir, written) = (Arc::clone(self), identity.clone());
         blocking(move || dir.write_identity(&written))
             .await
-            .map_err(|error| DataDirError::Io {
-                path: self.path.display().to_string(),
-                source: io::Error::other(error),
-            })?
+            .map_err(|error| DataDirError::io_in(&self.path)(io::Error::other(error)))?
     }
 
     /// Returns the path of the directory.
@@ -369,10 +357,7 @@ impl DataDir {
     /// Returns the path of a subdirectory, creating it if necessary.
     pub(crate) fn subdirectory(&self, name: &str) -> Result<PathBuf, DataDirError> {
         let path = self.path.join(name);
-        fs::create_dir_all(&path).map_err(|source| DataDirError::Io {
-            path: path.display().to_string(),
-            source,
-        })?;
+        fs::create_dir_all(&path).map_err(DataDirError::io_in(&path))?;
         Ok(path)
     }
 }
@@ -385,25 +370,18 @@ impl DataDir {
 /// # Errors
 /// The directory already belongs to a cluster, holds other files, or cannot be written.
 pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
-    let path_text = || path.display().to_string();
     if let Some(Identity { cluster_id, .. }) = read_identity(path)? {
         return Err(DataDirError::AlreadyBootstrapped {
-            path: path_text(),
+            path: path.display().to_string(),
             cluster_id,
         });
     }
     DataDir::inspect(path, "")?;
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
+    create_private_dir(path)
         .and_then(|()| File::create(path.join(BOOTSTRAP_FILE))?.sync_all())
-        .and_then(|()| File::open(path)?.sync_all())
+        .and_then(|()| sync_directory(path))
         .and_then(|()| sync_ancestors(path))
-        .map_err(|source| DataDirError::Io {
-            path: path_text(),
-            source,
-        })
+        .map_err(DataDirError::io_in(path))
 }
 
 /// Waits up to `timeout` for other processes to release the data directory, and logs a warning if
@@ -562,6 +540,14 @@ impl Identity {
     }
 }
 
+/// Creates `path` and its missing ancestors, accessible only to the owner.
+fn create_private_dir(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+}
+
 /// Syncs the ancestors of `dir`, some of which may have been created for it by this start or by an
 /// interrupted one.
 fn sync_ancestors(dir: &Path) -> io::Result<()> {
@@ -631,10 +617,7 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         // A single flipped bit can make the file invalid UTF-8.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(damaged(error.to_string())),
-        Err(source) => Err(DataDirError::Io {
-            path: path.display().to_string(),
-            source,
-        }),
+        Err(error) => Err(DataDirError::io_in(&path)(error)),
     }
 }
 

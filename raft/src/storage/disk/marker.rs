@@ -9,6 +9,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
+use crate::storage::disk::files::{corrupt_file_error, sync_directory};
+
 /// Atomically and durably replaces the file at `path`. Blocks on disk I/O.
 pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
     let temp_path = path.with_extension("new");
@@ -16,8 +18,7 @@ pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(&temp_path, path)?;
-    path.parent()
-        .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    path.parent().map_or(Ok(()), sync_directory)
 }
 
 /// Durably writes the marker at `path`. Blocks on disk I/O.
@@ -51,11 +52,10 @@ pub(crate) fn read<const N: usize>(path: &Path, magic: &[u8; 8]) -> io::Result<O
         }
     };
     parse(&bytes, magic).map(Some).ok_or_else(|| {
-        let reason = format!(
-            "{}: the file is corrupt, or another version of Hearth wrote it",
-            path.display()
-        );
-        io::Error::new(io::ErrorKind::InvalidData, reason)
+        corrupt_file_error(
+            path,
+            "the file is corrupt, or another version of Hearth wrote it",
+        )
     })
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod data_dir;
+pub(crate) mod files;
 pub(crate) mod lock;
 pub(crate) mod marker;
 pub(crate) mod metrics;

@@ -15,7 +15,7 @@
 //! In a directory without an identity, `new.part` also records that a restore has begun. It stays
 //! until a replacement is committed, so that the node cannot start an empty cluster instead.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,6 +26,7 @@ use crate::storage::disk::data_dir::{
     LOG_REGRESSION_FILE, QUARANTINE_FILE, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE,
     read_identity,
 };
+use crate::storage::disk::files::sync_directory;
 
 /// The files that hold a node's data. The identity file is moved out first and moved in last.
 const NODE_FILES: [&str; 10] = [
@@ -60,7 +61,7 @@ impl StagingDir {
     pub(crate) fn create(dir: Arc<DataDir>) -> io::Result<Self> {
         let path = dir.path().join(STAGING_DIR);
         fs::create_dir_all(&path)?;
-        sync_dir(dir.path())?;
+        sync_directory(dir.path())?;
         remove_contents(&path)?;
         Ok(Self { dir, path })
     }
@@ -80,12 +81,12 @@ impl StagingDir {
         let time = humantime::format_rfc3339_seconds(SystemTime::now())
             .to_string()
             .replace(['-', ':'], "");
-        sync_dir(&self.path)?;
+        sync_directory(&self.path)?;
         fs::rename(
             &self.path,
             self.dir.path().join(format!("{NEW_PREFIX}{time}")),
         )?;
-        sync_dir(self.dir.path())?;
+        sync_directory(self.dir.path())?;
         complete_pending(self.dir.path())?;
         let aside = self.dir.path().join(format!("{ASIDE_PREFIX}{time}"));
         Ok(aside.exists().then_some(aside))
@@ -117,10 +118,7 @@ impl Drop for StagingDir {
 /// Returns [`DataDirError::IncompleteRestore`] if the directory has uncommitted staged data and no
 /// identity, because the node would otherwise start empty.
 pub(crate) fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirError> {
-    let io_error = |source| DataDirError::Io {
-        path: dir.display().to_string(),
-        source,
-    };
+    let io_error = DataDirError::io_in(dir);
     let staging_path = dir.join(STAGING_DIR);
     let pending = find_pending(dir).map_err(io_error)?.map(|(path, _)| path);
     if pending.is_none() && !staging_path.try_exists().map_err(io_error)? {
@@ -177,20 +175,20 @@ fn complete_pending(dir: &Path) -> io::Result<()> {
             fs::rename(dir.join(file), aside.join(file))?;
         }
         if aside.try_exists()? {
-            sync_dir(&aside)?;
+            sync_directory(&aside)?;
         }
-        sync_dir(dir)?;
+        sync_directory(dir)?;
         fs::rename(&new, &placing)?;
-        sync_dir(dir)?;
+        sync_directory(dir)?;
     }
     for file in existing_node_files(&placing)?.into_iter().rev() {
         fs::rename(placing.join(file), dir.join(file))?;
         // Sync after each rename, so that the identity appears only once all other files are in
         // place.
-        sync_dir(dir)?;
+        sync_directory(dir)?;
     }
     fs::remove_dir_all(&placing)?;
-    sync_dir(dir)
+    sync_directory(dir)
 }
 
 /// Returns the [`NODE_FILES`] in `dir`. A failed lookup must not count as a missing file, because
@@ -203,10 +201,6 @@ fn existing_node_files(dir: &Path) -> io::Result<Vec<&'static str>> {
         }
     }
     Ok(existing)
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 fn remove_contents(dir: &Path) -> io::Result<()> {

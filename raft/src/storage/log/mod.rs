@@ -78,9 +78,10 @@ use std::thread::JoinHandle;
 use futures_util::{Stream, stream};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use prometheus::{Histogram, HistogramOpts, Registry};
+use prometheus::Registry;
 use rustix::fs::{FlockOperation, flock};
 
+use crate::storage::disk::files::invalid_data;
 use crate::storage::disk::lock::retry_while_locked;
 use crate::storage::disk::space::Ballast;
 use crate::storage::log::current_vote::CurrentVote;
@@ -91,6 +92,7 @@ use crate::storage::log::segment_marker::SegmentMarker;
 use crate::storage::log::shared::SharedLog;
 use crate::storage::log::state::{Waiter, Wal};
 use crate::storage::log::writer::Writer;
+use crate::telemetry::metrics::histogram;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::raft::{Entry, LogId, TypeConfig, Vote};
 
@@ -197,10 +199,7 @@ impl LogStore {
     pub fn open(dir: &Path, options: &LogOptions, registry: &Registry) -> io::Result<Self> {
         let lock = match lock_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "the directory is missing",
-                ));
+                return Err(invalid_data("the directory is missing"));
             }
             lock => lock?,
         };
@@ -218,17 +217,15 @@ impl LogStore {
         }
         .write(&marker_path)?;
 
-        let fsync_seconds = Histogram::with_opts(
-            HistogramOpts::new(
-                "hearth_raft_fsync_duration_seconds",
-                "Time from submitting a group of log records to the disk until fdatasync returns.",
-            )
-            .buckets(prometheus::exponential_buckets(0.000_05, 2.0, 18).map_err(io::Error::other)?),
+        let buckets =
+            prometheus::exponential_buckets(0.000_05, 2.0, 18).map_err(io::Error::other)?;
+        let fsync_seconds = histogram(
+            registry,
+            "hearth_raft_fsync_duration_seconds",
+            "Time from submitting a group of log records to the disk until fdatasync returns.",
+            buckets,
         )
         .map_err(io::Error::other)?;
-        registry
-            .register(Box::new(fsync_seconds.clone()))
-            .map_err(io::Error::other)?;
 
         let current_vote = Arc::new(CurrentVote::new(recovered.hard_state.vote));
         let shared = Arc::new(SharedLog {

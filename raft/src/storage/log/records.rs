@@ -13,6 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, FORMAT_V1, RECORD_BYTES_MAX};
+use crate::storage::disk::files::invalid_data;
 use crate::storage::log::frame::Frame;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::payload_codec::{payload_from_parts, payload_parts};
@@ -28,7 +29,7 @@ pub(crate) struct HardState {
 
 /// The first record of each segment: the log state at the end of the preceding segments, which may
 /// have been deleted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PriorStateV1 {
     pub(crate) vote: Option<VoteV1>,
     pub(crate) committed: Option<LogIdV1>,
@@ -196,10 +197,6 @@ fn record_too_large(bytes: usize) -> io::Error {
     invalid_data(format!(
         "record size of {bytes} bytes exceeds the maximum of {BODY_BYTES_MAX} bytes"
     ))
-}
-
-fn invalid_data(message: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
 #[cfg(test)]

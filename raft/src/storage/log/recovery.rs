@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::storage::disk::files::invalid_data;
 use crate::storage::log::entries::{EntryIndex, Position};
 use crate::storage::log::frame::{HEADER_BYTES, Header, SECTOR_BYTES, SECTOR_LEN, TAG};
 use crate::storage::log::records::{HardState, PriorStateV1, Record};
@@ -122,9 +123,7 @@ pub(super) fn recover(
         )));
     }
     let (Some(number), Some(newest)) = (replay.last_frame_number, segments.back().cloned()) else {
-        return Err(invalid_data(
-            "the log segments contain no frames".to_owned(),
-        ));
+        return Err(invalid_data("the log segments contain no frames"));
     };
 
     if let Some((segment, from, to)) = torn {
@@ -156,14 +155,12 @@ pub(super) fn recover(
 fn list_segments(dir: &Path, number_min: u32) -> io::Result<(BTreeMap<u32, PathBuf>, u32)> {
     let files = match segment::list_files(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(invalid_data("the directory is missing".to_owned()));
+            return Err(invalid_data("the directory is missing"));
         }
         files => files?,
     };
     let Some(last_segment_number) = files.keys().next_back().copied() else {
-        return Err(invalid_data(
-            "the directory contains no segment files".to_owned(),
-        ));
+        return Err(invalid_data("the directory contains no segment files"));
     };
     if last_segment_number < number_min {
         return Err(invalid_data(format!(
@@ -617,8 +614,4 @@ fn read_or_zero_fill(reader: &mut impl Read, bytes: &mut [u8]) -> io::Result<()>
     }
     bytes[filled..].fill(0);
     Ok(())
-}
-
-fn invalid_data(reason: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, reason)
 }

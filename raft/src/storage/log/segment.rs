@@ -18,6 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::storage::disk::files::{invalid_data, sync_directory};
 use crate::sys::is_disk_full_error;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -136,7 +137,7 @@ impl Segment {
     }
 
     pub(super) fn corruption_error(&self, offset: u64, reason: &str) -> io::Error {
-        self.annotate_error(offset, &io::Error::new(io::ErrorKind::InvalidData, reason))
+        self.annotate_error(offset, &invalid_data(reason))
     }
 }
 
@@ -166,7 +167,7 @@ pub(super) fn sync_all(dir: &Path) -> io::Result<()> {
     for path in list_files(dir)?.values() {
         File::open(path)?.sync_all()?;
     }
-    File::open(dir)?.sync_all()
+    sync_directory(dir)
 }
 
 /// Writes `bytes` at `offset`, treating a short write as a failure (invariant 6 in

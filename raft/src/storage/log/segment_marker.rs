@@ -4,6 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::storage::disk::files::corrupt_file_error;
 use crate::storage::disk::marker;
 
 /// Magic bytes and format version. Version 1 belonged to a different log layout.
@@ -22,12 +23,7 @@ impl SegmentMarker {
         let Some([segment, durable_end]) = marker::read(path, MAGIC)? else {
             return Ok(None);
         };
-        let segment = u32::try_from(segment).map_err(|error| {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("{}: {error}", path.display()),
-            )
-        })?;
+        let segment = u32::try_from(segment).map_err(|error| corrupt_file_error(path, error))?;
         Ok(Some(Self {
             segment,
             durable_end,

@@ -325,13 +325,7 @@ fn first_group(segment: u32, prior: &PriorStateV1, buffer: Vec<u8>) -> io::Resul
 
 /// Returns the first frame of a new, empty log.
 pub(super) fn initial_frame() -> io::Result<Frame> {
-    let empty_state = PriorStateV1 {
-        vote: None,
-        committed: None,
-        purged: None,
-        last: None,
-    };
-    let mut group = first_group(1, &empty_state, Vec::new())?;
+    let mut group = first_group(1, &PriorStateV1::default(), Vec::new())?;
     group.frame.seal(0, group.salt)?;
     Ok(group.frame)
 }

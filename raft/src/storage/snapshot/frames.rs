@@ -5,19 +5,13 @@ use std::io::{self, Read, Write};
 
 use crate::codec::RECORD_BYTES_MAX;
 
-/// Writes one frame whose body is the concatenation of `parts`, and returns its checksum.
-pub(crate) fn write(out: &mut impl Write, parts: &[&[u8]]) -> io::Result<u32> {
-    let mut checksum = crc32fast::Hasher::new();
-    let mut bytes = 0;
-    for part in parts {
-        checksum.update(part);
-        bytes += part.len();
-    }
-    let len = u32::try_from(bytes).map_err(|_| corruption_error(0, "record exceeds 4 GiB"))?;
+/// Writes one frame and returns its checksum.
+pub(crate) fn write(out: &mut impl Write, body: &[u8]) -> io::Result<u32> {
+    let len = u32::try_from(body.len()).map_err(|_| corruption_error(0, "record exceeds 4 GiB"))?;
+    let checksum = crc32fast::hash(body);
     out.write_all(&len.to_le_bytes())?;
-    let checksum = checksum.finalize();
     out.write_all(&checksum.to_le_bytes())?;
-    parts.iter().try_for_each(|part| out.write_all(part))?;
+    out.write_all(body)?;
     Ok(checksum)
 }
 

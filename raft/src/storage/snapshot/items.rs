@@ -343,7 +343,7 @@ impl<W: Write> ItemSink for ItemWriter<W> {
         self.body.clear();
         self.body.push(codec::FORMAT_V2);
         codec::append_v2(&mut self.body, "item", item)?;
-        let checksum = frames::write(&mut self.out, &[&self.body])?;
+        let checksum = frames::write(&mut self.out, &self.body)?;
         self.item_count += 1;
         self.checksum.update(&checksum.to_le_bytes());
         Ok(())

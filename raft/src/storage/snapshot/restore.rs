@@ -11,6 +11,7 @@ use crate::state::hash;
 use crate::state::history::History;
 use crate::state::memory;
 use crate::state::record::Record;
+use crate::storage::disk::files::invalid_data;
 use crate::storage::snapshot::bulk_load::BulkLoader;
 use crate::storage::snapshot::items::{ItemV2, MetaV3};
 use crate::types::raft::StoredMembership;
@@ -63,10 +64,7 @@ impl StateBuilder {
     pub(crate) fn add_list_or_response(&mut self, item: ItemV2<'_>) -> io::Result<()> {
         match item {
             ItemV2::Ages { .. } | ItemV2::CachedResponse { .. } => self.apply_change(item),
-            _ => Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "unexpected kind of item",
-            )),
+            _ => Err(invalid_data("unexpected kind of item")),
         }
     }
 
@@ -118,8 +116,7 @@ impl StateBuilder {
             ItemV2::AgesRemoved { name } => self.state.remove_age_list(name),
             ItemV2::CachedResponseRemoved { key } => self.state.remove_cached_response(key),
             ItemV2::KeyWithValue { .. } | ItemV2::Meta(_) | ItemV2::End { .. } => {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
+                return Err(invalid_data(
                     "expected a change, found another kind of item",
                 ));
             }
@@ -164,7 +161,7 @@ impl StateBuilder {
                 describe(&found),
                 describe(meta)
             );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+            return Err(invalid_data(reason));
         }
         Ok(state)
     }

@@ -1,4 +1,4 @@
-//! Syncing, hashing, errors and cleanup for checkpoint files.
+//! Syncing, hashing, errors and cleanup for the files in the data directory.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -7,6 +7,8 @@ use std::{fs, io};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::sys::remove_if_exists;
+
+pub(crate) const MANIFEST_MISMATCH: &str = "the size or checksum does not match the manifest";
 
 /// Makes the entries of `dir` durable.
 pub(crate) fn sync_directory(dir: &Path) -> io::Result<()> {
@@ -34,15 +36,26 @@ pub(crate) fn hash_rest(file: &mut fs::File, hasher: &mut Xxh3) -> io::Result<u6
     }
 }
 
+/// Checks that the file at `path` has the size and hash that a manifest lists.
+pub(crate) fn verify_file(path: &Path, expected: (u64, u64)) -> io::Result<()> {
+    match hash_file(path) {
+        Ok(found) if found == expected => Ok(()),
+        Ok(_) => Err(corrupt_file_error(path, MANIFEST_MISMATCH)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing_file_error(path)),
+        Err(error) => Err(error),
+    }
+}
+
+pub(crate) fn invalid_data(reason: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.into())
+}
+
 pub(crate) fn missing_file_error(path: &Path) -> io::Error {
     corrupt_file_error(path, "the file is missing")
 }
 
 pub(crate) fn corrupt_file_error(path: &Path, reason: impl std::fmt::Display) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("{}: {reason}", path.display()),
-    )
+    invalid_data(format!("{}: {reason}", path.display()))
 }
 
 /// Adds `path` to `error`, unless the message already contains it. The error kind distinguishes
