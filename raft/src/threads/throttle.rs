@@ -4,8 +4,9 @@
 //! while a CPU is running such work waits several milliseconds for the time slice to end, and each
 //! request passes between threads several times.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 /// Minimum sleep. Shorter ones are not worth the cost of a wakeup.
 const SLEEP_MIN: Duration = Duration::from_micros(200);
@@ -67,7 +68,7 @@ impl ThrottleControl {
 
     /// Turns throttling back on for a new task, unless it was disabled permanently.
     pub(crate) fn resume(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if *state == ThrottleMode::Suspended {
             *state = ThrottleMode::Enabled;
         }
@@ -75,25 +76,20 @@ impl ThrottleControl {
 
     /// Returns whether throttling is permanently off, which means that the node is shutting down.
     pub(crate) fn is_disabled(&self) -> bool {
-        *self.lock() == ThrottleMode::Disabled
+        *self.state.lock() == ThrottleMode::Disabled
     }
 
     /// Sleeps for `duration`, or until throttling is turned off.
     pub(crate) fn wait(&self, duration: Duration) {
-        let waited = self
-            .changed
-            .wait_timeout_while(self.lock(), duration, |mode| *mode == ThrottleMode::Enabled);
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        let is_enabled = |mode: &mut ThrottleMode| *mode == ThrottleMode::Enabled;
+        self.changed
+            .wait_while_for(&mut self.state.lock(), is_enabled, duration);
     }
 
     fn set(&self, mode: ThrottleMode) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         *state = mode.max(*state);
         self.changed.notify_all();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ThrottleMode> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

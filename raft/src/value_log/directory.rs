@@ -2,12 +2,12 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::{fmt, io};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use tokio::sync::Notify;
@@ -176,8 +176,7 @@ impl ValueDirectory {
 
     /// Returns a guard that delays [`ValueDirectory::close`]. Fails if the directory is closed.
     pub(super) fn begin_change(&self) -> io::Result<RwLockReadGuard<'_, bool>> {
-        let is_closed = self.is_closed.read();
-        match is_closed.unwrap_or_else(PoisonError::into_inner) {
+        match self.is_closed.read() {
             is_closed if *is_closed => Err(io::Error::other("the store is closed")),
             guard => Ok(guard),
         }
@@ -185,10 +184,7 @@ impl ValueDirectory {
 
     /// Waits for changes in progress and rejects all further ones. Reads still work.
     pub(crate) fn close(&self) {
-        *self
-            .is_closed
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_closed.write() = true;
     }
 }
 

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 
 use crate::codec;
 use crate::value_log::directory::ValueDirectory;
@@ -21,7 +22,7 @@ pub(super) const BLOCK_BYTES: usize = if cfg!(test) { 8 << 10 } else { 1 << 20 }
 /// memory to its file, and any number of readers read from either place.
 pub(crate) struct Segment {
     start: u64,
-    /// Never held during I/O.
+    /// Never held during I/O. No code that can panic runs between two related updates.
     contents: RwLock<Contents>,
     /// Held while the file is written. `None` before the first write and after the last.
     writer: Mutex<Option<FileWriter>>,
@@ -108,36 +109,26 @@ impl Segment {
         }
     }
 
-    // No code that can panic runs between two related updates of the contents.
-    fn contents(&self) -> RwLockReadGuard<'_, Contents> {
-        self.contents.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn contents_mut(&self) -> RwLockWriteGuard<'_, Contents> {
-        self.contents
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the first address.
     pub(crate) fn start(&self) -> u64 {
         self.start
     }
 
     pub(super) fn end(&self) -> u64 {
-        self.contents().index.end
+        self.contents.read().index.end
     }
 
     /// Returns whether the segment has all addresses of `value`.
     pub(crate) fn holds(&self, value: ValueRef) -> bool {
-        let run = self.contents().index.run_at(value.address);
+        let run = self.contents.read().index.run_at(value.address);
         run.is_some_and(|(run, _)| value.address + u64::from(value.bytes) <= run.end)
     }
 
     /// Returns whether `addresses` lie in a gap between two of the segment's values.
     pub(super) fn skips(&self, addresses: Range<u64>) -> bool {
         let run = self
-            .contents()
+            .contents
+            .read()
             .index
             .run_at(addresses.end.saturating_sub(1));
         addresses.end < self.end() && run.is_some_and(|(run, _)| run.end <= addresses.start)
@@ -152,37 +143,37 @@ impl Segment {
     }
 
     pub(super) fn index(&self) -> SegmentIndex {
-        self.contents().index.clone()
+        self.contents.read().index.clone()
     }
 
     /// Returns the number of bytes that are only in memory.
     pub(super) fn buffered_bytes(&self) -> u64 {
-        let contents = self.contents();
+        let contents = self.contents.read();
         contents.index.end - contents.written
     }
 
     /// Returns the revision of the last change, or 0 if the segment holds only values.
     pub(super) fn last_revision(&self) -> u64 {
-        let last_change = self.contents().index.last_change;
+        let last_change = self.contents.read().index.last_change;
         last_change.map_or(0, |mark| mark.revision)
     }
 
     /// Returns an upper bound on the revisions of earlier segments, or 0 if they are all cold.
     pub(super) fn previous_revision(&self) -> u64 {
-        let first = self.contents().index.marks.first().copied();
+        let first = self.contents.read().index.marks.first().copied();
         first.map_or_else(|| self.last_revision(), |it| it.revision.saturating_sub(1))
     }
 
     /// Returns the last revision of the lost changes that this segment stands in for, if any.
     pub(super) fn lost_revision(&self) -> Option<u64> {
-        let index = &self.contents().index;
+        let index = &self.contents.read().index;
         let last_change = index.last_change.filter(|_| index.marks.is_empty());
         last_change.map(|mark| mark.revision)
     }
 
     /// Returns the last mark that satisfies `is_early`, which must hold for a prefix of the marks.
     pub(super) fn last_mark(&self, is_early: impl Fn(&Mark) -> bool) -> Option<Mark> {
-        let index = &self.contents().index;
+        let index = &self.contents.read().index;
         index.last_change.filter(&is_early).or_else(|| {
             let next = index.marks.partition_point(&is_early);
             index.marks.get(next.checked_sub(1)?).copied()
@@ -191,14 +182,14 @@ impl Segment {
 
     /// Returns the stored values that changes after `revision` replaced, and when.
     pub(super) fn values_replaced_after(&self, revision: u64) -> Vec<(u64, ValueRef)> {
-        let replaced = &self.contents().index.replaced_values;
+        let replaced = &self.contents.read().index.replaced_values;
         let first = replaced.partition_point(|(replaced_at, _)| *replaced_at <= revision);
         replaced[first..].to_vec()
     }
 
     /// Returns the memory that lists the result of [`Segment::values_replaced_after`], in bytes.
     pub(crate) fn replaced_list_bytes(&self, revision: u64) -> u64 {
-        let replaced = &self.contents().index.replaced_values;
+        let replaced = &self.contents.read().index.replaced_values;
         let first = replaced.partition_point(|(replaced_at, _)| *replaced_at <= revision);
         size_of_val(&replaced[first..]) as u64
     }
@@ -206,12 +197,12 @@ impl Segment {
     /// Frees the list of replaced values if a durable checkpoint has compacted all of its entries.
     pub(super) fn forget_replaced_values(&self, compacted_revision: u64) {
         if self.is_finished() && self.last_revision() <= compacted_revision {
-            self.contents_mut().index.replaced_values = Vec::new();
+            self.contents.write().index.replaced_values = Vec::new();
         }
     }
 
     pub(super) fn accepts_append_at(&self, address: u64) -> bool {
-        let contents = self.contents();
+        let contents = self.contents.read();
         !contents.is_sealed && contents.index.end == address
     }
 
@@ -221,7 +212,7 @@ impl Segment {
         changes: impl Iterator<Item = ChangeSummary<'a>>,
         clock_ms: u64,
     ) {
-        let mut contents = self.contents_mut();
+        let mut contents = self.contents.write();
         assert!(!contents.is_sealed, "a sealed segment must not change");
         if contents.open_block.len() + bytes.len() > contents.open_block.capacity() {
             contents.close_block();
@@ -233,7 +224,7 @@ impl Segment {
     }
 
     pub(super) fn seal(&self) {
-        let mut contents = self.contents_mut();
+        let mut contents = self.contents.write();
         contents.close_block();
         contents.is_sealed = true;
     }
@@ -249,7 +240,7 @@ impl Segment {
 
     /// Returns whether [`Segment::write`] has anything to do.
     pub(super) fn needs_write(&self) -> bool {
-        let contents = self.contents();
+        let contents = self.contents.read();
         !contents.blocks.is_empty() || contents.is_sealed && !self.is_finished()
     }
 
@@ -270,21 +261,21 @@ impl Segment {
             file.mark_obsolete();
         }
         // Read this first: a segment that is sealed meanwhile may get another block.
-        let is_sealed = self.contents().is_sealed;
+        let is_sealed = self.contents.read().is_sealed;
         loop {
-            let Some(block) = self.contents().blocks.front().cloned() else {
+            let Some(block) = self.contents.read().blocks.front().cloned() else {
                 break;
             };
             writer.write(&block)?;
-            let mut contents = self.contents_mut();
+            let mut contents = self.contents.write();
             contents.blocks.pop_front();
             contents.written += block.len() as u64;
         }
         if is_sealed {
             let mut frame = Vec::new();
-            codec::append_frame(&mut frame, 0, &self.contents().index)?;
+            codec::append_frame(&mut frame, 0, &self.contents.read().index)?;
             writer.finish(&frame)?;
-            self.contents_mut().index.deletions = Vec::new();
+            self.contents.write().index.deletions = Vec::new();
             *slot = None;
         }
         Ok(file)
@@ -300,7 +291,7 @@ impl Segment {
         open_file: &mut OpenFile,
     ) -> io::Result<()> {
         let (offset, written) = {
-            let contents = self.contents();
+            let contents = self.contents.read();
             if let Some(bytes) = contents.buffered(address) {
                 buffer.clear();
                 buffer.extend_from_slice(&bytes[..bytes.len().min(bytes_max)]);
@@ -334,7 +325,7 @@ impl Segment {
 
     /// Returns the error for invalid bytes at `address`.
     pub(super) fn corruption_error(&self, address: u64, reason: &str) -> io::Error {
-        let offset = self.contents().index.offset_of(address).unwrap_or(0);
+        let offset = self.contents.read().index.offset_of(address).unwrap_or(0);
         match self.file() {
             Some(file) => file.corruption_error(format!("offset {offset}: {reason}")),
             None => io::Error::new(
@@ -346,7 +337,7 @@ impl Segment {
 
     /// Returns a value if that needs no I/O.
     pub(crate) fn try_read_value(&self, value: ValueRef) -> Option<Bytes> {
-        if let Some(buffered) = self.contents().buffered(value.address) {
+        if let Some(buffered) = self.contents.read().buffered(value.address) {
             // Copy the value, because a slice would keep the whole block in memory.
             let bytes = buffered.get(..value.bytes as usize)?;
             return value.matches(bytes).then(|| Bytes::copy_from_slice(bytes));

@@ -5,12 +5,14 @@
 //! one, or to discard their files if these no longer apply.
 
 use std::io;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::MutexGuard;
+
+use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::live_files::LiveFiles;
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::position::CheckpointPosition;
-use crate::storage::checkpoint::{Checkpoints, lock};
 use crate::storage::disk::files::sync_directory;
 use crate::sys::is_disk_full_error;
 use crate::value_log::ValueFile;
@@ -24,7 +26,7 @@ pub(super) struct Commit<'a> {
 impl Checkpoints {
     /// Waits for any other commit to end. Fails if the store is closed.
     pub(super) fn begin_commit(&self) -> io::Result<Commit<'_>> {
-        let is_open = lock(&self.is_open);
+        let is_open = self.is_open.lock();
         if !*is_open {
             return Err(io::Error::other("the store is closed"));
         }

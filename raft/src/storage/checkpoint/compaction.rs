@@ -27,7 +27,7 @@ use crate::state::contents::{State, View};
 use crate::state::history::History;
 use crate::storage::checkpoint::base_builder::{BaseBuilder, target_base_bytes};
 use crate::storage::checkpoint::live_files::LiveFiles;
-use crate::storage::checkpoint::{Checkpoints, SPACE_POLL_INTERVAL, lock};
+use crate::storage::checkpoint::{Checkpoints, SPACE_POLL_INTERVAL};
 use crate::storage::snapshot::items;
 use crate::storage::snapshot::items::ItemKindV1;
 use crate::sys::is_disk_full_error;
@@ -134,8 +134,8 @@ impl Checkpoints {
     pub(super) fn compact_blocking(&self) {
         // If another thread is already compacting, leave the view to it. It checks again when it
         // finishes.
-        while lock(&self.compaction_input).is_some() {
-            let Ok(_compaction_guard) = self.compaction_lock.try_lock() else {
+        while self.compaction_input.lock().is_some() {
+            let Some(_compaction_guard) = self.compaction_lock.try_lock() else {
                 return;
             };
             self.run_and_record_error(|| self.compact_while_due());
@@ -145,7 +145,7 @@ impl Checkpoints {
     fn compact_while_due(&self) -> io::Result<()> {
         let mut newest = None;
         loop {
-            let input = lock(&self.compaction_input).take();
+            let input = self.compaction_input.lock().take();
             newest = input
                 .map(|(view, journal)| CompactionSource::new(view, journal))
                 .or(newest);
@@ -185,7 +185,7 @@ impl Checkpoints {
         let result = catch_unwind(AssertUnwindSafe(work));
         let result = result.unwrap_or_else(|_| Err(io::Error::other("compaction panicked")));
         if let Err(error) = result {
-            *lock(&self.compaction_error) = Some(error);
+            *self.compaction_error.lock() = Some(error);
         }
     }
 

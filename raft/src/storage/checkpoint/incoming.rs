@@ -28,9 +28,7 @@ use crate::state::contents::View;
 use crate::storage::checkpoint::manifest::ManifestV3;
 use crate::storage::checkpoint::outgoing::{ContentId, ManifestEntry, all_files, distinct_files};
 use crate::storage::checkpoint::position::CheckpointPosition;
-use crate::storage::checkpoint::{
-    Checkpoints, SPACE_RESERVE_BYTES, base, discard, journal, load, lock,
-};
+use crate::storage::checkpoint::{Checkpoints, SPACE_RESERVE_BYTES, base, discard, journal, load};
 use crate::storage::disk::files::{RemoveOnDrop, hash_rest, invalid_data, sync_directory};
 use crate::storage::disk::space::BALLAST_BYTES;
 use crate::sys::{free_disk_bytes, is_disk_full_error};
@@ -241,7 +239,7 @@ impl Checkpoints {
     pub(crate) fn begin_receiving(&self, manifest: &[u8]) -> io::Result<IncomingSnapshot> {
         let manifest = ManifestV3::parse(manifest)?;
         let total_bytes = total_bytes(&manifest)?;
-        let _incoming_guard = lock(&self.incoming_lock);
+        let _incoming_guard = self.incoming_lock.lock();
         drop(self.begin_commit()?);
         if self.is_receiving.swap(true, Ordering::SeqCst) {
             let reason = "the previous snapshot is still being stored";
@@ -316,7 +314,7 @@ impl Checkpoints {
             let reason = "the snapshot is shorter than its manifest states";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
         }
-        let _incoming_guard = lock(&self.incoming_lock);
+        let _incoming_guard = self.incoming_lock.lock();
         drop(self.begin_commit()?);
         let (dir, mut manifest) = (RemoveOnDrop::new(incoming.dir), incoming.manifest);
         let staged = self.move_to_local_numbers(dir.path(), &mut manifest)?;
@@ -447,7 +445,7 @@ impl Checkpoints {
     /// Removes the files of an abandoned transfer that the checkpoint at log index `durable` has
     /// made useless.
     pub(super) fn remove_stale_incoming(&self, durable: u64) {
-        let Ok(_incoming_guard) = self.incoming_lock.try_lock() else {
+        let Some(_incoming_guard) = self.incoming_lock.try_lock() else {
             return;
         };
         let dir = self.dir.join(DIRECTORY);

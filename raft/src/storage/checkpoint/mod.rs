@@ -61,12 +61,13 @@ pub(crate) mod verify;
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 use std::{fs, io};
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter, IntGauge};
 
 use crate::state::contents::{State, View};
@@ -94,6 +95,9 @@ const SPACE_RESERVE_BYTES: u64 = 4 << 20;
 const SMALL_CHECKPOINT_BYTES_MAX: u64 = 4 << 20;
 
 /// Writes checkpoints, one at a time.
+///
+/// The locks need no poisoning. A panic cannot leave memory ahead of the disk, because the
+/// in-memory state is updated only after a write is durable.
 pub(crate) struct Checkpoints {
     dir: PathBuf,
     value_directory: Arc<ValueDirectory>,
@@ -244,7 +248,7 @@ impl Checkpoints {
         let checkpoints = Arc::clone(self);
         let position =
             background::run("checkpoint", move || checkpoints.write_blocking(frozen)).await?;
-        if lock(&self.compaction_input).is_some() {
+        if self.compaction_input.lock().is_some() {
             let checkpoints = Arc::clone(self);
             // Compaction runs detached.
             drop(background::run("compaction", move || {
@@ -266,8 +270,8 @@ impl Checkpoints {
         &self,
         mut frozen: FrozenState,
     ) -> io::Result<Arc<CheckpointPosition>> {
-        let mut postponed = lock(&self.write_lock);
-        if let Some(error) = lock(&self.compaction_error).take() {
+        let mut postponed = self.write_lock.lock();
+        if let Some(error) = self.compaction_error.lock().take() {
             return Err(error);
         }
         if let Some((until, earlier)) = postponed.take()
@@ -392,7 +396,7 @@ impl Checkpoints {
         self.record_written();
         self.record_index_size(number);
         // Always drop the previous view, because it keeps overwritten values in memory.
-        *lock(&self.compaction_input) = self
+        *self.compaction_input.lock() = self
             .needs_compaction()
             .then(|| (Arc::clone(&frozen.view), number));
         Ok(())
@@ -425,8 +429,8 @@ impl Checkpoints {
         // Any write still in progress is obsolete, so let it finish quickly.
         self.throttle_control.suspend();
         self.record_written();
-        let view = lock(&self.compaction_input).take();
-        let mut threads = lock(&self.cleanup_threads);
+        let view = self.compaction_input.lock().take();
+        let mut threads = self.cleanup_threads.lock();
         threads.retain(|thread| !thread.is_finished());
         threads.extend(background::dispose((old, view)));
     }
@@ -511,12 +515,12 @@ impl Checkpoints {
     /// Waits for writes in progress and rejects all further writes.
     pub(crate) fn close(&self) {
         self.unthrottle_permanently();
-        let _write_guard = lock(&self.write_lock);
-        let _compaction_guard = lock(&self.compaction_lock);
-        let _incoming_guard = lock(&self.incoming_lock);
-        *lock(&self.compaction_input) = None;
-        *lock(&self.is_open) = false;
-        let threads = std::mem::take(&mut *lock(&self.cleanup_threads));
+        let _write_guard = self.write_lock.lock();
+        let _compaction_guard = self.compaction_lock.lock();
+        let _incoming_guard = self.incoming_lock.lock();
+        *self.compaction_input.lock() = None;
+        *self.is_open.lock() = false;
+        let threads = std::mem::take(&mut *self.cleanup_threads.lock());
         for thread in threads {
             if thread.join().is_err() {
                 tracing::error!("a thread panicked while removing obsolete checkpoint files");
@@ -533,12 +537,6 @@ impl Checkpoints {
         self.written_unix_seconds
             .set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
     }
-}
-
-/// Locks `mutex`, ignoring poisoning. A panic cannot leave memory ahead of the disk, because the
-/// in-memory state is updated only after a write is durable.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Writes `state` as the initial state in `dir`, where its value files must already be. Everything

@@ -113,7 +113,7 @@ fn rewrite_files(checkpoints: &Checkpoints, state: &mut State, mut rewrite: Rewr
     assert!(replaced.unwrap());
     state.history.log.apply_rewrite(&rewrite, output);
     // This view would keep the replaced files.
-    *lock(&checkpoints.compaction_input) = None;
+    *checkpoints.compaction_input.lock() = None;
 }
 
 /// Collects the value files of `state`, and returns the number of rewrites.
@@ -272,7 +272,7 @@ fn journals_stay_bounded_under_random_writes() {
         }
         checkpoints.save(&mut state);
         checkpoints.compact_blocking();
-        if let Some(error) = lock(&checkpoints.compaction_error).take() {
+        if let Some(error) = checkpoints.compaction_error.lock().take() {
             panic!("round {round}: {error}");
         }
         let bytes: usize = read_files(dir.path())
@@ -380,7 +380,7 @@ fn compaction_releases_written_items() {
     let mut state = large_state();
     checkpoints.save(&mut state);
     // This holds the complete view until compaction runs.
-    *lock(&checkpoints.compaction_input) = None;
+    *checkpoints.compaction_input.lock() = None;
     let values = ["000", "399"].map(|key| state.get(key).unwrap().clone());
     let mut source = CompactionSource::new(Arc::new(state), 1);
     assert!(checkpoints.compact_base(&mut source).unwrap());
@@ -619,7 +619,7 @@ fn postponed_checkpoint_is_merged_into_the_next_and_omits_compacted_history() {
     // As `write_blocking` does when the disk is full.
     let postpone = |state: &mut State| {
         let mut frozen = state.freeze();
-        let mut postponed = lock(&checkpoints.write_lock);
+        let mut postponed = checkpoints.write_lock.lock();
         if let Some((_, earlier)) = postponed.take() {
             frozen.dirty.prepend(earlier);
         }
