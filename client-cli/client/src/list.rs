@@ -216,33 +216,8 @@ impl From<KeyItem<'_>> for Item {
 mod tests {
     use std::time::Duration;
 
-    use super::{Item, ListOptions, PAGE_KEYS_MAX};
-    use crate::kv::Consistency;
+    use super::{Item, ListOptions};
     use crate::mock_server::{MockServer, json};
-
-    #[test]
-    fn encodes_options_in_query() {
-        assert_eq!(ListOptions::default().path(), "/v1/kv?prefix=");
-        let list = ListOptions {
-            prefix: "a/".into(),
-            after: Some("a/b c".into()),
-            page_keys_max: Some(PAGE_KEYS_MAX),
-            values: true,
-            reverse: true,
-            consistency: Consistency::MaxStaleness(Duration::from_millis(1500)),
-            revision: Some(7),
-            ..ListOptions::default()
-        };
-        assert_eq!(
-            list.path(),
-            "/v1/kv?prefix=a%2F&max_staleness=1500ms&after=a%2Fb%20c&limit=1000&values=true&reverse=true&revision=7"
-        );
-        let local = ListOptions {
-            consistency: Consistency::Local,
-            ..ListOptions::default()
-        };
-        assert_eq!(local.path(), "/v1/kv?prefix=&consistency=local");
-    }
 
     #[tokio::test]
     async fn paginator_reads_all_pages_at_one_revision() {

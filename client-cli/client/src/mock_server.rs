@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use hyper::StatusCode;
 use rustls::ServerConfig;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
@@ -200,6 +201,37 @@ pub fn response(status: u16, body: impl AsRef<[u8]>) -> Reply {
 /// Returns a reply with the given status, media type and body.
 pub fn text_reply(status: u16, content_type: &str, body: &str) -> Reply {
     response(status, body).with_header(&format!("Content-Type: {content_type}"))
+}
+
+/// Completes the `fields` of a cluster status. By default, n1 is the leader, and the members are
+/// reachable voters named n1, n2 and so on.
+pub fn cluster_status(fields: Value) -> Value {
+    let merge = |mut defaults: Value, fields: &Value| {
+        for (name, value) in fields.as_object().unwrap() {
+            defaults[name] = value.clone();
+        }
+        defaults
+    };
+    let defaults = json!({"cluster_id": "ab", "node": "n1", "leader": "n1", "term": 1,
+        "revision": 9, "level": 4, "changing": false, "quorum": 2, "failures_left": 0});
+    let mut status = merge(defaults, &fields);
+    for (member, id) in status["members"]
+        .as_array_mut()
+        .unwrap()
+        .iter_mut()
+        .zip(1..)
+    {
+        let defaults = json!({"id": id, "name": format!("n{id}"), "role": "voter",
+            "wanted_role": "voter", "awaited": false, "state": "follower",
+            "peer": format!("host{id}:7080")});
+        *member = merge(defaults, member);
+    }
+    status
+}
+
+/// Returns a reply with the [`cluster_status`] that has these `fields`.
+pub fn cluster_reply(fields: Value) -> Reply {
+    json(&cluster_status(fields).to_string())
 }
 
 /// Returns a small backup with the given format version.

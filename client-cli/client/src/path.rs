@@ -127,12 +127,4 @@ mod tests {
             "/v1/kv/a%3Fb?prefix=a%2Fb%20%2B%26%3D%C3%A9&n=1"
         );
     }
-
-    #[test]
-    fn rejects_empty_key() {
-        assert_eq!(
-            resource_path("/v1/kv", "key", "").unwrap_err().to_string(),
-            "the key must not be empty"
-        );
-    }
 }

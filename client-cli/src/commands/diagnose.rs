@@ -219,14 +219,10 @@ mod tests {
     use std::io::Read;
 
     use flate2::read::GzDecoder;
-    use hearth_client::mock_server::{MockServer, closed_endpoint, json, rejection};
+    use hearth_client::mock_server::{MockServer, closed_endpoint, cluster_reply, json, rejection};
 
-    use crate::commands::tests::hearth;
+    use crate::commands::tests::{hearth, run};
 
-    const CLUSTER: &str = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,
-        "quorum":2,"failures_left":0,"members":[
-        {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"leader","peer":"a:1"},
-        {"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"state":"unreachable","peer":"b:1"}]}"#;
     const N1_DIAGNOSIS: &str =
         r#"{"node":"n1","files":{"config.toml":"name = \"n1\"\n","../evil":"x"},"error":null}"#;
     const N2_UNREACHABLE: &str =
@@ -252,27 +248,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("d.tar.gz");
         let file = path.to_str().unwrap();
-        let server = MockServer::start(vec![
-            json(CLUSTER),
-            json(N1_DIAGNOSIS),
-            json(N2_UNREACHABLE),
-        ])
-        .await;
-        let (text, result) = hearth(
-            &server.endpoint.to_string(),
-            &["diagnose", "--out-file", file],
+        let cluster = cluster_reply(serde_json::json!({"members": [{}, {"state": "unreachable"}]}));
+        let line = format!("diagnose --out-file {file}");
+        let output = run(
+            &line,
+            vec![cluster, json(N1_DIAGNOSIS), json(N2_UNREACHABLE)],
         )
         .await;
-        result.unwrap();
+        output.result.unwrap();
+        let nodes = "n1: 2 files, 13 B\nn2: unreachable: not sent: b:1: connection refused\n";
         let bytes = path.metadata().unwrap().len();
-        let expected = format!(
-            "n1: 2 files, 13 B\n\
-             n2: unreachable: not sent: b:1: connection refused\n\
-             wrote {file}, {bytes} B\n"
-        );
-        assert_eq!(text, expected);
+        assert_eq!(output.stdout, format!("{nodes}wrote {file}, {bytes} B\n"));
         assert_eq!(
-            server.request_lines(),
+            output.server.request_lines(),
             [
                 "GET /v1/cluster",
                 "GET /v1/diagnose?node=n1",
@@ -282,27 +270,16 @@ mod tests {
         let mut files = unpack(file);
         let (name, summary) = files.remove(0);
         let (_, summary) = summary.split_once('\n').unwrap();
-        assert_eq!(name, "summary.txt");
-        assert_eq!(
-            summary,
-            "n1: 2 files, 13 B\nn2: unreachable: not sent: b:1: connection refused\n"
-        );
+        assert_eq!((name.as_str(), summary), ("summary.txt", nodes));
         let expected = [("n1/_.._evil", "x"), ("n1/config.toml", "name = \"n1\"\n")];
         assert_eq!(
             files,
             expected.map(|(name, text)| (name.to_owned(), text.to_owned()))
         );
 
-        let (text, result) = hearth(
-            &server.endpoint.to_string(),
-            &["diagnose", "--out-file", file],
-        )
-        .await;
+        let output = run(&line, vec![]).await;
         let expected = format!("cannot write {file}: File exists (os error 17)");
-        assert_eq!(
-            (text.as_str(), result.unwrap_err().to_string()),
-            ("", expected)
-        );
+        assert_eq!((output.stdout.as_str(), output.error()), ("", expected));
     }
 
     #[tokio::test]
@@ -315,9 +292,8 @@ mod tests {
             MockServer::start(vec![starting, json(N1_DIAGNOSIS)]).await,
             closed_endpoint().await,
         );
-        let endpoints = format!("{},{closed}", server.endpoint);
-        let args = ["diagnose", "--out-file", file, "-o", "json"];
-        let (text, result) = hearth(&endpoints, &args).await;
+        let line = format!("diagnose --out-file {file} -o json --endpoints");
+        let (text, result) = hearth(&format!("{line} {},{closed}", server.endpoint)).await;
         result.unwrap();
         let output: serde_json::Value = serde_json::from_str(&text).unwrap();
         let expected = serde_json::json!([
@@ -328,7 +304,7 @@ mod tests {
         assert_eq!(output["nodes"], expected);
         std::fs::remove_file(&path).unwrap();
 
-        let (text, result) = hearth(&closed.to_string(), &args).await;
+        let (text, result) = hearth(&format!("{line} {closed}")).await;
         let expected = format!(
             "no node returned diagnostics: {closed}: unreachable: no endpoint is reachable: \
              {closed} (connection refused)"

@@ -170,36 +170,27 @@ mod tests {
     use hearth_client::mock_server::{Reply, StreamEnd, rejection};
 
     use super::{LogLine, format_line};
-    use crate::commands::tests::{run, stdout_of};
+    use crate::commands::tests::Transcript;
     use crate::support::output::colourize;
 
-    const LINES: &str = "\r\n\
-        {\"timestamp\":\"2026-01-31T12:00:00.000001Z\",\"level\":\"INFO\",\"target\":\"hearth_node::node\",\"node\":\"n1\",\"message\":\"the \
-        store is open\",\"node_id\":1}\n\
-        {\"timestamp\":\"2026-01-31T12:00:01.000001Z\",\"level\":\"ERROR\",\"target\":\"hearth_raft\",\"node\":\"n2\",\"message\":\"one\\ntwo\",\"cause\":\"disk \
-        full\",\"peer\":\"n1\"}\n\
-        {\"timestamp\":\"2026-01-31T12:00:02.000001Z\",\"level\":\"WARN\",\"target\":\"hearth_node::logs\",\"node\":\"n3\",\"message\":\"logs \
-        are unavailable: connection refused\",\"unreachable\":\"connection refused\"}\n";
-
-    fn stream() -> Reply {
-        Reply::Stream(vec![LINES.to_owned()], StreamEnd::Close)
-    }
+    const LINES: &str = r#"{"timestamp":"2026-01-31T12:00:00.000001Z","level":"INFO","target":"hearth_node::node","node":"n1","message":"the store is open","node_id":1}
+{"timestamp":"2026-01-31T12:00:01.000001Z","level":"ERROR","target":"hearth_raft","node":"n2","message":"one\ntwo","cause":"disk full","peer":"n1"}
+{"timestamp":"2026-01-31T12:00:02.000001Z","level":"WARN","target":"hearth_node::logs","node":"n3","message":"logs are unavailable: connection refused","unreachable":"connection refused"}
+"#;
 
     #[tokio::test]
-    async fn formats_lines_like_text_log() {
-        let line = "logs --level info --since 10m --node n1 --request-id r-1 --limit 3";
-        let output = run(line, vec![stream()]).await;
-        output.result.unwrap();
-        let expected = "\
-2026-01-31T12:00:00.000001Z  INFO n1 hearth_node::node: the store is open node_id=1
-2026-01-31T12:00:01.000001Z ERROR n2 hearth_raft: one\\ntwo cause=\"disk full\" peer=n1
-2026-01-31T12:00:02.000001Z  WARN n3 hearth_node::logs: logs are unavailable: connection refused unreachable=\"connection refused\"
-";
-        assert_eq!(output.stdout, expected);
-        assert_eq!(
-            output.requests,
-            ["GET /v1/logs?node=n1&level=info&since=10m&request_id=r-1&limit=3"]
-        );
+    async fn output_matches_transcript() {
+        let stream = || Reply::Stream(vec![format!("\r\n{LINES}")], StreamEnd::Close);
+        let filtered = "logs --level info --since 10m --node n1 --request-id r-1 --limit 3";
+        let cases = [
+            (filtered, vec![stream()]),
+            ("logs -o json", vec![stream()]),
+            (
+                "logs --follow",
+                vec![stream(), rejection(400, "invalid_parameter")],
+            ),
+        ];
+        Transcript::check("transcripts/logs.txt", cases).await;
     }
 
     #[test]
@@ -220,28 +211,5 @@ mod tests {
                 "{text:?}"
             );
         }
-    }
-
-    #[tokio::test]
-    async fn json_lines_are_printed_verbatim() {
-        assert_eq!(stdout_of(stream(), "logs -o json").await, LINES[2..]);
-    }
-
-    #[tokio::test]
-    async fn follow_reconnects_until_rejected() {
-        let replies = vec![stream(), rejection(400, "invalid_parameter")];
-        let output = run("logs --follow -o json", replies).await;
-        let endpoint = &output.server.endpoint;
-        assert_eq!(output.stdout, LINES[2..]);
-        assert_eq!(
-            output.stderr,
-            format!(
-                "hearth: lost connection to {endpoint}: the stream ended; trying another node\n"
-            )
-        );
-        assert_eq!(
-            output.error(),
-            "Title: why (status 400, invalid_parameter, request r1)"
-        );
     }
 }

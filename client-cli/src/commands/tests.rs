@@ -4,7 +4,11 @@ use std::fmt::Write;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser};
-use hearth_client::mock_server::{MockServer, Reply, closed_endpoint, json, response, text_reply};
+use hearth_client::mock_server::{
+    MockServer, Reply, closed_endpoint, cluster_reply, cluster_status, json, response, text_reply,
+};
+use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use super::Cli;
 use crate::exit_report::ExitReport;
@@ -12,20 +16,14 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::usage::parse;
 
-/// Runs `hearth ARGS` against `endpoints`. Returns stdout, stderr and the result.
-pub(crate) async fn hearth_with_stderr(
-    endpoints: &str,
-    args: &[&str],
-) -> (String, String, Result<(), Failure>) {
-    let args = ["hearth", "--endpoints", endpoints]
-        .into_iter()
-        .chain(args.iter().copied());
-    run_parsed(parse(parser_without_env(), args).unwrap()).await
+/// Returns the parser without its `HEARTH_*` variables, which may point to the user's own cluster.
+fn parser_without_env() -> clap::Command {
+    Cli::command().mut_args(|arg| arg.env(None))
 }
 
-/// Returns the parser without its `HEARTH_*` variables, which may point to the user's own cluster.
-pub(crate) fn parser_without_env() -> clap::Command {
-    Cli::command().mut_args(|arg| arg.env(None))
+/// Parses `hearth LINE`, split at spaces.
+pub(crate) fn parse_line(line: &str) -> Result<Cli, clap::Error> {
+    parse(parser_without_env(), format!("hearth {line}").split(' '))
 }
 
 /// Runs a parsed command line. Returns stdout, stderr and the result.
@@ -34,16 +32,13 @@ pub(crate) async fn run_parsed(cli: Cli) -> (String, String, Result<(), Failure>
     let mut output = Output::to_writers(cli.output, &mut stdout, &mut stderr);
     let result = super::run(cli, &mut output).await;
     drop(output);
-    (
-        String::from_utf8(stdout).unwrap(),
-        String::from_utf8(stderr).unwrap(),
-        result,
-    )
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    (text(stdout), text(stderr), result)
 }
 
-/// Runs `hearth ARGS` against `endpoints`. Returns stdout and the result.
-pub(crate) async fn hearth(endpoints: &str, args: &[&str]) -> (String, Result<(), Failure>) {
-    let (stdout, _, result) = hearth_with_stderr(endpoints, args).await;
+/// Runs `hearth LINE`. Returns stdout and the result.
+pub(crate) async fn hearth(line: &str) -> (String, Result<(), Failure>) {
+    let (stdout, _, result) = run_parsed(parse_line(line).unwrap()).await;
     (stdout, result)
 }
 
@@ -51,8 +46,6 @@ pub(crate) async fn hearth(endpoints: &str, args: &[&str]) -> (String, Result<()
 pub(crate) struct Run {
     pub(crate) stdout: String,
     pub(crate) stderr: String,
-    /// The method and target of each request.
-    pub(crate) requests: Vec<String>,
     pub(crate) server: MockServer,
     pub(crate) result: Result<(), Failure>,
 }
@@ -67,22 +60,22 @@ impl Run {
 /// Runs `hearth LINE`, split at spaces, against a server that sends `replies`.
 pub(crate) async fn run(line: &str, replies: Vec<Reply>) -> Run {
     let server = MockServer::start(replies).await;
-    let args: Vec<&str> = line.split(' ').collect();
-    let (stdout, stderr, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
+    let cli = parse_line(&format!("--endpoints {} {line}", server.endpoint));
+    let (stdout, stderr, result) = run_parsed(cli.unwrap()).await;
     Run {
         stdout,
         stderr,
-        requests: server.request_lines(),
         server,
         result,
     }
 }
 
-/// Runs a command that must succeed against a server that sends `reply`, and returns stdout.
-pub(crate) async fn stdout_of(reply: Reply, line: &str) -> String {
-    let run = run(line, vec![reply]).await;
+/// Asserts that `hearth LINE` prints the JSON that the server sent.
+pub(crate) async fn assert_prints_response(line: &str, body: &str) {
+    let run = run(line, vec![json(body)]).await;
     run.result.unwrap();
-    run.stdout
+    let value = |text| serde_json::from_str::<Value>(text).unwrap();
+    assert_eq!(value(&run.stdout), value(body));
 }
 
 /// A record of the requests and output of a sequence of commands, for golden-file tests.
@@ -93,29 +86,51 @@ pub(crate) struct Transcript {
     pub(crate) text: String,
     /// Path of the contexts file.
     pub(crate) contexts_path: Option<PathBuf>,
-    /// Strings that differ between runs, and their placeholders.
-    pub(crate) redactions: Vec<(String, &'static str)>,
+    /// The directory that `DIR` stands for in commands and their output.
+    pub(crate) directory: Option<String>,
 }
 
 impl Transcript {
+    /// Records each command line with its replies, and compares the result with the file `path`.
+    pub(crate) async fn check(path: &str, cases: impl IntoIterator<Item = (&str, Vec<Reply>)>) {
+        let mut transcript = Self::default();
+        for (line, replies) in cases {
+            transcript.add(line, replies).await;
+        }
+        transcript.assert_matches_golden(path);
+    }
+
+    /// Returns a transcript in which `DIR` is a temporary directory.
+    pub(crate) fn with_directory() -> (Self, TempDir) {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Some(dir.path().display().to_string());
+        (
+            Self {
+                directory,
+                ..Self::default()
+            },
+            dir,
+        )
+    }
+
     /// Runs `hearth LINE` against a server that sends `replies`, and records the result.
     pub(crate) async fn add(&mut self, line: &str, replies: Vec<Reply>) {
         let server = MockServer::start(replies).await;
-        let endpoint = server.endpoint.to_string();
-        let args = ["hearth"].into_iter().chain(line.split(' '));
+        let directory = self.directory.as_deref().unwrap_or("DIR");
         let mut entry = format!("$ hearth {line}\n");
-        // Use a fixed width and hide environment values, so that the output is the same everywhere.
-        let command = Cli::command()
-            .term_width(100)
-            .mut_args(|arg| arg.hide_env_values(true));
-        match parse(parser_without_env(), args.clone()) {
+        match parse_line(&line.replace("DIR", directory)) {
             Err(usage) if usage.use_stderr() => {
-                entry.push_str(&strip_connection_options(&usage.to_string()))
+                entry += &strip_connection_options(&usage.to_string());
             }
-            // The help lists the variables, so it needs the complete parser.
-            Err(_) => entry.push_str(&strip_connection_options(
-                &parse(command, args).unwrap_err().to_string(),
-            )),
+            // The help lists the variables, so it needs the complete parser. A fixed width and
+            // hidden values make it the same everywhere.
+            Err(_) => {
+                let command = Cli::command()
+                    .term_width(100)
+                    .mut_args(|arg| arg.hide_env_values(true));
+                let help = parse(command, format!("hearth {line}").split(' ')).unwrap_err();
+                entry += &strip_connection_options(&help.to_string());
+            }
             Ok(mut cli) => {
                 if cli.connection.endpoints.is_empty() && self.contexts_path.is_none() {
                     cli.connection.endpoints = vec![server.endpoint.clone()];
@@ -124,48 +139,29 @@ impl Transcript {
                 let report = ExitReport::new(&cli);
                 let (stdout, notes, result) = run_parsed(cli).await;
                 for request in server.requests() {
-                    writeln!(
-                        entry,
-                        "> {} {}",
-                        request.line,
-                        String::from_utf8_lossy(&request.body)
-                    )
-                    .unwrap();
+                    let body = String::from_utf8_lossy(&request.body);
+                    writeln!(entry, "> {} {body}", request.line).unwrap();
                 }
-                entry.push_str(&stdout);
-                entry.push_str(&notes);
+                entry += &(stdout + &notes);
                 if let Err(failure) = result {
-                    entry.push_str(&report.format_failure(&failure));
+                    entry += &report.format_failure(&failure);
                     writeln!(entry, "exit code {}", report.exit_code_for(&failure)).unwrap();
                 }
             }
         }
-        let redactions = self
-            .redactions
-            .iter()
-            .map(|(text, placeholder)| (text, *placeholder))
-            .chain([(&endpoint, "HOST")]);
-        self.text
-            .push_str(&redactions.fold(entry, |entry, (text, placeholder)| {
-                entry.replace(text, placeholder)
-            }));
-        self.text.push('\n');
+        let entry = entry.replace(&server.endpoint.to_string(), "HOST");
+        writeln!(self.text, "{}", entry.replace(directory, "DIR")).unwrap();
     }
 
-    /// Compares the transcript with `expected`, the contents of the file `path` in this directory.
-    pub(crate) fn assert_matches_golden(self, path: &str, expected: &str) {
-        let actual = self
-            .text
-            .lines()
-            .map(str::trim_end)
-            .collect::<Vec<_>>()
-            .join("\n")
-            + "\n";
+    /// Compares the transcript with the file `path`, which is relative to this directory.
+    pub(crate) fn assert_matches_golden(self, path: &str) {
+        let path = format!("{}/src/commands/{path}", env!("CARGO_MANIFEST_DIR"));
+        let lines: Vec<_> = self.text.lines().map(str::trim_end).collect();
+        let actual = lines.join("\n") + "\n";
         if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") {
-            let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/");
-            std::fs::write(dir.to_owned() + path, &actual).unwrap();
+            std::fs::write(path, &actual).unwrap();
         } else {
-            assert!(actual == expected, "{actual}");
+            assert!(actual == std::fs::read_to_string(path).unwrap(), "{actual}");
         }
     }
 }
@@ -227,10 +223,7 @@ fn cli_reference_is_current() {
     let mut page = Transcript::default();
     page.text.push_str(REFERENCE_HEADER);
     render(&hearth, "hearth", &mut page.text);
-    page.assert_matches_golden(
-        "../../../docs/reference/cli.md",
-        include_str!("../../../docs/reference/cli.md"),
-    );
+    page.assert_matches_golden("../../../docs/reference/cli.md");
 }
 
 /// clap would confuse the two arguments, and would detect this only at run time.
@@ -310,114 +303,56 @@ fn global_options_may_follow_command_and_token_is_redacted() {
 }
 
 #[tokio::test]
-async fn status_prints_table_and_summary() {
-    let footer = "\
-n3 is unreachable at 127.0.0.1:7082: Connection refused
-
-quorum 2 of 3, 2 voters reachable; leader n2; term 3; revision 9; level 4 (as seen by n1)
-";
-    let table = "\
-NODE  ROLE     STATE        HTTP            LAG
-n1    voter    follower     127.0.0.1:8080  0
-n2    voter    leader       127.0.0.1:8081  -
-n3    voter    unreachable  -               -
-n4    learner  learner      127.0.0.1:8083  1
-";
-    assert_eq!(
-        stdout_of(json(CLUSTER), "status").await,
-        format!("{table}{footer}")
-    );
-    let wide = "\
-NODE  ID  ROLE     STATE        HTTP            PEER            VERSION  TERM  LOG  APPLIED  LAG  KEYS  DATA     DISK FREE
-n1    1   voter    follower     127.0.0.1:8080  127.0.0.1:7080  0.1.0    3     9    9        0    3     1.5 KiB  40.0 GiB
-n2    2   voter    leader       127.0.0.1:8081  127.0.0.1:7081  0.1.0    3     9    9        -    3     1.5 KiB  40.0 GiB
-n3    3   voter    unreachable  -               127.0.0.1:7082  -        -     -    -        -    -     -        -
-n4    4   learner  learner      127.0.0.1:8083  127.0.0.1:7083  0.1.0    3     8    8        1    3     1.5 KiB  40.0 GiB
-";
-    assert_eq!(
-        stdout_of(json(CLUSTER), "status --wide").await,
-        format!("{wide}{footer}")
-    );
-}
-
-/// Runs `hearth status` with this response, asserts that it fails, and returns the output.
-async fn failed_status(response: &str) -> String {
-    let Run { stdout, result, .. } = run("status", vec![json(response)]).await;
-    assert!(matches!(result, Err(Failure::Reported)), "{result:?}");
-    stdout
-}
-
-#[tokio::test]
-async fn status_reports_lost_quorum() {
-    let alone = r#"{"cluster_id":"ab","node":"n1","leader":null,"term":4,"revision":9,"level":4,"changing":false,
-        "quorum":2,"failures_left":0,"members":[
-        {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"candidate","peer":"a:1"},
-        {"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"state":"unreachable","peer":"b:1"},
-        {"id":3,"name":"n3","role":"voter","wanted_role":"voter","awaited":false,"state":"unreachable","peer":"c:1"}]}"#;
-    let text = failed_status(alone).await;
-    assert_eq!(
-        text.lines().last().unwrap(),
-        "QUORUM LOST: quorum 2 of 3, 1 voter reachable; no leader; term 4; revision 9; level 4 \
-         (as seen by n1)"
-    );
-}
-
-#[tokio::test]
-async fn status_shows_joining_and_removed_members() {
-    let joining = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":4,"revision":9,"level":4,"changing":false,
-        "quorum":1,"failures_left":0,"members":[
-        {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"leader","peer":"a:1"},
-        {"id":109,"name":"n2","role":"learner","wanted_role":"voter","awaited":true,"state":"unreachable","peer":"b:1",
-         "error":"connection refused"},
-        {"id":112,"name":"n3","role":"learner","wanted_role":"voter","replaces":"n1","awaited":false,"state":"learner","peer":"c:1"}]}"#;
-    let text = stdout_of(json(joining), "cluster status").await;
-    let cells = |line: &str| {
-        line.split("  ")
-            .map(str::trim)
-            .filter(|cell| !cell.is_empty())
-            .take(3)
-            .collect::<Vec<_>>()
-            .join("|")
+async fn status_matches_transcript() {
+    let member = |id: u64, role, state, index: u64, lag: Option<u64>| {
+        json!({"role": role, "wanted_role": role, "replaces": null, "state": state, "level_max": 4,
+            "peer": format!("127.0.0.1:{}", 7079 + id), "http": format!("127.0.0.1:{}", 8079 + id),
+            "version": "0.1.0", "term": 3, "last_log_index": index, "applied_index": index,
+            "lag": lag, "last_contact_ms": lag, "disk_free_bytes": 43_056_000_000_u64,
+            "data_bytes": 1536, "keys": 3, "state_hash": "00aa", "error": null})
     };
-    let rows: Vec<String> = text.lines().take(4).map(cells).collect();
-    let expected = [
-        "NODE|ROLE|STATE",
-        "n1|voter|leader",
-        "n2|standby|reserved",
-        "n3|standby, replacing n1|learner",
+    let unreachable = json!({"replaces": null, "state": "unreachable", "level_max": 4,
+        "peer": "127.0.0.1:7082", "http": null, "version": null, "term": null,
+        "last_log_index": null, "applied_index": null, "lag": null, "last_contact_ms": 5200,
+        "disk_free_bytes": null, "data_bytes": null, "keys": null, "state_hash": null,
+        "error": "not sent: 127.0.0.1:7082: Connection refused (os error 111)"});
+    let members = [
+        member(1, "voter", "follower", 9, Some(0)),
+        member(2, "voter", "leader", 9, None),
+        unreachable,
+        member(4, "learner", "learner", 8, Some(1)),
     ];
-    assert_eq!(rows, expected, "{text}");
-    // A reserved member is expected to be unreachable, so no error is shown.
-    assert!(!text.contains("refused"), "{text}");
-
-    let removed = r#"{"cluster_id":"ab","node":"n3","leader":null,"term":4,"revision":9,"level":4,"changing":false,
-        "removed":"removed at log index 7","quorum":2,"failures_left":0,"members":[]}"#;
-    let text = failed_status(removed).await;
-    assert_eq!(
-        text.lines().last(),
-        Some("n3 IS NO LONGER A MEMBER: removed at log index 7")
-    );
-}
-
-#[tokio::test]
-async fn status_json_matches_server_response() {
-    let text = stdout_of(json(CLUSTER), "status -o json").await;
-    let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
-    assert_eq!(value(&text), value(CLUSTER));
+    let degraded = json!({"leader": "n2", "term": 3, "removed": null, "members": members});
+    let alone = json!({"leader": null, "members": [
+        {"state": "candidate"}, {"state": "unreachable"}, {"state": "unreachable"}]});
+    // A reserved member is expected to be unreachable, so its error is not shown.
+    let joining = json!({"quorum": 1, "members": [
+        {"state": "leader"},
+        {"role": "learner", "awaited": true, "state": "unreachable", "error": "refused"},
+        {"role": "learner", "replaces": "n1", "state": "learner"}]});
+    let removed = json!({"leader": null, "removed": "removed at log index 7", "members": []});
+    let cases = [
+        ("status", degraded.clone()),
+        ("status --wide", degraded.clone()),
+        ("status", alone),
+        ("cluster status", joining),
+        ("status", removed),
+    ];
+    let cases = cases.map(|(line, status)| (line, vec![cluster_reply(status)]));
+    Transcript::check("transcripts/status.txt", cases).await;
+    assert_prints_response("status -o json", &cluster_status(degraded).to_string()).await;
 }
 
 #[tokio::test]
 async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     let ready = || text_reply(200, "text/plain", "[+]storage ok\n[+]leader ok\n");
     let failing = || text_reply(503, "text/plain", "[-]leader failed: none for 2 s\n");
-    let good = MockServer::start(vec![ready(), ready(), ready()])
-        .await
-        .endpoint;
-    let bad = MockServer::start(vec![failing(), failing()]).await.endpoint;
+    let good = MockServer::start(vec![ready(); 3]).await.endpoint;
+    let bad = MockServer::start(vec![failing(); 2]).await.endpoint;
     let down = closed_endpoint().await;
-    let all = format!("{good},{bad},{down}");
+    let line = format!("health --endpoints {good},{bad},{down}");
 
-    let (text, result) = hearth(&all, &["health"]).await;
+    let (text, result) = hearth(&line).await;
     assert!(matches!(result, Err(Failure::Reported)));
     let lines: Vec<&str> = text.lines().collect();
     assert!(
@@ -434,9 +369,9 @@ async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     );
     assert!(lines[0].ends_with(" ms)"), "{text}");
 
-    let (text, result) = hearth(&all, &["health", "-o", "json"]).await;
+    let (text, result) = hearth(&format!("{line} -o json")).await;
     assert!(matches!(result, Err(Failure::Reported)));
-    let mut list: serde_json::Value = serde_json::from_str(&text).unwrap();
+    let mut list: Value = serde_json::from_str(&text).unwrap();
     assert!(
         list[0]
             .as_object_mut()
@@ -447,75 +382,38 @@ async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     );
     assert_eq!(
         list[0],
-        serde_json::json!({"endpoint": good.to_string(), "healthy": true, "failing": []})
+        json!({"endpoint": good.to_string(), "healthy": true, "failing": []})
     );
     assert_eq!(
         list[2],
-        serde_json::json!({"endpoint": down.to_string(), "healthy": false,
+        json!({"endpoint": down.to_string(), "healthy": false,
             "failing": [{"name": "reachable", "reason": "connection refused"}]})
     );
 
-    hearth(&good.to_string(), &["health"]).await.1.unwrap();
+    hearth(&format!("health --endpoints {good}"))
+        .await
+        .1
+        .unwrap();
 }
 
 #[tokio::test]
-async fn prints_ages_and_numbers() {
-    let no_content = || response(204, "");
-    let deleted = || response(204, "").with_header("Hearth-Revision: 9");
-    let list = r#"[["Ann",41],["Ann",42]]"#;
-    for (reply, line, expected) in [
-        (
-            json(r#"{"name":"Ann","age":41,"revision":9}"#),
-            "age put Ann 41",
-            "added, revision 9\n",
-        ),
-        (
-            json(r#"{"name":"Ann","age":41,"revision":9}"#),
-            "age put Ann 41 -o json",
-            "{\"name\":\"Ann\",\"age\":41,\"revision\":9}\n",
-        ),
-        (json(list), "age get Ann", "NAME  AGE\nAnn   41\nAnn   42\n"),
-        (
-            json(list),
-            "age get Ann -o json",
-            "[[\"Ann\",41],[\"Ann\",42]]\n",
-        ),
-        (json("[]"), "age get Ann", "no ages for \"Ann\"\n"),
-        (no_content(), "age delete Ann", "deleted\n"),
-        (
-            no_content(),
-            "age delete Ann -o json",
-            "{\"name\":\"Ann\",\"deleted\":true}\n",
-        ),
-        (deleted(), "kv delete k", "deleted, revision 9\n"),
-        (
-            deleted(),
-            "kv delete k -o json",
-            "{\"key\":\"k\",\"deleted\":true,\"revision\":9}\n",
-        ),
-        (json("5000123"), "cpu", "5000123\n"),
-        (json("[1,2]"), "cpu --count 2", "1\n2\n"),
-        (json("[1,2]"), "cpu --count 2 -o json", "[1,2]\n"),
-        (json("42"), "local-program -o json", "42\n"),
-    ] {
-        assert_eq!(stdout_of(reply, line).await, expected, "{line}");
-    }
+async fn ages_and_compute_match_transcript() {
+    let added = r#"{"name":"O'Brien","age":41,"revision":9}"#;
+    let list = r#"[["O'Brien",41],["O'Brien",42]]"#;
+    let cases = [
+        ("age put O'Brien 41", json(added)),
+        ("age put O'Brien 41 -o json", json(added)),
+        ("age get O'Brien", json(list)),
+        ("age get O'Brien -o json", json(list)),
+        ("age get Ann --max-staleness 2s", json("[]")),
+        ("age delete O'Brien", response(204, "")),
+        ("age delete Ann -o json", response(204, "")),
+        ("cpu", json("5000123")),
+        ("cpu --count 2", json("[1,2]")),
+        ("cpu --count 2 -o json", json("[1,2]")),
+        ("local-program -o json", json("42")),
+        ("local-program", json("256")),
+    ];
+    let cases = cases.map(|(line, reply)| (line, vec![reply]));
+    Transcript::check("transcripts/ages_and_compute.txt", cases).await;
 }
-
-const CLUSTER: &str = r#"{"cluster_id":"ab12","node":"n1","leader":"n2","term":3,"revision":9,"level":4,"changing":false,"removed":null,"quorum":2,"failures_left":0,"members":[
-{"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"replaces":null,"state":"follower",
- "level_max":4,"peer":"127.0.0.1:7080","http":"127.0.0.1:8080",
- "version":"0.1.0","term":3,"last_log_index":9,"applied_index":9,"lag":0,"last_contact_ms":12,
- "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"state_hash":"00aa","error":null},
-{"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"replaces":null,"state":"leader",
- "level_max":4,"peer":"127.0.0.1:7081","http":"127.0.0.1:8081",
- "version":"0.1.0","term":3,"last_log_index":9,"applied_index":9,"lag":null,"last_contact_ms":null,
- "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"state_hash":"00aa","error":null},
-{"id":3,"name":"n3","role":"voter","wanted_role":"voter","awaited":false,"replaces":null,"state":"unreachable",
- "level_max":4,"peer":"127.0.0.1:7082","http":null,
- "version":null,"term":null,"last_log_index":null,"applied_index":null,"lag":null,"last_contact_ms":5200,
- "disk_free_bytes":null,"data_bytes":null,"keys":null,"state_hash":null,"error":"not sent: 127.0.0.1:7082: Connection refused (os error 111)"},
-{"id":4,"name":"n4","role":"learner","wanted_role":"learner","awaited":false,"replaces":null,"state":"learner",
- "level_max":4,"peer":"127.0.0.1:7083","http":"127.0.0.1:8083",
- "version":"0.1.0","term":3,"last_log_index":8,"applied_index":8,"lag":1,"last_contact_ms":7,
- "disk_free_bytes":43056000000,"data_bytes":1536,"keys":3,"state_hash":"00ab","error":null}]}"#;

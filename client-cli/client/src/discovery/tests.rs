@@ -10,7 +10,7 @@ use crate::client::{Call, Client};
 use crate::connection::ConnectionPool;
 use crate::endpoint::Endpoint;
 use crate::endpoint_set::EndpointSet;
-use crate::mock_server::{MockServer, Reply, closed_endpoint};
+use crate::mock_server::{MockServer, Reply, closed_endpoint, cluster_status};
 use crate::options::{Options, Token};
 use crate::retry::RequestKind;
 
@@ -27,13 +27,8 @@ fn ok(cluster_id: &str) -> Reply {
 
 /// Returns a cluster status. Members are numbered by position, and one without an address is down.
 fn status(leader: Option<&str>, members: &[Option<&Endpoint>]) -> Reply {
-    let members = members.iter().enumerate().map(|(id, http)| {
-        json!({"id": id, "name": "n", "role": "voter", "wanted_role": "voter", "awaited": false,
-            "state": "follower", "peer": "a:1", "http": http})
-    });
-    let body = json!({"cluster_id": "ours", "node": "n", "leader": leader, "term": 1,
-        "revision": 1, "level": 1, "quorum": 1, "failures_left": 0, "changing": false,
-        "members": members.collect::<Vec<_>>()});
+    let members: Vec<_> = members.iter().map(|http| json!({"http": http})).collect();
+    let body = cluster_status(json!({"cluster_id": "ours", "leader": leader, "members": members}));
     reply(200, "ours", &body.to_string())
 }
 

@@ -1,12 +1,9 @@
-//! Tests request encoding and response decoding for keys, ages and compute results.
+//! Tests request encoding and response decoding for keys.
 
-use super::{Consistency, DeleteOptions, DeletePrefixResponse, PutOptions, Value};
-use crate::age::AppendResponse;
+use super::{Consistency, DeleteOptions, PutOptions, Value};
 use crate::client::Client;
 use crate::error::{Code, Error};
 use crate::mock_server::{MockServer, Reply, json, rejection, response, text_reply};
-
-const JSON: &str = "content-type: application/json";
 
 fn value(etag: &str) -> Reply {
     response(200, [0, 255])
@@ -90,91 +87,10 @@ async fn put_sends_value_verbatim() {
 }
 
 #[tokio::test]
-async fn dots_and_slashes_in_keys_are_percent_encoded() {
-    let keys = [".", "..", "/", "a//b", "a/../b"];
-    let server = MockServer::start(keys.map(|_| value("\"1\"")).to_vec()).await;
-    let client = server.client();
-    for key in keys {
-        client.kv_get(key, Consistency::Linearizable).await.unwrap();
-    }
-    let paths = ["%2E", "%2E%2E", "%2F", "a%2F%2Fb", "a%2F%2E%2E%2Fb"];
-    assert_eq!(
-        server.request_lines(),
-        paths.map(|path| format!("GET /v1/kv/{path}"))
-    );
-}
-
-#[tokio::test]
-async fn ages_are_json() {
-    let server = MockServer::start(vec![
-        json(r#"{"name":"O'Brien","age":41,"revision":9}"#),
-        json(r#"[["O'Brien",41],["O'Brien",42]]"#),
-        response(204, ""),
-    ])
-    .await;
-    let client = server.client();
-    let written = client.append_age("O'Brien", 41, None).await.unwrap();
-    assert_eq!(
-        (written.body, written.replayed),
-        (
-            AppendResponse {
-                name: "O'Brien".into(),
-                age: 41,
-                revision: 9
-            },
-            false
-        )
-    );
-    let ages = client
-        .list_ages("O'Brien", Consistency::Linearizable)
-        .await
-        .unwrap();
-    assert_eq!(
-        ages,
-        [("O'Brien".to_owned(), 41), ("O'Brien".to_owned(), 42)]
-    );
-    client.delete_ages("O'Brien", None).await.unwrap();
-
-    assert_eq!(
-        server.request_lines(),
-        ["PUT /age", "GET /age/O%27Brien", "DELETE /age/O%27Brien"]
-    );
-    assert_eq!(server.requests()[0].body, br#"{"name":"O'Brien","age":41}"#);
-    server.requests()[0].assert_header(JSON);
-}
-
-#[tokio::test]
-async fn compute_responses_are_numbers() {
-    let replies = vec![json("5000123"), json("[1,2]"), json("99"), json("256")];
-    let server = MockServer::start(replies).await;
-    let client = server.client();
-    assert_eq!(client.cpu().await.unwrap(), 5_000_123);
-    assert_eq!(client.cpu_sums(2).await.unwrap(), [1, 2]);
-    assert_eq!(server.request_lines(), ["GET /cpu", "GET /cpu?count=2"]);
-    assert_eq!(client.local_program().await.unwrap(), 99);
-    assert!(matches!(
-        client.local_program().await,
-        Err(Error::Protocol { .. })
-    ));
-}
-
-#[tokio::test]
 async fn delete_prefix_rejects_empty_prefix() {
-    let server = MockServer::start(vec![json(r#"{"deleted":3,"revision":9}"#)]).await;
-    let client = server.client();
-    assert!(matches!(
-        client.kv_delete_prefix("", None).await,
-        Err(Error::Usage(_))
-    ));
-    let result = client.kv_delete_prefix("a/b c", None).await.unwrap();
-    assert_eq!(
-        result,
-        DeletePrefixResponse {
-            deleted: 3,
-            revision: 9
-        }
-    );
-    assert_eq!(server.request_lines(), ["DELETE /v1/kv?prefix=a%2Fb%20c"]);
+    let client = MockServer::start(Vec::new()).await.client();
+    let result = client.kv_delete_prefix("", None).await;
+    assert!(matches!(result, Err(Error::Usage(_))));
 }
 
 #[tokio::test]

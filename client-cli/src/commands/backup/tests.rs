@@ -4,11 +4,10 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
-use clap::Parser;
 use hearth_client::mock_server::{MockServer, response, sample_backup};
 
-use crate::commands::tests::hearth;
-use crate::commands::{Cli, run};
+use crate::commands;
+use crate::commands::tests::{Run, hearth, parse_line, run};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
@@ -30,10 +29,10 @@ async fn inspect_prints_summary_and_rejects_invalid_files() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("b");
     let file = file.to_str().unwrap();
-    let inspect = ["backup", "inspect", file];
+    let inspect = format!("backup inspect {file}");
     fs::write(file, sample_backup(1)).unwrap();
-    assert_eq!(hearth("a:1", &inspect).await.0, SUMMARY);
-    let (json, _) = hearth("a:1", &[&inspect[..], &["-o", "json"]].concat()).await;
+    assert_eq!(hearth(&inspect).await.0, SUMMARY);
+    let (json, _) = hearth(&format!("{inspect} -o json")).await;
     assert!(
         json.starts_with(r#"{"hearth":"0.1.0","cluster_id":"ab","node":"n2","revision":9,"#),
         "{json}"
@@ -56,7 +55,7 @@ async fn inspect_prints_summary_and_rejects_invalid_files() {
         (&b"text\n".to_vec(), " is not a Hearth backup"),
     ] {
         fs::write(file, bytes).unwrap();
-        let (text, result) = hearth("a:1", &inspect).await;
+        let (text, result) = hearth(&inspect).await;
         assert_eq!(
             (text.as_str(), result.unwrap_err().to_string()),
             ("", format!("{file}{expected}"))
@@ -64,48 +63,39 @@ async fn inspect_prints_summary_and_rejects_invalid_files() {
     }
 }
 
-/// Runs `hearth backup save` against a server that responds with `body`. Returns the output and the
-/// result.
-async fn save(body: &[u8], file: &Path, flags: &[&str]) -> (String, Result<(), Failure>) {
-    let server = MockServer::start(vec![response(200, body)]).await;
-    let args = [&["backup", "save", file.to_str().unwrap()], flags].concat();
-    hearth(&server.endpoint.to_string(), &args).await
+/// Runs `hearth backup save` against a server that responds with `body`.
+async fn save(body: &[u8], file: &Path, flags: &str) -> Run {
+    let line = format!("backup save {}{flags}", file.display());
+    run(&line, vec![response(200, body)]).await
 }
 
 #[tokio::test]
 async fn save_overwrites_only_with_force_and_complete_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (file, good) = (dir.path().join("b"), sample_backup(1));
-    let (_, result) = save(&good[..90], &file, &[]).await;
-    assert!(
-        result
-            .unwrap_err()
-            .to_string()
-            .starts_with("the received data is truncated")
-    );
+    let error = save(&good[..90], &file, "").await.error();
+    assert!(error.starts_with("the received data is truncated"));
     assert_eq!(
         fs::read_dir(dir.path()).unwrap().count(),
         0,
         "a partial file was left behind"
     );
 
-    let (text, result) = save(&good, &file, &[]).await;
-    result.unwrap();
+    let saved = save(&good, &file, "").await;
+    saved.result.unwrap();
     let expected = format!("wrote {}, {} B\n{SUMMARY}", file.display(), good.len());
-    assert_eq!((text, fs::read(&file).unwrap()), (expected, good.clone()));
-    let (_, result) = save(&good, &file, &[]).await;
-    assert!(
-        result
-            .unwrap_err()
-            .to_string()
-            .ends_with("b exists: pass --force to replace it")
+    assert_eq!(
+        (saved.stdout, fs::read(&file).unwrap()),
+        (expected, good.clone())
     );
-    let (_, result) = save(&good[..90], &file, &["--force"]).await;
+    let error = save(&good, &file, "").await.error();
+    assert!(error.ends_with("b exists: pass --force to replace it"));
+    let result = save(&good[..90], &file, " --force").await.result;
     assert!(
         result.is_err() && fs::read(&file).unwrap() == good,
         "the file was replaced by an incomplete backup"
     );
-    save(&good, &file, &["--force"]).await.1.unwrap();
+    save(&good, &file, " --force").await.result.unwrap();
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
@@ -137,9 +127,7 @@ async fn save_to_closed_pipe_fails() {
     let good = sample_backup(1);
     for (bytes_max, is_complete) in [(good.len(), true), (good.len() - 1, false)] {
         let server = MockServer::start(vec![response(200, &good)]).await;
-        let endpoint = server.endpoint.to_string();
-        let cli = Cli::try_parse_from(["hearth", "--endpoints", &endpoint, "backup", "save", "-"])
-            .unwrap();
+        let cli = parse_line(&format!("backup save - --endpoints {}", server.endpoint)).unwrap();
         let mut output = Output::to_writers(
             Format::Table,
             Pipe {
@@ -148,7 +136,7 @@ async fn save_to_closed_pipe_fails() {
             },
             io::sink(),
         );
-        match run(cli, &mut output).await {
+        match commands::run(cli, &mut output).await {
             Ok(()) => assert!(is_complete),
             Err(Failure::Failed(reason)) => assert!(
                 !is_complete && reason.contains("cannot write the complete backup"),
@@ -167,7 +155,7 @@ async fn save_does_not_inherit_mode_of_leftover_partial_file() {
     let (file, leftover) = (dir.path().join("b"), dir.path().join("b.part"));
     fs::write(&leftover, "").unwrap();
     fs::set_permissions(&leftover, fs::Permissions::from_mode(0o644)).unwrap();
-    save(&sample_backup(1), &file, &[]).await.1.unwrap();
+    save(&sample_backup(1), &file, "").await.result.unwrap();
     assert!(!leftover.exists());
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 }

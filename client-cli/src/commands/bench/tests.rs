@@ -1,52 +1,31 @@
 //! Tests for the requests, measurements and output of `hearth bench`.
 
-use hearth_client::mock_server::{MockServer, json, rejection};
+use hearth_client::mock_server::{Reply, json, rejection};
 
-use crate::commands::tests::hearth_with_stderr;
+use crate::commands::tests::{Run, run};
 
 /// Runs a short benchmark against a mock server that sends the given replies.
-async fn run(
-    args: &[&str],
-    scripted: Vec<hearth_client::mock_server::Reply>,
-) -> (MockServer, String, String, bool) {
-    let server = MockServer::start(scripted).await;
-    let more = [
-        "--connections",
-        "1",
-        "--duration",
-        "100ms",
-        "--warm-up",
-        "1ms",
-    ];
-    let args = [&["bench"], args, &more].concat();
-    let (text, notes, result) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
-    (server, text, notes, result.is_ok())
+async fn bench(args: &str, replies: Vec<Reply>) -> Run {
+    let line = format!("bench {args} --connections 1 --duration 100ms --warm-up 1ms");
+    run(&line, replies).await
 }
 
 #[tokio::test]
 async fn sends_regular_client_requests_and_cleans_up() {
-    let (alive, written) = (
-        json("{}"),
-        json(r#"{"key":"k","revision":7,"created":true}"#),
-    );
-    let replies = [vec![alive, written.clone()], vec![written; 20]].concat();
+    let written = json(r#"{"key":"k","revision":7,"created":true}"#);
     // The final cleanup is retried until the timeout.
-    let args = [
-        "put",
-        "--value-bytes",
-        "3",
-        "--keys",
-        "1",
-        "--timeout",
-        "2s",
-    ];
-    let (server, text, _, is_ok) = run(&args, replies).await;
+    let run = bench(
+        "put --value-bytes 3 --keys 1 --timeout 2s",
+        vec![written; 22],
+    )
+    .await;
     // Once the scripted replies run out, the server responds with errors.
+    let text = run.stdout;
     assert!(
-        !is_ok && text.contains("put") && text.contains("status 500"),
+        run.result.is_err() && text.contains("put") && text.contains("status 500"),
         "{text}"
     );
-    let requests = server.requests();
+    let requests = run.server.requests();
     let (first, second) = (&requests[1], &requests[2]);
     assert!(
         first.line.starts_with("PUT /v1/kv/bench%2F") && first.line.ends_with("%2Fk00000000"),
@@ -65,33 +44,24 @@ async fn sends_regular_client_requests_and_cleans_up() {
 }
 
 #[tokio::test]
-async fn aborts_if_cluster_rejects_first_request() {
-    let rejection = rejection(401, "unauthenticated");
-    let (server, text, _, is_ok) = run(&["ping"], vec![json("{}"), rejection]).await;
-    assert!(!is_ok && text.is_empty(), "{text}");
-    assert_eq!(server.request_lines(), ["GET /livez", "GET /livez"]);
-}
-
-#[tokio::test]
-async fn unwritable_report_path_fails_before_run() {
-    let (server, text, _, is_ok) =
-        run(&["ping", "--html", "/nowhere/report"], vec![json("{}")]).await;
-    assert!(
-        !is_ok && text.is_empty() && server.request_lines().len() == 1,
-        "{text}"
-    );
+async fn rejected_request_or_unwritable_report_prevents_the_run() {
+    for (args, requests) in [("ping", 2), ("ping --html /nowhere/report", 1)] {
+        let run = bench(args, vec![json("{}"), rejection(401, "unauthenticated")]).await;
+        assert!(run.result.is_err() && run.stdout.is_empty(), "{args}");
+        assert_eq!(run.server.request_lines(), vec!["GET /livez"; requests]);
+    }
 }
 
 #[tokio::test]
 async fn reports_run_as_json_and_html() {
-    let dir = tempfile::tempdir().unwrap();
-    let html = dir.path().join("run.html");
-    let args = ["ping", "--html", html.to_str().unwrap(), "-o", "json"];
-    let (_, text, _, is_ok) = run(&args, vec![json("{}"); 100_000]).await;
-    let report: serde_json::Value = serde_json::from_str(&text).unwrap();
+    let html = tempfile::NamedTempFile::new().unwrap();
+    let args = format!("ping --html {} -o json", html.path().display());
+    let run = bench(&args, vec![json("{}"); 100_000]).await;
+    run.result.unwrap();
+    let report: serde_json::Value = serde_json::from_str(&run.stdout).unwrap();
     assert!(
-        is_ok && report["requests"][0]["answers"].as_u64() > Some(10),
-        "{text}"
+        report["requests"][0]["answers"].as_u64() > Some(10),
+        "{report}"
     );
     let page = std::fs::read_to_string(html).unwrap();
     assert!(

@@ -13,22 +13,15 @@ use crate::commands::tests::hearth;
 
 #[tokio::test]
 async fn fails_without_cluster() {
-    let endpoint = closed_endpoint().await.to_string();
-    let (text, result) = hearth(&endpoint, &["check"]).await;
-    assert!(
-        text.is_empty()
-            && result
-                .unwrap_err()
-                .to_string()
-                .contains("connection refused")
-    );
-    let (_, result) = hearth(&endpoint, &["check", "--html", "/nowhere/page"]).await;
-    assert!(
-        result
-            .unwrap_err()
-            .to_string()
-            .starts_with("cannot write /nowhere/page")
-    );
+    let endpoint = closed_endpoint().await;
+    for (flags, expected) in [
+        ("", "connection refused"),
+        (" --html /nowhere/page", "cannot write /nowhere/page"),
+    ] {
+        let (text, result) = hearth(&format!("check --endpoints {endpoint}{flags}")).await;
+        let error = result.unwrap_err().to_string();
+        assert!(text.is_empty() && error.contains(expected), "{error}");
+    }
 }
 
 #[test]

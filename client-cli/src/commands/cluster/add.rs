@@ -159,7 +159,7 @@ mod tests {
             );
             assert!(notes.contains("the member ID is reserved"), "{notes}");
             assert_eq!(
-                output.requests,
+                output.server.request_lines(),
                 ["POST /v1/cluster/members", "GET /v1/cluster"]
             );
         }

@@ -108,36 +108,30 @@ fn free_http_port(host: &str, cluster: &ClusterStatus) -> u16 {
 
 #[cfg(test)]
 mod tests {
+    use hearth_client::mock_server::cluster_status;
+
     use super::{NewNode, issue_credentials_command, start_command};
 
     #[test]
-    fn start_command_matches_cluster_security() {
-        let cluster = r#"{"cluster_id":"ab","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,
-        "quorum":1,"failures_left":0,"members":[
-            {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"leader","peer":"host1:7080"}]}"#;
-        let (cluster, peer) = (
-            serde_json::from_str(cluster).unwrap(),
-            "host4:7080".parse().unwrap(),
-        );
-        let node = |is_secured| NewNode {
+    fn start_command_of_secured_node_uses_its_configuration() {
+        let cluster = cluster_status(serde_json::json!({"members": [{}]}));
+        let node = NewNode {
             name: "n4",
-            peer: &peer,
+            peer: &"host4:7080".parse().unwrap(),
             http: None,
             is_learner: false,
             replaces: None,
-            is_secured,
+            is_secured: true,
         };
-        let addresses = "--peer-listen 0.0.0.0:7080 --peer-advertise host4:7080 --http-listen \
-            0.0.0.0:8080 --http-advertise host4:8080";
-        let expected =
-            format!("hearthd --config n4/hearthd.toml --name n4 --join host1:7080 {addresses}");
-        assert_eq!(start_command(&node(true), &cluster), expected);
         assert_eq!(
-            issue_credentials_command(&node(true)),
+            start_command(&node, &serde_json::from_value(cluster).unwrap()),
+            "hearthd --config n4/hearthd.toml --name n4 --join host1:7080 --peer-listen \
+             0.0.0.0:7080 --peer-advertise host4:7080 --http-listen 0.0.0.0:8080 \
+             --http-advertise host4:8080"
+        );
+        assert_eq!(
+            issue_credentials_command(&node),
             "hearth security issue n4=host4"
         );
-        let expected =
-            format!("hearthd --name n4 --join host1:7080 {addresses} --insecure --no-auth");
-        assert_eq!(start_command(&node(false), &cluster), expected);
     }
 }

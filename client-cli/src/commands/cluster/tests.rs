@@ -3,7 +3,7 @@
 use std::io;
 
 use hearth_client::membership::MembershipChangeResponse;
-use hearth_client::mock_server::{Reply, json as reply, text_reply};
+use hearth_client::mock_server::{Reply, cluster_reply, json as reply, text_reply};
 use serde_json::json;
 
 use super::change::print_preview;
@@ -42,41 +42,28 @@ fn change_json(change: &str, before: &[&str], after: &[&str]) -> serde_json::Val
     json!({"change": change, "dry_run": false, "log_index": 7, "before": before, "after": after})
 }
 
-fn rejection(code: &str, detail: &str, risk: Option<&str>) -> Reply {
-    let body = json!({"title": "Membership change rejected", "code": code, "detail": detail, "retryable": false,
-        "outcome": "not_applied", "request_id": "r1"});
-    let reply = text_reply(409, "application/problem+json", &body.to_string());
-    match risk {
-        Some(risk) => reply.with_header(&format!("Hearth-Risk: {risk}")),
-        None => reply,
-    }
+fn rejection(code: &str, detail: &str) -> Reply {
+    let body = json!({"title": "Membership change rejected", "code": code, "detail": detail,
+        "request_id": "r1"});
+    text_reply(409, "application/problem+json", &body.to_string())
 }
 
 fn status_reply(level: u16, levels: &[Option<u16>], host: &str) -> Reply {
-    let member = |(levels, id): (&Option<u16>, u64)| {
-        json!({"id": id, "name": format!("n{id}"), "role": "voter", "wanted_role": "voter",
-            "awaited": false, "state": "follower",
-            "peer": format!("{host}{id}:7080"), "version": levels.map(|_| "0.1.0"), "level_max": levels})
+    let member = |(level, id): (&Option<u16>, u64)| {
+        json!({"peer": format!("{host}{id}:7080"), "version": level.map(|_| "0.1.0"),
+            "level_max": level})
     };
     let members: Vec<_> = levels.iter().zip(1..).map(member).collect();
-    let cluster = json!({"cluster_id": "ab", "node": "n1", "leader": "n1", "term": 1, "revision": 9, "level": level,
-        "changing": false, "quorum": members.len() / 2 + 1, "failures_left": 0,
-        "members": members});
-    reply(&cluster.to_string())
+    cluster_reply(json!({"level": level, "members": members}))
 }
 
 /// Returns the status of a `hearthd dev` cluster in which the last member has the longest log.
 fn dev_status() -> Reply {
-    let member = |id: u16| {
-        json!({"id": id, "name": format!("n{id}"), "role": "voter", "wanted_role": "voter",
-            "awaited": false, "state": "follower", "last_log_index": id,
-            "peer": format!("127.0.0.1:{}", 7079 + id), "http": format!("127.0.0.1:{}", 8079 + id)})
-    };
-    let members = [1, 2, 3].map(member);
-    let cluster = json!({"cluster_id": "ab", "node": "n1", "leader": "n1", "term": 1, "revision": 9, "level": 5,
-        "changing": false, "quorum": members.len() / 2 + 1, "failures_left": 0,
-        "members": members});
-    reply(&cluster.to_string())
+    let members = [1, 2, 3].map(|id: u16| {
+        json!({"last_log_index": id, "peer": format!("127.0.0.1:{}", 7079 + id),
+            "http": format!("127.0.0.1:{}", 8079 + id)})
+    });
+    cluster_reply(json!({"members": members}))
 }
 
 const THREE: [&str; 3] = ["n1 voter", "n2 voter", "n3 voter"];
@@ -86,7 +73,7 @@ const LEVELS: [Option<u16>; 3] = [Some(5); 3];
 type Cases = Vec<(&'static str, Vec<Reply>)>;
 
 fn rejected(code: &str, detail: &str) -> Vec<Reply> {
-    vec![rejection(code, detail, None)]
+    vec![rejection(code, detail)]
 }
 
 fn add_and_remove_cases() -> Cases {
@@ -126,7 +113,7 @@ fn add_and_remove_cases() -> Cases {
         ("remove n3", vec![]),
         (
             "remove n2 --yes",
-            vec![rejection("risky_change", risk, Some("quorum"))],
+            vec![rejection("risky_change", risk).with_header("Hearth-Risk: quorum")],
         ),
         ("remove n2 --force quorum --yes", vec![forced]),
         (
@@ -148,12 +135,10 @@ fn role_and_upgrade_cases() -> Cases {
     let outdated = rejection(
         "level_too_low",
         "n2, n3: unreachable or running an older release",
-        None,
     );
     let latest = rejection(
         "pointless_change",
         "the cluster is already at the latest feature level, 5",
-        None,
     );
     vec![
         (
@@ -225,16 +210,12 @@ async fn output_matches_transcript() {
     {
         transcript.add(&format!("cluster {line}"), replies).await;
     }
-    transcript.assert_matches_golden("cluster/transcript.txt", include_str!("transcript.txt"));
+    transcript.assert_matches_golden("cluster/transcript.txt");
 }
 
 #[test]
 fn preview_goes_to_stderr_with_json_output() {
-    let planned = change_json(
-        "remove n3",
-        &["n1 voter", "n2 voter", "n3 voter"],
-        &["n1 voter", "n2 voter"],
-    );
+    let planned = change_json("remove n3", &THREE, &THREE[..2]);
     let planned: MembershipChangeResponse = serde_json::from_value(planned).unwrap();
     for (format, is_on_stdout) in [(Format::Table, true), (Format::Json, false)] {
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());

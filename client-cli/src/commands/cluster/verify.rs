@@ -86,8 +86,7 @@ fn summary(verification: &VerifyResponse) -> &'static str {
 mod tests {
     use hearth_client::mock_server::json;
 
-    use crate::commands::tests::{Run, run, stdout_of};
-    use crate::support::failure::Failure;
+    use crate::commands::tests::{Transcript, assert_prints_response};
 
     const MISMATCH_RESPONSE: &str = r#"{"equal":false,"complete":true,"log_index":77,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},
@@ -95,35 +94,12 @@ mod tests {
 {"id":3,"name":"n3","finding":"equal","hash":"00000000000000aa","detail":null}]}"#;
 
     #[tokio::test]
-    async fn mismatch_is_printed_and_fails_command() {
-        let Run { stdout, result, .. } = run("cluster verify", vec![json(MISMATCH_RESPONSE)]).await;
-        assert!(matches!(result, Err(Failure::Reported)), "{result:?}");
-        let expected = "\
-NODE  ID  DATA     HASH              DETAIL
-n1    1   equal    00000000000000aa  -
-n2    2   differs  00000000000000ab  out of service: replace this member
-n3    3   equal    00000000000000aa  -
-
-NOT ALL MEMBERS HOLD THE SAME DATA (at log index 77)
-";
-        assert_eq!(stdout, expected);
-    }
-
-    #[tokio::test]
-    async fn unreachable_member_is_not_a_mismatch() {
+    async fn output_matches_transcript() {
         let partial = r#"{"equal":true,"complete":false,"log_index":7,"members":[
 {"id":1,"name":"n1","finding":"equal","hash":"00000000000000aa","detail":null},
 {"id":2,"name":"n2","finding":"not_compared","hash":null,"detail":"h:1: connection refused"}]}"#;
-        let expected = "\
-NODE  ID  DATA          HASH              DETAIL
-n1    1   equal         00000000000000aa  -
-n2    2   not compared  -                 h:1: connection refused
-
-all members that could be compared hold the same data (at log index 7)
-";
-        assert_eq!(stdout_of(json(partial), "cluster verify").await, expected);
-        let output = stdout_of(json(partial), "cluster verify -o json").await;
-        let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
-        assert_eq!(value(&output), value(partial));
+        let cases = [MISMATCH_RESPONSE, partial].map(|body| ("cluster verify", vec![json(body)]));
+        Transcript::check("transcripts/verify.txt", cases).await;
+        assert_prints_response("cluster verify -o json", partial).await;
     }
 }

@@ -3,10 +3,10 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
-use crate::commands::tests::{Transcript, parser_without_env, run_parsed};
+use crate::commands::tests::{Transcript, parse_line, run_parsed};
 use crate::support::context_file::Contexts;
-use crate::usage::parse;
 
 #[tokio::test]
 async fn output_matches_transcript() {
@@ -37,45 +37,23 @@ async fn output_matches_transcript() {
     ] {
         transcript.add(line, Vec::new()).await;
     }
-    transcript.assert_matches_golden("context/transcript.txt", include_str!("transcript.txt"));
+    transcript.assert_matches_golden("context/transcript.txt");
 
     let text = fs::read_to_string(&file).unwrap();
     assert_eq!(
         text,
         "current = \"last\"\n\n[context.last]\nendpoints = [\"host2:8080\"]\n"
     );
-    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(
-        file.parent()
-            .unwrap()
-            .metadata()
-            .unwrap()
-            .permissions()
-            .mode()
-            & 0o777,
-        0o700
-    );
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
 }
 
 #[tokio::test]
 async fn stores_absolute_paths() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("contexts.toml");
-    let args = [
-        "hearth",
-        "context",
-        "add",
-        "a",
-        "--endpoints",
-        "a:1",
-        "--ca",
-        "./ca.crt",
-        "--cert",
-        "/c",
-        "--key",
-        "k",
-    ];
-    let mut cli = parse(parser_without_env(), args).unwrap();
+    let line = "context add a --endpoints a:1 --ca ./ca.crt --cert /c --key k";
+    let mut cli = parse_line(line).unwrap();
     cli.connection.contexts = Some(file.clone());
     run_parsed(cli).await.2.unwrap();
     let context = Contexts::read(&file)

@@ -61,8 +61,4 @@ impl Kv {
 }
 
 #[cfg(test)]
-mod history_tests;
-#[cfg(test)]
-mod listing_tests;
-#[cfg(test)]
 mod tests;

@@ -19,19 +19,15 @@ use super::authority::{CertificateAuthority, Subject, Validity};
 use super::certificate::Certificate;
 use super::node::Node;
 use super::secret::{TokenFile, hash_secret};
-use crate::commands::tests::{Transcript, hearth, parser_without_env, run_parsed};
+use crate::commands::tests::{Transcript, hearth, parse_line, run_parsed};
 use crate::support::failure::Failure;
-use crate::usage::parse;
 
 /// Runs `hearth security LINE --dir DIR`. Returns the output or the error message.
 async fn run_security(line: &str, dir: &Path) -> Result<String, String> {
-    let args = ["hearth", "security"]
-        .into_iter()
-        .chain(line.split(' '))
-        .chain(["--dir", dir.to_str().unwrap()]);
-    let (stdout, notes, result) = run_parsed(parse(parser_without_env(), args).unwrap()).await;
-    result.map_err(|failure| failure.to_string())?;
-    Ok(stdout + &notes)
+    let (stdout, result) = hearth(&format!("security {line} --dir {}", dir.display())).await;
+    result
+        .map(|()| stdout)
+        .map_err(|failure| failure.to_string())
 }
 
 /// Runs `security init` in a temporary directory. Returns the guard and the generated directory.
@@ -69,11 +65,7 @@ fn read_toml(dir: &Path, file: &str) -> toml::Table {
 }
 
 async fn show(path: &Path, format: &str) -> (String, Result<(), Failure>) {
-    hearth(
-        "a:1",
-        &["security", "show", path.to_str().unwrap(), "-o", format],
-    )
-    .await
+    hearth(&format!("security show {} -o {format}", path.display())).await
 }
 
 fn der(dir: &Path, file: &str) -> CertificateDer<'static> {
@@ -122,31 +114,22 @@ fn is_valid_client_cert(dir: &Path, file: &str, ca: &str) -> bool {
 #[tokio::test]
 async fn init_creates_expected_files_with_owner_only_modes() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1,node1.example n2=10.0.0.2").await;
-    let top_level = "admin.crt admin.key admin.token ca.crt ca.key n1 n2 peer-ca.crt peer-ca.key \
+    let top_level = "admin.crt admin.key admin.token ca.crt ca.key peer-ca.crt peer-ca.key \
         peer.secret tokens.toml";
     let node = "ca.crt hearthd.toml peer-ca.crt peer.crt peer.key peer.secret server.crt \
         server.key tokens.toml";
-    let node_files = |name: &str| {
-        node.split(' ')
-            .map(|file| format!("{name}/{file}"))
-            .collect::<Vec<_>>()
-    };
-    let files = top_level
+    let mut expected: BTreeMap<_, _> = top_level
         .split(' ')
-        .map(str::to_owned)
-        .chain(node_files("n1"))
-        .chain(node_files("n2"));
-    let expected = files.map(|file| {
-        (
-            file.clone(),
-            if ["n1", "n2"].contains(&&*file) {
-                0o700
-            } else {
-                0o600
-            },
-        )
-    });
-    assert_eq!(modes(&dir), expected.collect());
+        .map(|file| (file.to_owned(), 0o600))
+        .collect();
+    for name in ["n1", "n2"] {
+        expected.insert(name.to_owned(), 0o700);
+        expected.extend(
+            node.split(' ')
+                .map(|file| (format!("{name}/{file}"), 0o600)),
+        );
+    }
+    assert_eq!(modes(&dir), expected);
     assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o700);
     for shared in ["ca.crt", "peer-ca.crt", "peer.secret", "tokens.toml"] {
         assert_eq!(read(&dir, shared), read(&dir, &format!("n2/{shared}")));
@@ -155,9 +138,6 @@ async fn init_creates_expected_files_with_owner_only_modes() {
     assert!(
         secret.trim().len() == 64 && secret.trim().bytes().all(|digit| digit.is_ascii_hexdigit())
     );
-
-    let error = run_security("init n1=10.0.0.1", &dir).await.unwrap_err();
-    assert!(error.starts_with(&format!("{} already exists", dir.display())));
 }
 
 #[tokio::test]
@@ -196,30 +176,18 @@ async fn certificates_are_valid_only_for_their_purpose() {
             "{file} {ca}"
         );
     }
-    let load = |file: &str| {
-        Certificate::parse_all(read(&dir, file).as_bytes(), &dir)
-            .unwrap()
-            .remove(0)
-    };
-    assert_eq!(
-        (load("admin.crt").common_name, load("admin.crt").role),
-        ("admin".to_owned(), "admin".to_owned())
-    );
-    assert_eq!(
-        (load("ca.crt").role, load("n1/peer.crt").role),
-        ("ca".to_owned(), "peer".to_owned())
-    );
-    for (file, days) in [
-        ("ca.crt", 3650),
-        ("peer-ca.crt", 3650),
-        ("n1/server.crt", 365),
-        ("admin.crt", 365),
+    for (file, role, days) in [
+        ("ca.crt", "ca", 3650),
+        ("peer-ca.crt", "ca", 3650),
+        ("n1/server.crt", "server", 365),
+        ("n1/peer.crt", "peer", 365),
+        ("admin.crt", "admin", 365),
     ] {
-        let remaining = load(file)
-            .not_after
-            .duration_since(SystemTime::now())
-            .unwrap()
-            .as_secs();
+        let certificate = &Certificate::parse_all(read(&dir, file).as_bytes(), &dir).unwrap()[0];
+        assert_eq!(certificate.role, role);
+        assert_eq!(certificate.common_name == "admin", role == "admin");
+        let remaining = certificate.not_after.duration_since(SystemTime::now());
+        let remaining = remaining.unwrap().as_secs();
         assert!(
             (days * 86_400 - 600..=days * 86_400).contains(&remaining),
             "{file}: {remaining}"
@@ -235,13 +203,7 @@ async fn admin_token_matches_stored_hash() {
         panic!("{file:?}")
     };
     let token = read(&dir, "admin.token");
-    let Some(["hearth", id, secret]) = token
-        .trim()
-        .split('_')
-        .collect::<Vec<_>>()
-        .first_chunk()
-        .copied()
-    else {
+    let ["hearth", id, secret] = token.trim().split('_').collect::<Vec<_>>()[..] else {
         panic!("{token}")
     };
     assert_eq!(
@@ -282,25 +244,15 @@ async fn generated_files_suffice_for_mutual_tls() {
         .with_client_cert_verifier(clients)
         .with_single_cert(vec![der(&dir, "n1/server.crt")], key);
     let node = MockServer::start_tls(config.unwrap(), vec![json("7")]).await;
-    let mut args = vec![
-        "hearth".to_owned(),
-        "cpu".to_owned(),
-        "--endpoints".to_owned(),
-        node.endpoint.to_string(),
-    ];
-    for (flag, file) in [
-        ("ca", "ca.crt"),
-        ("cert", "admin.crt"),
-        ("key", "admin.key"),
-        ("token-file", "admin.token"),
-    ] {
-        args.extend([format!("--{flag}"), dir.join(file).display().to_string()]);
-    }
-    let (stdout, notes, result) = run_parsed(parse(parser_without_env(), args).unwrap()).await;
+    let line = "cpu --ca DIR/ca.crt --cert DIR/admin.crt --key DIR/admin.key --token-file \
+        DIR/admin.token";
+    let line = line.replace("DIR", dir.to_str().unwrap());
+    let cli = parse_line(&format!("{line} --endpoints {}", node.endpoint));
+    let (stdout, notes, result) = run_parsed(cli.unwrap()).await;
     result.unwrap();
     assert_eq!((stdout.as_str(), notes.as_str()), ("7\n", ""));
     let authorization = format!("authorization: Bearer {}", read(&dir, "admin.token").trim());
-    assert!(node.requests()[0].headers.contains(&authorization));
+    node.requests()[0].assert_header(&authorization);
 }
 
 #[tokio::test]
@@ -334,28 +286,18 @@ async fn configurations_list_all_nodes_and_files() {
     assert_eq!(text(&third, "http_advertise"), "[fd00::3]:8080");
     // The commented-out peer TLS settings are valid too.
     let uncommented = read(&dir, "n1/hearthd.toml").replace("# peer_", "peer_");
-    let security = toml::from_str::<toml::Table>(&uncommented).unwrap()["security"]
-        .as_table()
-        .unwrap()
-        .clone();
-    assert!(
-        security["peer_cert"]
-            .as_str()
-            .unwrap()
-            .ends_with("/n1/peer.crt")
-            && security.len() == 8
-    );
+    let table: toml::Table = uncommented.parse().unwrap();
+    let security = table["security"].as_table().unwrap();
+    assert!(text(security, "peer_cert").ends_with("/n1/peer.crt") && security.len() == 8);
 
     let (_root, dir) = init_temp_dir("init n1=host1 --install-dir /etc/hearth").await;
     let table = read_toml(&dir, "n1/hearthd.toml");
     assert_eq!(
-        table["security"]["tls_key"].as_str(),
-        Some("/etc/hearth/server.key")
+        table["security"]["tls_key"],
+        "/etc/hearth/server.key".into()
     );
-    assert_eq!(
-        (table["data_dir"].as_str(), table["http_listen"].as_str()),
-        (Some("/var/lib/hearth"), Some("0.0.0.0:8080"))
-    );
+    assert_eq!(text(&table, "data_dir"), "/var/lib/hearth");
+    assert_eq!(text(&table, "http_listen"), "0.0.0.0:8080");
 }
 
 #[tokio::test]
@@ -561,29 +503,24 @@ fn parses_node_name_and_hosts() {
 
 #[tokio::test]
 async fn output_matches_transcript() {
-    let root = tempfile::tempdir().unwrap();
-    let dir = root.path().display().to_string();
-    let mut transcript = Transcript {
-        redactions: vec![(dir.clone(), "DIR")],
-        ..Transcript::default()
-    };
+    let (mut transcript, _dir) = Transcript::with_directory();
     for line in [
         "security -h",
         "security init -h",
-        &format!("security init n1=10.0.0.1,node1.example n2=10.0.0.2 --dir {dir}/s"),
-        &format!("security init n1=host1 --install-dir /etc/hearth --dir {dir}/t"),
-        &format!("security init n1=host1 --dir {dir}/u -o json"),
-        &format!("security init n1=host1 --dir {dir}/s"),
-        &format!("security init n1=host1 n1=host2 --dir {dir}/v"),
-        &format!("security init n1=host1 --install-dir etc --dir {dir}/v"),
+        "security init n1=10.0.0.1,node1.example n2=10.0.0.2 --dir DIR/s",
+        "security init n1=host1 --install-dir /etc/hearth --dir DIR/t",
+        "security init n1=host1 --dir DIR/u -o json",
+        "security init n1=host1 --dir DIR/s",
+        "security init n1=host1 n1=host2 --dir DIR/v",
+        "security init n1=host1 --install-dir etc --dir DIR/v",
         "security issue -h",
-        &format!("security issue n3=host3 --dir {dir}/none"),
+        "security issue n3=host3 --dir DIR/none",
         "security client -h",
         "security show -h",
     ] {
         transcript.add(line, Vec::new()).await;
     }
-    transcript.assert_matches_golden("security/transcript.txt", include_str!("transcript.txt"));
+    transcript.assert_matches_golden("security/transcript.txt");
 }
 
 #[tokio::test]

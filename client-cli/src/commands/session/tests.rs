@@ -16,20 +16,18 @@ fn session_list() -> Reply {
     )
 }
 
-fn session_not_found() -> Reply {
-    rejection(404, "session_not_found")
-}
-
 #[tokio::test]
 async fn output_matches_transcript() {
-    let mut transcript = Transcript::default();
     let locks = format!(r#"{{"revision":9,"items":[{LOCK}],"next":null}}"#);
-    for (line, replies) in [
+    let cases = [
         ("session list -h", vec![]),
         ("session list", vec![session_list()]),
         ("session list -o json", vec![session_list()]),
         ("session close 12", vec![response(204, "")]),
-        ("session close 12", vec![session_not_found()]),
+        (
+            "session close 12",
+            vec![rejection(404, "session_not_found")],
+        ),
         ("session close 0", vec![]),
         ("lock -h", vec![]),
         ("lock", vec![json(&locks)]),
@@ -52,8 +50,6 @@ async fn output_matches_transcript() {
         ("lock nightly --permits 0 -- true", vec![]),
         ("elect -h", vec![]),
         ("elect scheduler here", vec![]),
-    ] {
-        transcript.add(line, replies).await;
-    }
-    transcript.assert_matches_golden("session/transcript.txt", include_str!("transcript.txt"));
+    ];
+    Transcript::check("session/transcript.txt", cases).await;
 }

@@ -25,8 +25,7 @@ fn token_list() -> Reply {
 
 #[tokio::test]
 async fn output_matches_transcript() {
-    let mut transcript = Transcript::default();
-    for (line, replies) in [
+    let cases = [
         ("token create -h", vec![]),
         (
             "token create ci --role write --prefix app/ --expires 30d",
@@ -52,10 +51,8 @@ async fn output_matches_transcript() {
             vec![rejection(409, "token_configured")],
         ),
         ("token revoke ci", vec![rejection(403, "forbidden")]),
-    ] {
-        transcript.add(line, replies).await;
-    }
-    transcript.assert_matches_golden("token/transcript.txt", include_str!("transcript.txt"));
+    ];
+    Transcript::check("token/transcript.txt", cases).await;
 }
 
 #[tokio::test]

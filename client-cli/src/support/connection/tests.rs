@@ -2,23 +2,19 @@
 //! `tests/process.rs`.
 
 use std::fs::{self, Permissions};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use hearth_client::mock_server::{MockServer, json};
 
-use crate::commands::tests::{parser_without_env, run_parsed};
+use crate::commands::tests::{parse_line, run_parsed};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::usage::parse;
 
 /// Runs `hearth LINE` with the contexts in `file`.
 async fn hearth(file: &Path, line: &str) -> (String, Result<(), Failure>) {
-    let mut cli = parse(
-        parser_without_env(),
-        ["hearth"].into_iter().chain(line.split(' ')),
-    )
-    .unwrap();
+    let mut cli = parse_line(line).unwrap();
     cli.connection.contexts = Some(file.to_owned());
     let (_, notes, result) = run_parsed(cli).await;
     (notes, result)
@@ -100,14 +96,13 @@ async fn flag_or_context_disables_discovery() {
         hearth(&file, line).await.1.unwrap();
     }
     for (line, is_enabled) in [
-        ("hearth watch", true),
-        ("hearth watch --no-discovery", false),
-        ("hearth watch --context balanced", false),
+        ("watch", true),
+        ("watch --no-discovery", false),
+        ("watch --context balanced", false),
     ] {
-        let mut cli = parse(parser_without_env(), line.split(' ')).unwrap();
+        let mut cli = parse_line(line).unwrap();
         cli.connection.contexts = Some(file.clone());
-        let (mut results, mut notes) = (Vec::new(), Vec::new());
-        let mut output = Output::to_writers(cli.output, &mut results, &mut notes);
+        let mut output = Output::to_writers(cli.output, io::sink(), io::sink());
         let client = cli.connection.client(&mut output).unwrap();
         let interval = client.options().discovery_interval;
         assert_eq!(interval.is_some(), is_enabled, "{line}");

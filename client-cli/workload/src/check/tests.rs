@@ -1,6 +1,6 @@
 //! Tests that the checkers detect histories containing a single anomaly.
 
-use hearth_client::mock_server::{MockServer, Reply, json, rejection};
+use hearth_client::mock_server::{MockServer, cluster_reply, rejection, response};
 
 use super::*;
 
@@ -274,8 +274,7 @@ fn unapplied_write_is_checked_like_a_read() {
 
 #[tokio::test]
 async fn historical_reads_skip_compacted_revisions_and_must_match_the_changes() {
-    let headers = vec!["ETag: \"10\"".to_owned(), "Hearth-Version: 1".to_owned()];
-    let first_value = Reply::Response(200, headers, b"1".to_vec());
+    let first_value = response(200, "1").with_header("ETag: \"10\"");
     let server = MockServer::start(vec![
         rejection(410, "compacted"),
         first_value.clone(),
@@ -382,17 +381,10 @@ fn detects_age_list_violations() {
 /// Only n1 responds through the load balancer: n2 is down and n3 has never joined.
 #[tokio::test]
 async fn reports_members_that_return_no_age_lists() {
-    let members = r#"{"cluster_id":"c","node":"n1","leader":"n1","term":1,"revision":9,"level":4,"changing":false,
-        "quorum":2,"failures_left":0,"members":[
-        {"id":1,"name":"n1","role":"voter","wanted_role":"voter","awaited":false,"state":"leader","peer":"a:1"},
-        {"id":2,"name":"n2","role":"voter","wanted_role":"voter","awaited":false,"state":"unreachable","peer":"b:1"},
-        {"id":3,"name":"n3","role":"learner","wanted_role":"voter","state":"unreachable","peer":"c:1","awaited":true}]}"#;
-    let ages = Reply::Response(
-        200,
-        vec!["Hearth-Node: n1".to_owned()],
-        br#"[["p",36]]"#.to_vec(),
-    );
-    let server = MockServer::start(vec![json(members), ages]).await;
+    let members = serde_json::json!({"members": [{"state": "leader"}, {"state": "unreachable"},
+        {"role": "learner", "state": "unreachable", "awaited": true}]});
+    let ages = response(200, r#"[["p",36]]"#).with_header("Hearth-Node: n1");
+    let server = MockServer::start(vec![cluster_reply(members), ages]).await;
     let operations = [op(0, 1, Request::ListAges(0), Response::Unknown)];
     let endpoints = [server.endpoint.clone()];
     let (lists, missing) =

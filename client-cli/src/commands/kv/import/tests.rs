@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use clap::Parser;
 use hearth_client::batch::Operation;
-use hearth_client::mock_server::{MockServer, json, problem, rejection};
+use hearth_client::mock_server::{json, problem, rejection};
 
 use super::staging::{InputArgs, Staged};
 use crate::commands::kv::Kv;
 use crate::commands::kv::export_format::Entry;
-use crate::commands::tests::{hearth_with_stderr, run};
+use crate::commands::tests::run;
 use crate::commands::{Cli, Command};
 use crate::support::import::Input;
 
@@ -232,6 +232,10 @@ fn rejects_ambiguous_and_invalid_lines() {
         (&long_key, "has 1025 bytes"),
         (&long_value, "1572865 bytes; the maximum is 1572864"),
         ("\n", "the input is empty"),
+        (
+            r#"{"begin_export":{"revision":7}} {"key":"a","text":""}"#,
+            "after 1 key,",
+        ),
     ] {
         let reason = read(line).unwrap_err();
         assert!(reason.contains(expected), "{expected}: {reason}");
@@ -309,12 +313,6 @@ async fn export_is_importable_only_if_it_succeeded() {
     );
 }
 
-#[test]
-fn errors_count_one_key_in_the_singular() {
-    let reason = read(r#"{"begin_export":{"revision":7}} {"key":"a","text":""}"#).unwrap_err();
-    assert!(reason.contains("after 1 key,"), "{reason}");
-}
-
 #[tokio::test]
 async fn suggests_repeating_only_if_that_can_help() {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -324,12 +322,12 @@ async fn suggests_repeating_only_if_that_can_help() {
         (412, "lock_lost", "not_applied", false),
         (504, "outcome_unknown", "unknown", true),
     ] {
-        let server = MockServer::start(vec![problem(status, code, false, outcome)]).await;
         // An unknown outcome is retried until the timeout.
         let timeout = if can_help { "200ms" } else { "60s" };
-        let path = file.path().to_str().unwrap();
-        let args = ["kv", "import", path, "--timeout", timeout];
-        let (_, notes, _) = hearth_with_stderr(&server.endpoint.to_string(), &args).await;
+        let line = format!("kv import {} --timeout {timeout}", file.path().display());
+        let notes = run(&line, vec![problem(status, code, false, outcome)])
+            .await
+            .stderr;
         assert!(notes.contains("at least 0 of 1 key"), "{code}: {notes}");
         assert_eq!(notes.contains("Repeat"), can_help, "{code}: {notes}");
     }
