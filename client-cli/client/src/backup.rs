@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::attempts::FailedAttempts;
-use crate::client::{AttemptError, Call, Client};
+use crate::client::{Call, Client};
 use crate::connection::StreamingBody;
 use crate::error::Error;
 use crate::kv::Consistency;
 use crate::path::Query;
-use crate::retry::{RequestKind, RetryDecision};
+use crate::retry::RequestKind;
 
 const MAGIC: &str = "hearth-backup ";
 /// The newest supported backup format.
@@ -211,31 +212,16 @@ impl Client {
 
     async fn download_backup(&self, query: Query) -> Result<BackupDownload, Error> {
         let call = Call::get(RequestKind::Read, query.finish());
-        let deadline = tokio::time::Instant::now() + self.options().request_timeout;
+        let deadline = Instant::now() + self.options().request_timeout;
         let mut attempts = FailedAttempts::default();
         let pools = self.endpoint_set().rotation();
         for (attempted, pool) in pools.iter().enumerate() {
-            let endpoint = &pool.endpoint;
-            let attempt_deadline = call.kind.deadline_for_attempt(
-                tokio::time::Instant::now(),
-                deadline,
-                pools.len() - attempted,
-            );
-            let failure = match self.open_stream(pool, &call, attempt_deadline).await {
+            let attempt_deadline =
+                call.kind
+                    .deadline_for_attempt(Instant::now(), deadline, pools.len() - attempted);
+            match self.open_stream(pool, &call, attempt_deadline).await {
                 Ok((_, body)) => return Ok(BackupDownload(body)),
-                Err(failure) => failure,
-            };
-            let decision = failure.retry_decision(call.kind);
-            match failure {
-                AttemptError::Fatal(error) => return Err(error),
-                AttemptError::Rejected(problem) if decision == RetryDecision::Stop => {
-                    return Err(Error::Api(problem));
-                }
-                AttemptError::Rejected(problem) => attempts.record_rejection(endpoint, problem),
-                AttemptError::NotSent(reason) => attempts.record_not_sent(endpoint, reason),
-                AttemptError::ResponseLost(reason) => {
-                    attempts.record_lost_response(endpoint, reason, false)
-                }
+                Err(failure) => failure.record(&mut attempts, &pool.endpoint, &call)?,
             }
         }
         Err(attempts.into_error(None))

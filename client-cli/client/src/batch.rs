@@ -170,23 +170,16 @@ fn merge_retry(previous: BatchOpResult, retried: BatchOpResult) -> BatchOpResult
 
 /// Marks a retryable failure as having an unknown outcome. Used when an earlier response was
 /// lost, because that attempt may have been applied.
-fn with_unknown_outcome(result: BatchOpResult) -> BatchOpResult {
-    match result {
-        BatchOpResult::Failed {
-            status,
-            code,
-            detail,
-            retryable: true,
-            ..
-        } => BatchOpResult::Failed {
-            status,
-            code,
-            detail,
-            retryable: true,
-            outcome: Outcome::Unknown,
-        },
-        other => other,
+fn with_unknown_outcome(mut result: BatchOpResult) -> BatchOpResult {
+    if let BatchOpResult::Failed {
+        retryable: true,
+        outcome,
+        ..
+    } = &mut result
+    {
+        *outcome = Outcome::Unknown;
     }
+    result
 }
 
 impl Client {
@@ -232,22 +225,16 @@ impl Client {
             let backoff = retry::backoff_delay(attempt_number, rand::random());
             let is_last = idempotency_key.is_none() || Instant::now() + backoff >= deadline;
             match attempt {
-                Ok(results) => {
-                    let results = results.into_iter().map(|result| {
-                        if is_response_lost {
-                            with_unknown_outcome(result)
-                        } else {
-                            result
-                        }
-                    });
-                    let results: Vec<BatchOpResult> = match known_results {
-                        Some(known_results) => known_results
-                            .into_iter()
-                            .zip(results)
+                Ok(mut results) => {
+                    if is_response_lost {
+                        results = results.into_iter().map(with_unknown_outcome).collect();
+                    }
+                    if let Some(known_results) = known_results {
+                        let pairs = known_results.into_iter().zip(results);
+                        results = pairs
                             .map(|(before, retried)| merge_retry(before, retried))
-                            .collect(),
-                        None => results.collect(),
-                    };
+                            .collect();
+                    }
                     if is_last || !results.iter().any(BatchOpResult::is_inconclusive) {
                         return Ok(results);
                     }
@@ -307,7 +294,14 @@ fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<Batch
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock_server::{MockServer, Reply};
+    use crate::mock_server::{MockServer, response};
+
+    const WRITTEN: BatchOpResult = BatchOpResult::Written {
+        status: 200,
+        revision: 5,
+        result: None,
+        replayed: false,
+    };
 
     #[test]
     fn serializes_operations_as_json() {
@@ -334,25 +328,14 @@ mod tests {
         let json =
             serde_json::json!({"results": [{"status": 200, "revision": 5, "replayed": false}]});
         let cbor = cbor4ii::serde::to_vec(Vec::new(), &json).unwrap();
-        let headers = vec!["content-type: application/cbor".to_owned()];
-        let server = MockServer::start(vec![Reply::Response(200, headers, cbor)]).await;
+        let content_type = "content-type: application/cbor";
+        let server = MockServer::start(vec![response(200, cbor).with_header(content_type)]).await;
         let client = server.client();
         let operations = [Operation::put("a", vec![0, 255])];
-        let written = [BatchOpResult::Written {
-            status: 200,
-            revision: 5,
-            result: None,
-            replayed: false,
-        }];
-        assert_eq!(client.batch(&operations, None).await.unwrap(), written);
-        let requests = server.requests();
-        let binary = requests[0].body.windows(2).any(|pair| pair == [0, 255]);
-        assert!(
-            binary
-                && requests[0]
-                    .headers
-                    .contains(&"content-type: application/cbor".to_owned())
-        );
+        assert_eq!(client.batch(&operations, None).await.unwrap(), [WRITTEN]);
+        let request = &server.requests()[0];
+        assert!(request.body.windows(2).any(|pair| pair == [0, 255]));
+        request.assert_header(content_type);
     }
 
     #[test]
@@ -364,21 +347,15 @@ mod tests {
             retryable,
             outcome,
         };
-        let written = BatchOpResult::Written {
-            status: 200,
-            revision: 5,
-            result: None,
-            replayed: false,
-        };
         let (retryable_failure, unknown) = (
             failed(true, Outcome::NotApplied),
             failed(true, Outcome::Unknown),
         );
         let rejected = failed(false, Outcome::NotApplied);
         for (before, now, expected) in [
-            (&written, &retryable_failure, &written),
-            (&rejected, &written, &rejected),
-            (&retryable_failure, &written, &written),
+            (&WRITTEN, &retryable_failure, &WRITTEN),
+            (&rejected, &WRITTEN, &rejected),
+            (&retryable_failure, &WRITTEN, &WRITTEN),
             (&retryable_failure, &retryable_failure, &retryable_failure),
             (&unknown, &retryable_failure, &unknown),
             (&unknown, &rejected, &rejected),
@@ -394,21 +371,13 @@ mod tests {
     #[test]
     fn deserializes_each_result_variant() {
         let response = r#"{"results":[
-            {"status":201,"revision":5,"replayed":false},
+            {"status":200,"revision":5,"replayed":false},
             {"status":200,"revision":6,"result":-1,"replayed":true},
             {"status":200,"revision":5,"created_revision":5,"content_type":null,"expires_in_ms":900,"value":"eA=="},
             {"status":503,"code":"no_leader","detail":"d","retryable":true,"outcome":"not_applied"}
         ]}"#;
         let BatchResponse { results } = serde_json::from_str(response).unwrap();
-        assert_eq!(
-            results[0],
-            BatchOpResult::Written {
-                status: 201,
-                revision: 5,
-                result: None,
-                replayed: false
-            }
-        );
+        assert_eq!(results[0], WRITTEN);
         assert_eq!(
             results[1],
             BatchOpResult::Written {

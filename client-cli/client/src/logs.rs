@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use serde_json::{Map, Value};
-use tokio::time::Instant;
 
 use crate::client::{Call, Client};
 use crate::connection::StreamingBody;
@@ -18,7 +17,6 @@ use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::path::Query;
 use crate::retry::RequestKind;
-use crate::stream_opener;
 use crate::stream_opener::StreamOpener;
 
 /// Maximum time without data on a stream: three heartbeat intervals.
@@ -80,7 +78,6 @@ pub enum LogEvent {
 
 /// A stream of log lines.
 pub struct LogStream {
-    client: Client,
     options: LogsOptions,
     stream: Option<Stream>,
     /// Reconnection state, used while there is no stream.
@@ -89,12 +86,10 @@ pub struct LogStream {
 }
 
 struct Stream {
-    endpoint_index: usize,
     endpoint: Endpoint,
     body: StreamingBody,
     /// Received bytes that have not yet been returned as a line.
     buffer: BytesMut,
-    opened_at: Instant,
     has_delivered: bool,
     /// Whether the stream may start by repeating lines from the previous stream.
     resumed: bool,
@@ -111,9 +106,8 @@ struct DeliveredLines {
 impl Client {
     /// Creates a log stream. No request is sent until the first call to [`LogStream::next`].
     pub fn logs(&self, options: LogsOptions) -> LogStream {
-        let opener = StreamOpener::new(self);
+        let opener = StreamOpener::new(self, options.reconnect_timeout);
         LogStream {
-            client: self.clone(),
             options,
             stream: None,
             opener,
@@ -155,13 +149,7 @@ impl LogStream {
             }
         };
         let endpoint = stream.endpoint.clone();
-        let quality =
-            stream_opener::StreamQuality::classify(stream.opened_at, stream.has_delivered);
-        self.opener.prepare_reconnect(
-            stream.endpoint_index,
-            quality,
-            self.options.reconnect_timeout,
-        );
+        self.opener.prepare_reconnect(stream.has_delivered);
         self.stream = None;
         Ok(LogEvent::Disconnected {
             endpoint,
@@ -172,16 +160,11 @@ impl LogStream {
     /// Tries the endpoints in turn until one opens the stream.
     async fn open(&mut self) -> Result<LogEvent, Error> {
         let call = Call::get(RequestKind::Read, self.path());
-        let (index, endpoint, _, body) = self
-            .opener
-            .open(&self.client, &call, self.options.reconnect_timeout)
-            .await?;
+        let (endpoint, _, body) = self.opener.open(&call).await?;
         self.stream = Some(Stream {
-            endpoint_index: index,
             endpoint: endpoint.clone(),
             body,
             buffer: BytesMut::new(),
-            opened_at: Instant::now(),
             has_delivered: false,
             resumed: self.delivered.time_range.is_some(),
         });

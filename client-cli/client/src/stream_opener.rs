@@ -14,31 +14,16 @@ use crate::endpoint_set::Pools;
 use crate::error::{Code, Error, Problem};
 use crate::retry::{EndpointBackoff, RequestKind, RetryDecision};
 
-/// Classification of a stream that has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StreamQuality {
-    /// The stream delivered data or stayed open for a while.
-    Healthy,
-    /// The stream ended right after it was opened.
-    ShortLived,
-}
-
-impl StreamQuality {
-    /// Minimum lifetime after which a stream counts as healthy even if it delivered nothing.
-    const HEALTHY_AFTER: Duration = Duration::from_secs(1);
-
-    /// Classifies a stream by the time it was opened and whether it delivered data.
-    pub(crate) fn classify(opened_at: Instant, has_delivered: bool) -> Self {
-        if has_delivered || opened_at.elapsed() >= Self::HEALTHY_AFTER {
-            Self::Healthy
-        } else {
-            Self::ShortLived
-        }
-    }
-}
+/// Minimum lifetime after which a stream counts as healthy even if it delivered nothing.
+const HEALTHY_AFTER: Duration = Duration::from_secs(1);
 
 /// Opens a stream, tracking the attempts made since the previous stream ended or since creation.
 pub(crate) struct StreamOpener {
+    client: Client,
+    /// The timeout for every stream but the first.
+    reconnect_timeout: Duration,
+    /// The endpoint index and the start time of the last stream.
+    last_stream: (usize, Instant),
     /// The endpoints that the indexes in `backoff` and of the last stream refer to.
     pools: Pools,
     backoff: EndpointBackoff,
@@ -56,10 +41,13 @@ pub(crate) struct StreamOpener {
 
 impl StreamOpener {
     /// Creates an opener for the first stream, with the same timeouts as an ordinary request.
-    pub(crate) fn new(client: &Client) -> Self {
+    pub(crate) fn new(client: &Client, reconnect_timeout: Duration) -> Self {
         let options = client.options();
         let (pools, preferred_index) = client.endpoint_set().current();
         Self {
+            client: client.clone(),
+            reconnect_timeout,
+            last_stream: (preferred_index, Instant::now()),
             backoff: EndpointBackoff::new(pools.len(), preferred_index, Instant::now()),
             pools,
             attempts: FailedAttempts::default(),
@@ -70,43 +58,32 @@ impl StreamOpener {
         }
     }
 
-    /// Prepares to reconnect after the stream from the endpoint at `endpoint_index` has ended.
+    /// Prepares to reconnect after the last stream has ended.
     ///
     /// After a healthy stream, all endpoints may be tried immediately, and the previous endpoint is
     /// tried last. After a short-lived stream, the backoff for its endpoint increases.
-    pub(crate) fn prepare_reconnect(
-        &mut self,
-        endpoint_index: usize,
-        quality: StreamQuality,
-        timeout: Duration,
-    ) {
-        let now = Instant::now();
-        match quality {
-            StreamQuality::Healthy => {
-                self.backoff = self
-                    .backoff
-                    .restart((endpoint_index + 1) % self.backoff.count().max(1), now)
-            }
-            StreamQuality::ShortLived => {
-                self.backoff
-                    .schedule_retry(endpoint_index, now, None, rand::random())
-            }
+    pub(crate) fn prepare_reconnect(&mut self, has_delivered: bool) {
+        let ((index, opened_at), now) = (self.last_stream, Instant::now());
+        if has_delivered || now - opened_at >= HEALTHY_AFTER {
+            let count = self.pools.len();
+            self.backoff = EndpointBackoff::new(count, (index + 1) % count, now);
+        } else {
+            self.backoff
+                .schedule_retry(index, now, None, rand::random());
         }
-        self.reset(timeout);
+        self.reset();
     }
 
-    /// Tries the endpoints in turn until one opens the stream. Returns the endpoint's index and
-    /// address, and the response.
+    /// Tries the endpoints in turn until one opens the stream. Returns the endpoint and the
+    /// response.
     pub(crate) async fn open(
         &mut self,
-        client: &Client,
         call: &Call,
-        reconnect_timeout: Duration,
-    ) -> Result<(usize, Endpoint, HeaderMap, StreamingBody), Error> {
+    ) -> Result<(Endpoint, HeaderMap, StreamingBody), Error> {
         loop {
             // Members may have been discovered or removed since the previous attempt.
-            if !Arc::ptr_eq(&self.pools, &client.endpoint_set().current().0) {
-                self.restart_backoff(client);
+            if !Arc::ptr_eq(&self.pools, &self.client.endpoint_set().current().0) {
+                self.restart_backoff();
             }
             let Some((index, attempt_at)) = self.next_attempt() else {
                 break;
@@ -117,23 +94,24 @@ impl StreamOpener {
             let endpoint = pool.endpoint.clone();
             sleep_until(attempt_at).await;
             let now = Instant::now();
-            let deadline = now + client.options().request_timeout;
+            let deadline = now + self.client.options().request_timeout;
             let attempt_deadline =
                 RequestKind::Read.deadline_for_attempt(now, deadline, self.pools.len());
-            match client.open_stream(&pool, call, attempt_deadline).await {
+            match self.client.open_stream(&pool, call, attempt_deadline).await {
                 Ok((headers, body)) => {
-                    client.endpoint_set().prefer(&endpoint);
-                    return Ok((index, endpoint, headers, body));
+                    self.client.endpoint_set().prefer(&endpoint);
+                    self.last_stream = (index, Instant::now());
+                    return Ok((endpoint, headers, body));
                 }
-                Err(failure) => self.record_failure(index, &endpoint, failure)?,
+                Err(failure) => self.record_failure(index, &endpoint, call, failure)?,
             }
         }
-        Err(self.give_up(client, reconnect_timeout))
+        Err(self.give_up())
     }
 
     /// Returns the index of the next endpoint and the time at which to try it, or `None` to give
     /// up.
-    pub(crate) fn next_attempt(&mut self) -> Option<(usize, Instant)> {
+    fn next_attempt(&mut self) -> Option<(usize, Instant)> {
         // Another node may not have applied the compaction yet, so try each node once.
         if self.compacted.is_some() && self.backoff.all_tried() {
             return None;
@@ -152,14 +130,14 @@ impl StreamOpener {
     }
 
     /// Records a failed attempt. Returns an error if the failure must not be retried.
-    pub(crate) fn record_failure(
+    fn record_failure(
         &mut self,
         index: usize,
         endpoint: &Endpoint,
+        call: &Call,
         failure: AttemptError,
     ) -> Result<(), Error> {
-        let decision = failure.retry_decision(RequestKind::Read);
-        match decision {
+        match failure.retry_decision(call.kind) {
             RetryDecision::Retry(after) => {
                 self.backoff
                     .schedule_retry(index, Instant::now(), after, rand::random())
@@ -167,7 +145,6 @@ impl StreamOpener {
             RetryDecision::Failover | RetryDecision::Stop => self.backoff.exclude(index),
         }
         match failure {
-            AttemptError::Fatal(error) => return Err(error),
             AttemptError::Rejected(problem) if problem.has_code(Code::Compacted) => {
                 let previous_oldest = self.compacted.take().and_then(|(_, oldest)| oldest);
                 let oldest = [previous_oldest, problem.oldest_revision]
@@ -176,24 +153,17 @@ impl StreamOpener {
                     .min();
                 self.compacted = Some((problem, oldest));
             }
-            AttemptError::Rejected(problem) if decision == RetryDecision::Stop => {
-                return Err(Error::Api(problem));
-            }
-            AttemptError::Rejected(problem) => self.attempts.record_rejection(endpoint, problem),
-            AttemptError::NotSent(reason) => self.attempts.record_not_sent(endpoint, reason),
-            AttemptError::ResponseLost(reason) => {
-                self.attempts.record_lost_response(endpoint, reason, false)
-            }
+            failure => failure.record(&mut self.attempts, endpoint, call)?,
         }
         Ok(())
     }
 
     /// Returns the error to report when no endpoint is left to try, and resets the state so that
     /// the caller can retry.
-    pub(crate) fn give_up(&mut self, client: &Client, timeout: Duration) -> Error {
+    fn give_up(&mut self) -> Error {
         let (attempts, compacted) = (std::mem::take(&mut self.attempts), self.compacted.take());
-        self.restart_backoff(client);
-        self.reset(timeout);
+        self.restart_backoff();
+        self.reset();
         match compacted {
             Some((problem, oldest)) => Error::Compacted {
                 oldest_revision: oldest,
@@ -204,17 +174,17 @@ impl StreamOpener {
     }
 
     /// Makes all of the client's current endpoints available immediately.
-    fn restart_backoff(&mut self, client: &Client) {
-        let (pools, preferred_index) = client.endpoint_set().current();
+    fn restart_backoff(&mut self) {
+        let (pools, preferred_index) = self.client.endpoint_set().current();
         self.backoff = EndpointBackoff::new(pools.len(), preferred_index, Instant::now());
         self.pools = pools;
     }
 
-    fn reset(&mut self, timeout: Duration) {
+    fn reset(&mut self) {
         self.attempts = FailedAttempts::default();
         self.compacted = None;
         self.first_attempt_at = None;
-        self.timeout = timeout;
-        self.unreachable_timeout = timeout;
+        self.timeout = self.reconnect_timeout;
+        self.unreachable_timeout = self.reconnect_timeout;
     }
 }

@@ -195,25 +195,7 @@ impl Client {
                 Err(failure) => failure,
             };
             let decision = failure.retry_decision(call.kind);
-            match failure {
-                AttemptError::Fatal(error) => return Err(error),
-                AttemptError::Rejected(problem) if decision == RetryDecision::Stop => {
-                    return Err(attempts.into_rejection_error(problem, key));
-                }
-                AttemptError::Rejected(problem) => {
-                    attempts.record_rejection(&connections.endpoint, problem)
-                }
-                AttemptError::NotSent(reason) => {
-                    attempts.record_not_sent(&connections.endpoint, reason)
-                }
-                AttemptError::ResponseLost(reason) => {
-                    attempts.record_lost_response(
-                        &connections.endpoint,
-                        reason,
-                        call.kind.is_write(),
-                    );
-                }
-            }
+            failure.record(&mut attempts, &connections.endpoint, &call)?;
             let now = Instant::now();
             retry_until = retry_until.min(call.kind.latest_retry_time(deadline, now - sent_at));
             match decision {
@@ -496,6 +478,28 @@ pub(crate) enum AttemptError {
 }
 
 impl AttemptError {
+    /// Adds this failure of `call` to `attempts`. Returns the call's error if the failure is final.
+    pub(crate) fn record(
+        self,
+        attempts: &mut FailedAttempts,
+        endpoint: &Endpoint,
+        call: &Call,
+    ) -> Result<(), Error> {
+        let is_final = self.retry_decision(call.kind) == RetryDecision::Stop;
+        match self {
+            Self::Fatal(error) => return Err(error),
+            Self::Rejected(problem) if is_final => {
+                return Err(attempts.rejection_error(problem, call.idempotency_key.as_ref()));
+            }
+            Self::Rejected(problem) => attempts.record_rejection(endpoint, problem),
+            Self::NotSent(reason) => attempts.record_unresponsive(endpoint, reason),
+            Self::ResponseLost(reason) => {
+                attempts.record_lost_response(endpoint, reason, call.kind.is_write())
+            }
+        }
+        Ok(())
+    }
+
     /// Classifies an unsuccessful response.
     fn from_response(response: HttpResponse, kind: RequestKind) -> Self {
         let status = response.status.as_u16();
@@ -602,11 +606,7 @@ impl HttpResponse {
     /// Decodes the body as JSON, or as CBOR if the content type says so. Returns
     /// [`Error::Protocol`] if decoding fails.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        let is_cbor = self
-            .headers
-            .get(CONTENT_TYPE)
-            .is_some_and(|content_type| content_type == CBOR);
-        let decoded = if is_cbor {
+        let decoded = if self.content_type() == CBOR {
             cbor4ii::serde::from_slice(&self.body).map_err(|error| error.to_string())
         } else {
             serde_json::from_slice(&self.body).map_err(|error| error.to_string())

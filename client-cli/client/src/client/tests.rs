@@ -8,7 +8,7 @@ use super::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{Code, EndpointFailure, Error, Outcome};
 use crate::idempotency::WriteResult;
-use crate::kv::{Consistency, DeleteOptions, PutOptions, PutResponse};
+use crate::kv::{Consistency, PutOptions, PutResponse};
 use crate::membership::{ChangeMode, MembershipChange};
 use crate::mock_server::{
     MockServer, Reply, client_with, closed_endpoint, json, problem, problem_with_retry_after,
@@ -19,17 +19,14 @@ use crate::options::{Options, Token};
 const WRITTEN: &str = r#"{"key":"k","revision":7,"created":true}"#;
 
 fn client(endpoints: &[&Endpoint]) -> Client {
-    client_with_timeout(endpoints, Duration::from_secs(10))
+    client_with(endpoints, Options::default())
 }
 
-fn client_with_timeout(endpoints: &[&Endpoint], request_timeout: Duration) -> Client {
-    client_with(
-        endpoints,
-        Options {
-            request_timeout,
-            ..Options::default()
-        },
-    )
+fn with_timeout(request_timeout: Duration) -> Options {
+    Options {
+        request_timeout,
+        ..Options::default()
+    }
 }
 
 /// Starts one server that sends `first` and another that sends `second`.
@@ -49,29 +46,21 @@ async fn put(client: &Client) -> Result<WriteResult<PutResponse>, Error> {
 }
 
 #[tokio::test]
-async fn connections_are_reused() {
-    let server = MockServer::start(vec![json("1"), json("2"), json("3")]).await;
+async fn connection_is_reused_until_the_server_closes_it() {
+    let close = json(WRITTEN).with_header("Connection: close");
+    let replies = vec![
+        close.clone(),
+        close,
+        json(WRITTEN),
+        json(WRITTEN),
+        json(WRITTEN),
+    ];
+    let server = MockServer::start(replies).await;
     let client = server.client();
-    for expected in 1..=3 {
-        assert_eq!(client.cpu().await.unwrap(), expected);
-    }
-    assert_eq!(server.requests()[2].connection, 0);
-}
-
-#[tokio::test]
-async fn reconnects_after_server_closes_connection() {
-    let close = || json(WRITTEN).with_header("Connection: close");
-    let server = MockServer::start(vec![close(), close(), json(WRITTEN)]).await;
-    let client = server.client();
-    for _ in 0..3 {
+    for connection in [0, 1, 2, 2, 2] {
         put(&client).await.unwrap();
+        assert_eq!(server.requests().pop().unwrap().connection, connection);
     }
-    let connections: Vec<usize> = server
-        .requests()
-        .iter()
-        .map(|request| request.connection)
-        .collect();
-    assert_eq!(connections, [0, 1, 2]);
 }
 
 #[tokio::test]
@@ -102,15 +91,18 @@ async fn error_lists_all_unreachable_endpoints() {
 }
 
 #[tokio::test]
-async fn write_is_not_retried_after_connection_loss() {
-    let (failing, other) = two_servers(Reply::Close, json(WRITTEN)).await;
-    let client = client(&[&failing.endpoint, &other.endpoint]);
-    let error = put(&client).await.unwrap_err();
-    assert_eq!(error.outcome(), Outcome::Unknown);
-    assert!(
-        matches!(error, Error::OutcomeUnknown { endpoint, .. } if endpoint == failing.endpoint)
-    );
-    assert_eq!(request_counts(&failing, &other), (1, 0));
+async fn write_is_not_retried_after_connection_loss_or_timeout() {
+    for (reply, timeout_ms) in [(Reply::Close, 10_000), (Reply::Hang, 200)] {
+        let (failing, other) = two_servers(reply, json(WRITTEN)).await;
+        let options = with_timeout(Duration::from_millis(timeout_ms));
+        let client = client_with(&[&failing.endpoint, &other.endpoint], options);
+        let error = put(&client).await.unwrap_err();
+        assert_eq!(error.outcome(), Outcome::Unknown);
+        assert!(
+            matches!(error, Error::OutcomeUnknown { endpoint, .. } if endpoint == failing.endpoint)
+        );
+        assert_eq!(request_counts(&failing, &other), (1, 0));
+    }
 }
 
 #[tokio::test]
@@ -121,21 +113,6 @@ async fn write_is_not_retried_after_reused_connection_fails() {
     let error = put(&client).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
     assert_eq!(server.request_lines(), ["GET /cpu", "PUT /v1/kv/k"]);
-}
-
-#[tokio::test]
-async fn timed_out_write_has_unknown_outcome() {
-    let (hanging, other) = two_servers(Reply::Hang, json(WRITTEN)).await;
-    let client = client_with_timeout(
-        &[&hanging.endpoint, &other.endpoint],
-        Duration::from_millis(200),
-    );
-    let error = client
-        .kv_delete("k", &DeleteOptions::default())
-        .await
-        .unwrap_err();
-    assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
-    assert_eq!(other.request_lines().len(), 0);
 }
 
 #[tokio::test]
@@ -199,9 +176,9 @@ async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
     let busy = || problem(503, "no_leader", true, "not_applied");
     for reply in [Reply::Close, Reply::Hang, busy()] {
         let (failing, other) = two_servers(reply, json("[]")).await;
-        let client = client_with_timeout(
+        let client = client_with(
             &[&failing.endpoint, &other.endpoint],
-            Duration::from_secs(1),
+            with_timeout(Duration::from_secs(1)),
         );
         assert_eq!(
             client
@@ -232,10 +209,7 @@ async fn only_unresponsive_node_is_abandoned_early() {
     for (replies, expected) in cases {
         let silent = MockServer::start(replies).await;
         let other = MockServer::start(vec![json(WRITTEN)]).await;
-        let options = Options {
-            request_timeout: Duration::from_secs(5),
-            ..Options::default()
-        };
+        let options = with_timeout(Duration::from_secs(5));
         put_once(&[&silent.endpoint, &other.endpoint], options)
             .await
             .unwrap();
@@ -284,10 +258,7 @@ async fn local_program_is_not_retried_if_it_may_have_run() {
         (missing, 1, None),
     ] {
         let (failing, other) = two_servers(first, json("7")).await;
-        let client = client_with_timeout(
-            &[&failing.endpoint, &other.endpoint],
-            Duration::from_secs(5),
-        );
+        let client = client(&[&failing.endpoint, &other.endpoint]);
         let result = client.local_program().await;
         assert_eq!(other.request_lines().len(), retries, "{result:?}");
         assert_eq!(result.err().map(|error| error.outcome()), outcome);
@@ -339,31 +310,19 @@ async fn ipv6_endpoints_work() {
 }
 
 #[tokio::test]
-async fn sends_traceparent_header() {
-    let server = MockServer::start(vec![json("1")]).await;
-    let options = Options {
-        traceparent: Some(HeaderValue::from_static("00-1-2-01")),
-        ..Options::default()
-    };
-    client_with(&[&server.endpoint], options)
-        .cpu()
-        .await
-        .unwrap();
-    server.requests()[0].assert_header("traceparent: 00-1-2-01");
-}
-
-#[tokio::test]
-async fn token_is_sent_but_never_printed() {
+async fn sends_traceparent_and_token_but_never_prints_the_token() {
     let server = MockServer::start(vec![json("1")]).await;
     let token: Token = " s3cret ".parse().unwrap();
     let options = Options {
         token: Some(token),
+        traceparent: Some(HeaderValue::from_static("00-1-2-01")),
         ..Options::default()
     };
     assert!(!format!("{options:?}").contains("s3cret"));
     let client = client_with(&[&server.endpoint], options);
     client.cpu().await.unwrap();
     server.requests()[0].assert_header("authorization: Bearer s3cret");
+    server.requests()[0].assert_header("traceparent: 00-1-2-01");
 
     let options = Options {
         token: Some("s3cret\n2".parse().unwrap()),
@@ -397,24 +356,11 @@ async fn health_check_queries_only_the_given_endpoint() {
     .await;
     let other = closed_endpoint().await;
     let client = client(&[&other]);
-    let health = client.check_readiness(&server.endpoint).await.unwrap();
-    assert!(!health.healthy);
-    assert_eq!(
-        health.failing_checks().collect::<Vec<_>>(),
-        [("leader", "none")]
-    );
-    let health = client.check_readiness(&server.endpoint).await.unwrap();
-    assert_eq!(
-        health.failing_checks().collect::<Vec<_>>(),
-        [("ready", "why")]
-    );
-    assert!(
-        client
-            .check_readiness(&server.endpoint)
-            .await
-            .unwrap()
-            .healthy
-    );
+    for failing in [&[("leader", "none")][..], &[("ready", "why")], &[]] {
+        let health = client.check_readiness(&server.endpoint).await.unwrap();
+        assert_eq!(health.failing_checks().collect::<Vec<_>>(), failing);
+        assert_eq!(health.healthy, failing.is_empty());
+    }
     assert!(matches!(
         client.check_readiness(&other).await,
         Err(Error::Unreachable { .. })
@@ -445,10 +391,7 @@ async fn idempotent_write_is_retried_after_unknown_outcome() {
         text_reply(502, "text/html", ""),
     ] {
         let (failing, other) = two_servers(reply, replay()).await;
-        let options = Options {
-            request_timeout: Duration::from_secs(1),
-            ..Options::default()
-        };
+        let options = with_timeout(Duration::from_secs(1));
         let written = put_once(&[&failing.endpoint, &other.endpoint], options)
             .await
             .unwrap();
@@ -522,10 +465,7 @@ async fn rejection_without_retry_after_is_not_retried_on_same_endpoint() {
 async fn lost_write_stays_unknown_without_definitive_response() {
     let failing = MockServer::start(vec![Reply::Close]).await;
     let rejecting = MockServer::start(vec![problem_with_retry_after(503, "no_leader", 60)]).await;
-    let options = Options {
-        request_timeout: Duration::from_millis(300),
-        ..Options::default()
-    };
+    let options = with_timeout(Duration::from_millis(300));
     let error = put_once(&[&failing.endpoint, &rejecting.endpoint], options)
         .await
         .unwrap_err();

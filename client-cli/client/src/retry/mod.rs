@@ -230,16 +230,6 @@ impl EndpointBackoff {
         }
     }
 
-    /// Returns a fresh state for the same endpoints, preferring the one at index `first`.
-    pub(crate) fn restart(&self, first: usize, now: Instant) -> Self {
-        Self::new(self.endpoints.len(), first, now)
-    }
-
-    /// Returns the number of endpoints.
-    pub(crate) fn count(&self) -> usize {
-        self.endpoints.len()
-    }
-
     /// Returns the index of the next endpoint and the earliest time to try it, or `None` if all are
     /// excluded.
     pub(crate) fn next_endpoint(&self) -> Option<(usize, Instant)> {

@@ -1,6 +1,6 @@
 //! Tests of the client against real TLS servers, both valid and misconfigured.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rcgen::{
@@ -126,16 +126,20 @@ fn client(endpoints: Vec<Endpoint>, ca: &Ca, identity: Option<Identity>) -> Clie
     .unwrap()
 }
 
+async fn put(client: &Client) -> Result<(), Error> {
+    client
+        .kv_put("k", "v", &PutOptions::default())
+        .await
+        .map(drop)
+}
+
 #[tokio::test]
 async fn reuses_one_connection_to_trusted_server() {
     let ca = Ca::new();
     let node = ca.serve(vec![json("1"), json(PUT_RESPONSE)]).await;
     let client = client(vec![node.endpoint.clone()], &ca, None);
     assert_eq!(client.cpu().await.unwrap(), 1);
-    client
-        .kv_put("k", "v", &PutOptions::default())
-        .await
-        .unwrap();
+    put(&client).await.unwrap();
     let host = format!("host: 127.0.0.1:{}", node.endpoint.port());
     for request in node.requests() {
         assert_eq!(request.connection, 0);
@@ -155,8 +159,7 @@ async fn write_failure_reason(
     ca: &Ca,
     identity: Option<Identity>,
 ) -> String {
-    let error = client(vec![endpoint.clone()], ca, identity)
-        .kv_put("k", "v", &PutOptions::default())
+    let error = put(&client(vec![endpoint.clone()], ca, identity))
         .await
         .unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}");
@@ -235,10 +238,7 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
             .unwrap();
     });
     let client = client(vec![format!("https://{plain}").parse().unwrap()], &ca, None);
-    let error = client
-        .kv_put("k", "v", &PutOptions::default())
-        .await
-        .unwrap_err();
+    let error = put(&client).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
     let expected = format!(
         "no endpoint is reachable: https://{plain} (the server does not use TLS: use \
@@ -261,10 +261,7 @@ async fn fails_over_from_untrusted_server() {
     let bad = other.serve(Vec::new()).await;
     let good = ca.serve(vec![json(PUT_RESPONSE)]).await;
     let client = client(vec![bad.endpoint.clone(), good.endpoint.clone()], &ca, None);
-    client
-        .kv_put("k", "v", &PutOptions::default())
-        .await
-        .unwrap();
+    put(&client).await.unwrap();
     assert!(bad.requests().is_empty());
 }
 
@@ -274,20 +271,19 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
     let identity = ca.identity();
     let Identity { cert, key } = other.identity();
     let (ca_file, missing) = (ca.cert_path(), ca.dir.path().join("missing"));
-    let path_text = |path: &Path| path.display().to_string();
     for (ca, identity, expected) in [
         (
             &missing,
             None,
             format!(
                 "cannot read {}: No such file or directory (os error 2)",
-                path_text(&missing)
+                missing.display()
             ),
         ),
         (
             &identity.key,
             None,
-            format!("{} contains no certificate", path_text(&identity.key)),
+            format!("{} contains no certificate", identity.key.display()),
         ),
         (
             &ca_file,
@@ -295,10 +291,7 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
                 key: ca_file.clone(),
                 ..identity.clone()
             }),
-            format!(
-                "{} contains no unencrypted private key",
-                path_text(&ca_file)
-            ),
+            format!("{} contains no unencrypted private key", ca_file.display()),
         ),
         (
             &ca_file,
@@ -308,8 +301,8 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
             }),
             format!(
                 "certificate {} does not match private key {}: ",
-                path_text(&identity.cert),
-                path_text(&key)
+                identity.cert.display(),
+                key.display()
             ),
         ),
         (&ca_file, Some(Identity { cert, key }), String::new()),

@@ -28,7 +28,6 @@ pub enum ElectionUpdate {
 
 /// A watch on an election. It reconnects to another endpoint when its stream ends.
 pub struct ElectionWatch {
-    client: Client,
     name: String,
     stream: Option<Box<EventStream>>,
     opener: StreamOpener,
@@ -38,10 +37,9 @@ impl Client {
     /// Watches the leader of an election, or the oldest holder of the lock of the same name.
     pub fn watch_election(&self, name: &str) -> ElectionWatch {
         ElectionWatch {
-            client: self.clone(),
             name: name.to_owned(),
             stream: None,
-            opener: StreamOpener::new(self),
+            opener: StreamOpener::new(self, RECONNECT_TIMEOUT),
         }
     }
 }
@@ -58,16 +56,8 @@ impl ElectionWatch {
                     .with("watch", "true");
                 let call = Call::get(RequestKind::Read, path.finish())
                     .header(ACCEPT, "text/event-stream")?;
-                let (index, endpoint, _, body) = self
-                    .opener
-                    .open(&self.client, &call, RECONNECT_TIMEOUT)
-                    .await?;
-                self.stream = Some(Box::new(EventStream::new(
-                    index,
-                    endpoint,
-                    body,
-                    EVENT_BYTES_MAX,
-                )));
+                let (endpoint, _, body) = self.opener.open(&call).await?;
+                self.stream = Some(Box::new(EventStream::new(endpoint, body, EVENT_BYTES_MAX)));
                 continue;
             };
             let endpoint = stream.endpoint.clone();
@@ -79,11 +69,7 @@ impl ElectionWatch {
                 }
                 ReadOutcome::Malformed(reason) => Err(Error::Protocol { endpoint, reason }),
             };
-            self.opener.prepare_reconnect(
-                stream.endpoint_index,
-                stream.quality(),
-                RECONNECT_TIMEOUT,
-            );
+            self.opener.prepare_reconnect(stream.has_delivered());
             self.stream = None;
             return result;
         }

@@ -81,7 +81,6 @@ pub enum WatchUpdate {
 /// Invariant: `last_event_id` identifies the last event returned to the caller, or a later position
 /// with no matching events in between.
 pub struct Watch {
-    client: Client,
     options: WatchOptions,
     /// Position to resume from. `None` until a node reports where its stream starts.
     last_event_id: Option<String>,
@@ -94,13 +93,11 @@ pub struct Watch {
 impl Client {
     /// Creates a watch. No request is sent until the first call to [`Watch::next`].
     pub fn watch(&self, options: WatchOptions) -> Watch {
-        let (last_id, opener) = (options.after.clone(), StreamOpener::new(self));
         Watch {
-            client: self.clone(),
-            options,
-            last_event_id: last_id,
+            last_event_id: options.after.clone(),
             stream: None,
-            opener,
+            opener: StreamOpener::new(self, options.reconnect_timeout),
+            options,
         }
     }
 }
@@ -144,11 +141,7 @@ impl Watch {
                     reason,
                 }),
             };
-            self.opener.prepare_reconnect(
-                stream.endpoint_index,
-                stream.quality(),
-                self.options.reconnect_timeout,
-            );
+            self.opener.prepare_reconnect(stream.has_delivered());
             self.stream = None;
             return result;
         }
@@ -173,17 +166,13 @@ impl Watch {
     /// Tries the endpoints in turn until one opens the stream.
     async fn open(&mut self) -> Result<WatchUpdate, Error> {
         let call = self.build_call()?;
-        let (index, endpoint, headers, body) = self
-            .opener
-            .open(&self.client, &call, self.options.reconnect_timeout)
-            .await?;
+        let (endpoint, headers, body) = self.opener.open(&call).await?;
         let revision = store_revision(&headers);
         self.last_event_id = self
             .last_event_id
             .take()
             .or(revision.map(|revision| revision.to_string()));
         self.stream = Some(Box::new(EventStream::new(
-            index,
             endpoint.clone(),
             body,
             self.options.event_bytes_max,

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sse_core::{SseDecoder, SseEvent};
-use tokio::time::Instant;
 
 use super::event::{Event, ReadOutcome};
 use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
-use crate::stream_opener;
 
 /// Default maximum size of an event.
 pub(super) const EVENT_BYTES_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add((8 << 20) - 1);
@@ -23,8 +21,6 @@ pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 ///
 /// Invariant: event revisions never decrease.
 pub(super) struct EventStream {
-    /// Index of the endpoint in the stream opener's endpoint list.
-    pub(super) endpoint_index: usize,
     /// Endpoint that serves the stream.
     pub(super) endpoint: Endpoint,
     body: StreamingBody,
@@ -32,26 +28,22 @@ pub(super) struct EventStream {
     /// Received bytes that have not been decoded yet.
     buffer: Bytes,
     event_bytes_max: NonZeroUsize,
-    opened_at: Instant,
     /// Revision of the last event.
     last_revision: Option<u64>,
 }
 
 impl EventStream {
     pub(super) fn new(
-        endpoint_index: usize,
         endpoint: Endpoint,
         body: StreamingBody,
         event_bytes_max: NonZeroUsize,
     ) -> Self {
         Self {
-            endpoint_index,
             endpoint,
             body,
             decoder: SseDecoder::with_limit(event_bytes_max),
             buffer: Bytes::new(),
             event_bytes_max,
-            opened_at: Instant::now(),
             last_revision: None,
         }
     }
@@ -100,8 +92,8 @@ impl EventStream {
         self.decoder.last_event_id().map(|id| id.to_string())
     }
 
-    /// Classifies the stream, which determines whether the next attempt needs a backoff.
-    pub(super) fn quality(&self) -> stream_opener::StreamQuality {
-        stream_opener::StreamQuality::classify(self.opened_at, self.last_revision.is_some())
+    /// Returns whether the stream has delivered an event.
+    pub(super) fn has_delivered(&self) -> bool {
+        self.last_revision.is_some()
     }
 }

@@ -59,6 +59,10 @@ fn client(endpoints: &[&Endpoint]) -> Client {
     )
 }
 
+fn watch_all(endpoints: &[&Endpoint]) -> Watch {
+    client(endpoints).watch(WatchOptions::default())
+}
+
 fn options_after(id: &str) -> WatchOptions {
     WatchOptions {
         after: Some(id.to_owned()),
@@ -156,8 +160,7 @@ async fn resumes_on_another_node_after_last_event() {
     );
     let first_server = MockServer::start(vec![first]).await;
     let second_server = serve(6, &[&put_event("8", "c")]).await;
-    let mut watch =
-        client(&[&first_server.endpoint, &second_server.endpoint]).watch(WatchOptions::default());
+    let mut watch = watch_all(&[&first_server.endpoint, &second_server.endpoint]);
     assert!(matches!(
         watch.next().await.unwrap(),
         WatchUpdate::Opened { .. }
@@ -277,18 +280,14 @@ async fn fails_over_from_overloaded_or_unreachable_node() {
     let busy = MockServer::start(vec![problem_with_retry_after(429, "overloaded", 60)]).await;
     let down = closed_endpoint().await;
     let good = serve(5, &[&put_event("6", "a")]).await;
-    let mut watch = client(&[&busy.endpoint, &down, &good.endpoint]).watch(WatchOptions::default());
+    let mut watch = watch_all(&[&busy.endpoint, &down, &good.endpoint]);
     next_id(&mut watch).await;
 }
 
 #[tokio::test]
 async fn fails_if_initially_unreachable_or_reconnect_times_out() {
     let down = closed_endpoint().await;
-    let error = client(&[&down])
-        .watch(WatchOptions::default())
-        .next()
-        .await
-        .unwrap_err();
+    let error = watch_all(&[&down]).next().await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
 
     let server = MockServer::start(vec![
@@ -355,9 +354,8 @@ async fn malformed_stream_error_names_the_node() {
         };
         let mut watch = server.client().watch(options);
         let error = loop {
-            match watch.next().await {
-                Ok(_) => {}
-                Err(error) => break error.to_string(),
+            if let Err(error) = watch.next().await {
+                break error.to_string();
             }
         };
         assert!(
@@ -408,7 +406,7 @@ const STALE_ERROR_EVENT: &str =
 async fn watch_reports_error_event_and_resumes_on_another_node() {
     let stale = serve(4, &["id: 6\n\n", STALE_ERROR_EVENT]).await;
     let current = serve(6, &[&put_event("7", "k")]).await;
-    let mut watch = client(&[&stale.endpoint, &current.endpoint]).watch(WatchOptions::default());
+    let mut watch = watch_all(&[&stale.endpoint, &current.endpoint]);
     assert!(matches!(
         watch.next().await.unwrap(),
         WatchUpdate::Opened { .. }
