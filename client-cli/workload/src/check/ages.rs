@@ -13,11 +13,14 @@ pub fn check(operations: &[Operation], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Vi
             by_list.entry(list).or_default().push(i);
         }
     }
-    let empty = Vec::new();
     by_list
         .iter()
         .flat_map(|(list, indexes)| {
-            check_list(operations, indexes, lists.get(list).unwrap_or(&empty))
+            check_list(
+                operations,
+                indexes,
+                lists.get(list).map_or(&[], Vec::as_slice),
+            )
         })
         .collect()
 }
@@ -46,9 +49,7 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
         };
         appended[position_in_list] = Some(*i);
         match operations[*i].response {
-            Response::Applied {
-                revision: response_revision,
-            } => revisions[position_in_list] = Some(response_revision),
+            Response::Applied { revision } => revisions[position_in_list] = Some(revision),
             Response::Rejected => report("a rejected age is present".to_owned(), vec![*i]),
             _ => {}
         }
@@ -69,7 +70,7 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
     let known_revisions: Vec<_> = revisions
         .iter()
         .zip(&appended)
-        .filter_map(|(response_revision, append)| Some(((*response_revision)?, (*append)?)))
+        .filter_map(|(revision, append)| revision.zip(*append))
         .collect();
     for pair in known_revisions
         .windows(2)

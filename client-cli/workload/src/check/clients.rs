@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_client::client::{Call, Client};
-use hearth_client::connection;
+use hearth_client::connection::HttpResponse;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::{Error, Outcome, Problem};
 use hearth_client::idempotency::IdempotencyKey;
@@ -376,7 +376,7 @@ impl Worker {
 }
 
 /// Interprets the HTTP response to `request`.
-fn interpret_response(request: &Request, response: &connection::HttpResponse) -> Response {
+fn interpret_response(request: &Request, response: &HttpResponse) -> Response {
     if let (200, Request::ComputeSum | Request::RunLocalProgram) =
         (response.status.as_u16(), request)
     {
@@ -423,7 +423,7 @@ fn interpret_response(request: &Request, response: &connection::HttpResponse) ->
     }
 }
 
-fn interpret_failure(response: &connection::HttpResponse) -> Response {
+fn interpret_failure(response: &HttpResponse) -> Response {
     let problem = Problem::parse(response.status.as_u16(), &response.headers, &response.body);
     match problem.map(|problem| problem.outcome) {
         Some(Outcome::NotApplied) => Response::Rejected,

@@ -99,23 +99,20 @@ impl History {
                 operations: Vec::new(),
             })
         };
-        let mut streams = self.streams.iter();
-        let first = streams.next();
-        for ((first_name, first_changes), (other, other_contents)) in first
-            .into_iter()
-            .flat_map(|first| streams.clone().map(move |other| (first, other)))
-        {
-            if let Some(difference) = describe_difference(first_changes, other_contents) {
-                report(format!(
-                    "the watch streams from {first_name} and {other} differ: {difference}"
-                ));
+        if let [(first_name, first), others @ ..] = &self.streams[..] {
+            for (other, changes) in others {
+                if let Some(difference) = describe_difference(first, changes) {
+                    report(format!(
+                        "the watch streams from {first_name} and {other} differ: {difference}"
+                    ));
+                }
             }
         }
         let (empty, mut lists) = (Lists::new(), self.lists.iter());
         let (first_name, ages) = lists
             .next()
             .map_or(("", &empty), |(node, ages)| (node.as_str(), ages));
-        for (other, _) in lists.filter(|(_, other_contents)| *other_contents != ages) {
+        for (other, _) in lists.filter(|(_, other_ages)| *other_ages != ages) {
             report(format!("{first_name} and {other} have different age lists"));
         }
         violations.extend(check_history(&self.operations, self.changes(), ages));

@@ -1,6 +1,6 @@
 //! Rebuilds the state at each revision from watch events and checks every response against it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use super::{Change, Key, Operation, Request, Response, Violation};
@@ -69,12 +69,13 @@ fn key_operations_by_revision(operations: &[Operation]) -> Vec<(u64, bool, usize
     lookups
 }
 
+#[derive(Default)]
 struct Replay<'a> {
     operations: &'a [Operation],
     /// Index of the operation that wrote each value.
     by_value: HashMap<i64, usize>,
     /// Deletes with an unknown outcome, per key, in start order.
-    deletions: HashMap<Key, std::collections::VecDeque<usize>>,
+    deletions: HashMap<Key, VecDeque<usize>>,
     state: State,
     /// For each key with a TTL, the operation that set it and the TTL.
     ttls: HashMap<Key, (usize, Duration)>,
@@ -85,29 +86,25 @@ struct Replay<'a> {
 
 impl<'a> Replay<'a> {
     fn new(operations: &'a [Operation]) -> Self {
-        let mut deletions = HashMap::<_, std::collections::VecDeque<_>>::new();
-        let mut by_value = HashMap::new();
+        let mut replay = Self {
+            operations,
+            ..Self::default()
+        };
         let mut order: Vec<usize> = (0..operations.len()).collect();
         order.sort_unstable_by_key(|i| operations[*i].begin);
         for i in order {
             match operations[i].request {
                 Request::Delete(key) if operations[i].response == Response::Unknown => {
-                    deletions.entry(key).or_default().push_back(i);
+                    replay.deletions.entry(key).or_default().push_back(i);
                 }
-                request => _ = request.value().map(|value| by_value.insert(value, i)),
+                request => {
+                    _ = request
+                        .value()
+                        .map(|value| replay.by_value.insert(value, i))
+                }
             }
         }
-        let (state, ttls, applied, violations) =
-            (State::new(), HashMap::new(), BTreeMap::new(), Vec::new());
-        Self {
-            operations,
-            by_value,
-            deletions,
-            state,
-            ttls,
-            applied,
-            violations,
-        }
+        replay
     }
 
     fn report(&mut self, description: String, operations: Vec<usize>) {
@@ -158,31 +155,16 @@ impl<'a> Replay<'a> {
     /// Checks the changes of a revision against the expected effects of operation `i`.
     fn check_write(&mut self, group: &[Change], i: usize, is_known: bool) {
         let (revision, operation) = (group[0].revision, &self.operations[i]);
-        match (&operation.response, is_known) {
-            (Response::Unknown, _) => {
-                if let Some(first) = self.applied.insert(i, revision) {
-                    self.report(
-                        format!("applied twice: at revisions {first} and {revision}"),
-                        vec![i],
-                    );
-                }
-            }
-            (Response::Applied { .. }, true) => {}
-            (
-                Response::Applied {
-                    revision: acknowledged_revision,
-                },
-                false,
-            ) => {
-                self.report(
-                    format!("applied twice: at revisions {acknowledged_revision} and {revision}"),
-                    vec![i],
-                );
-            }
-            _ => self.report(
-                format!("a rejected write was applied at revision {revision}"),
-                vec![i],
-            ),
+        let applied_twice = |first| format!("applied twice: at revisions {first} and {revision}");
+        let violation = match operation.response {
+            Response::Unknown => self.applied.insert(i, revision).map(applied_twice),
+            Response::Applied { revision: first } => (!is_known).then(|| applied_twice(first)),
+            _ => Some(format!(
+                "a rejected write was applied at revision {revision}"
+            )),
+        };
+        if let Some(description) = violation {
+            self.report(description, vec![i]);
         }
         if let Request::Put {
             key, ttl, only_if, ..
@@ -199,8 +181,11 @@ impl<'a> Replay<'a> {
                 None => _ = self.ttls.remove(&key),
             }
         }
-        let (mut expected, mut actual) = (self.effects(i), Vec::new());
-        actual.extend(group.iter().map(|change| (change.key, change.value)));
+        let mut expected = self.effects(i);
+        let mut actual: Vec<_> = group
+            .iter()
+            .map(|change| (change.key, change.value))
+            .collect();
         expected.sort_unstable();
         actual.sort_unstable();
         if expected != actual {
@@ -260,55 +245,33 @@ impl<'a> Replay<'a> {
     /// Compares the state observed by operation `i` with the replayed state.
     fn check_observation(&mut self, i: usize) {
         let operation = &self.operations[i];
-        let violation = match (&operation.request, &operation.response) {
-            (Request::Get(key), Response::Found { value, .. }) => {
-                let stored = self.state.get(key).copied();
-                (stored != *value).then(|| {
-                    format!(
-                        "a read returned {value:?}, but the key held {stored:?} (revision, value)"
-                    )
-                })
-            }
-            (Request::Put { key, only_if, .. }, Response::ConditionFailed { current, .. }) => {
-                let stored = self.state.get(key).copied();
-                let is_valid =
-                    stored.map(|(revision, _)| revision) == *current && *only_if != Some(stored);
-                (!is_valid).then(|| {
-                    format!(
-                        "a write was rejected with current revision {current:?}, but the key held \
-                         {stored:?}"
-                    )
-                })
-            }
-            (Request::Delete(key), Response::ConditionFailed { .. }) => {
-                let stored = self.state.get(key);
-                stored.map(|stored| {
-                    format!("a delete found no key, but the key held {stored:?} (revision, value)")
-                })
-            }
-            _ => None,
+        let Some(key) = operation.request.key() else {
+            return;
         };
-        if let Some(description) = violation {
-            // Include the writers of the observed value and of the expected value.
-            let value =
-                |value: Option<i64>| value.and_then(|value| self.by_value.get(&value).copied());
-            let found = match operation.response {
-                Response::Found { value, .. } => value.map(|(_, value)| value),
-                _ => None,
-            };
-            let stored = match operation.request {
-                Request::Get(key) | Request::Delete(key) | Request::Put { key, .. } => {
-                    self.state.get(&key)
-                }
-                _ => None,
-            };
-            let mut involved: Vec<usize> = [value(found), value(stored.map(|(_, value)| *value))]
-                .into_iter()
-                .flatten()
-                .collect();
-            involved.push(i);
-            involved.dedup();
-            self.report(description, involved);
-        }
+        let (stored, mut found) = (self.state.get(&key).copied(), None);
+        let description = match (operation.request, &operation.response, stored) {
+            (Request::Get(_), Response::Found { value, .. }, _) if *value != stored => {
+                found = *value;
+                format!("a read returned {value:?}, but the key held {stored:?} (revision, value)")
+            }
+            (Request::Put { only_if, .. }, Response::ConditionFailed { current, .. }, _)
+                if stored.map(|(revision, _)| revision) != *current || only_if == Some(stored) =>
+            {
+                format!(
+                    "a write was rejected with current revision {current:?}, but the key held \
+                     {stored:?}"
+                )
+            }
+            (Request::Delete(_), Response::ConditionFailed { .. }, Some(stored)) => {
+                format!("a delete found no key, but the key held {stored:?} (revision, value)")
+            }
+            _ => return,
+        };
+        // Include the writers of the observed value and of the expected value.
+        let values = [found, stored].into_iter().flatten();
+        let writers = values.filter_map(|(_, value)| self.by_value.get(&value).copied());
+        let mut involved: Vec<usize> = writers.chain([i]).collect();
+        involved.dedup();
+        self.report(description, involved);
     }
 }

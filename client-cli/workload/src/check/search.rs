@@ -183,8 +183,7 @@ fn to_step(operation: &Operation) -> Option<Step> {
         ) => Action::WriteIf(value_of(seen), value),
         (Request::Put { value, .. }, _) => Action::Write(Some(value)),
         (Request::Delete(_), Response::ConditionFailed { .. }) => Action::Read(None),
-        (Request::Delete(_), Response::Applied { .. }) => Action::Write(None),
-        (Request::Delete(_), Response::Unknown) => Action::Write(None),
+        (Request::Delete(_), Response::Applied { .. } | Response::Unknown) => Action::Write(None),
         _ => return None,
     };
     Some(Step {

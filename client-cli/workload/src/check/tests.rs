@@ -6,6 +6,7 @@ use super::*;
 
 const MS: Duration = Duration::from_millis(1);
 const K: Key = Key::Register(1);
+const GET: Request = Request::Get(K);
 
 /// Builds an operation that runs from `begin` to `end`, in milliseconds.
 fn op(begin: u32, end: u32, request: Request, response: Response) -> Operation {
@@ -55,6 +56,10 @@ fn change(revision: u64, key: Key, value: Option<i64>) -> Change {
     }
 }
 
+fn written(revision: u64, value: i64) -> Change {
+    change(revision, K, Some(value))
+}
+
 fn found(revision: u64, value: ObservedValue) -> Response {
     Response::Found { revision, value }
 }
@@ -72,10 +77,10 @@ fn both_checkers_accept_valid_history() {
     let operations = [
         op(0, 5, put(1), applied(10)),
         // Concurrent with the put, so either order is valid.
-        op(0, 5, Request::Get(K), found(9, None)),
+        op(0, 5, GET, found(9, None)),
         op(1, 90, put(2), Response::Unknown),
-        op(6, 7, Request::Get(K), found(10, Some((10, 1)))),
-        op(8, 9, Request::Get(K), found(12, Some((12, 2)))),
+        op(6, 7, GET, found(10, Some((10, 1)))),
+        op(8, 9, GET, found(12, Some((12, 2)))),
         op(8, 9, put_if(3, Some((10, 1))), failed(12, Some(12))),
         op(10, 11, put_if(4, Some((12, 2))), applied(14)),
         op(12, 13, Request::Delete(K), applied(15)),
@@ -102,10 +107,10 @@ fn both_checkers_detect_stale_read() {
     let operations = [
         op(0, 1, put(1), applied(10)),
         op(2, 3, put(2), applied(11)),
-        op(2, 9, Request::Get(K), found(10, Some((10, 1)))),
-        op(4, 5, Request::Get(K), found(10, Some((10, 1)))),
+        op(2, 9, GET, found(10, Some((10, 1)))),
+        op(4, 5, GET, found(10, Some((10, 1)))),
     ];
-    let changes = [change(10, K, Some(1)), change(11, K, Some(2))];
+    let changes = [written(10, 1), written(11, 2)];
     let (violations, search_outcome) = run_checkers(&operations, &changes);
     assert_eq!(search_outcome, search::Outcome::NotLinearizable);
     assert!(
@@ -132,7 +137,7 @@ fn reports_each_kind_of_violation() {
     let changes_at = |revisions: &[u64]| {
         revisions
             .iter()
-            .map(|revision| change(*revision, K, Some(1)))
+            .map(|revision| written(*revision, 1))
             .collect::<Vec<_>>()
     };
     let transfer = Request::Transfer {
@@ -173,22 +178,22 @@ fn reports_each_kind_of_violation() {
         (vec![], changes_at(&[10]), "no client requested"),
         (
             single_put(applied(10)),
-            vec![change(10, K, Some(2))],
+            vec![written(10, 2)],
             "should have changed",
         ),
         (
             single_put(applied(10)),
-            vec![change(10, K, Some(1)), change(11, K, None)],
+            vec![written(10, 1), change(11, K, None)],
             "no client requested",
         ),
         (
             single_put(applied(10)),
-            vec![change(10, K, Some(1)), expiry(999)],
+            vec![written(10, 1), expiry(999)],
             "had no TTL",
         ),
         (
             vec![op(5, 6, expiring, applied(10))],
-            vec![change(10, K, Some(1)), expiry(104)],
+            vec![written(10, 1), expiry(104)],
             "at least 1ms early",
         ),
         (
@@ -196,7 +201,7 @@ fn reports_each_kind_of_violation() {
                 op(0, 1, put(1), applied(10)),
                 op(2, 3, if_absent, applied(11)),
             ],
-            vec![change(10, K, Some(1)), change(11, K, Some(2))],
+            vec![written(10, 1), written(11, 2)],
             "its condition did not hold",
         ),
         (
@@ -205,7 +210,7 @@ fn reports_each_kind_of_violation() {
             "rejected with current revision Some(9)",
         ),
         (
-            vec![op(0, 1, Request::Get(K), found(10, Some((9, 1))))],
+            vec![op(0, 1, GET, found(10, Some((9, 1))))],
             vec![],
             "a read returned",
         ),
@@ -219,7 +224,7 @@ fn reports_each_kind_of_violation() {
         ),
         (
             vec![op(0, 1, put(1), applied(12)), op(2, 3, put(2), applied(11))],
-            vec![change(11, K, Some(2)), change(12, K, Some(1))],
+            vec![written(11, 2), written(12, 1)],
             "a write got revision 11 after revision 12",
         ),
     ] {
@@ -230,20 +235,20 @@ fn reports_each_kind_of_violation() {
         );
     }
     let expiring = vec![op(5, 6, expiring, applied(10))];
-    let changes = [change(10, K, Some(1)), expiry(105)];
+    let changes = [written(10, 1), expiry(105)];
     assert_eq!(check_history(&expiring, &changes, &BTreeMap::new()), []);
 }
 
 #[test]
 fn unapplied_write_is_checked_like_a_read() {
     let if_absent = put_if(2, None);
-    let first = change(10, K, Some(1));
+    let first = written(10, 1);
     for (request, response, later_change, expected) in [
         (if_absent, failed(10, Some(10)), None, ""),
         (
             if_absent,
             failed(10, Some(10)),
-            Some(change(11, K, Some(2))),
+            Some(written(11, 2)),
             "applied at revision 11 although its condition did not hold",
         ),
         (
@@ -283,7 +288,7 @@ async fn historical_reads_skip_compacted_revisions_and_must_match_the_changes() 
         first_value,
     ])
     .await;
-    let changes = [change(10, K, Some(1)), change(12, K, None)];
+    let changes = [written(10, 1), change(12, K, None)];
     let reads = historical_reads::sample(&[server.client()], &changes, "p/")
         .await
         .unwrap();
@@ -400,7 +405,7 @@ async fn reports_members_that_return_no_age_lists() {
 
 #[test]
 fn detects_diverging_streams() {
-    let changes = [1, 2, 3].map(|revision| change(revision, K, Some(4)));
+    let changes = [1, 2, 3].map(|revision| written(revision, 4));
     assert_eq!(streams::describe_difference(&changes, &changes), None);
     let late = [Change {
         arrived_at: MS,
@@ -471,7 +476,7 @@ fn search_classifies_random_histories() {
                     };
                     op(begin, end, Request::Delete(K), response)
                 }
-                _ => op(begin, end, Request::Get(K), found(revision, value)),
+                _ => op(begin, end, GET, found(revision, value)),
             });
         }
         assert_eq!(
@@ -482,7 +487,7 @@ fn search_classifies_random_histories() {
         let first = op(0, 1, put(-1), applied(1));
         let (second, stale) = (
             op(2, 3, put(-2), applied(2)),
-            op(900, 901, Request::Get(K), found(1, Some((1, -1)))),
+            op(900, 901, GET, found(1, Some((1, -1)))),
         );
         let invalid = [&first, &second]
             .into_iter()
@@ -498,7 +503,7 @@ fn search_classifies_random_histories() {
 
 #[test]
 fn search_is_undecided_when_its_budget_runs_out() {
-    let never_written = op(2, 3, Request::Get(K), found(1, Some((1, -1))));
+    let never_written = op(2, 3, GET, found(1, Some((1, -1))));
     let history = |response: Response| -> Vec<_> {
         let writes = (0..40).map(|value| op(0, 1, put(value), response.clone()));
         writes.chain([never_written.clone()]).collect()

@@ -73,22 +73,15 @@ fn scaled_spans<'a>(operations: &[&'a Operation]) -> Vec<(&'a Operation, (f64, f
 impl Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
-        let Self {
-            request,
-            response,
-            begin,
-            end,
-            ..
-        } = self;
+        let (begin, end) = (ms(self.begin), ms(self.end));
         let api = match self.api {
             Api::Http => "",
             Api::Etcd => " (etcd API)",
         };
         write!(
             f,
-            "{:.3} to {:.3} ms: {request}{api}: {response}",
-            ms(*begin),
-            ms(*end)
+            "{begin:.3} to {end:.3} ms: {}{api}: {}",
+            self.request, self.response
         )
     }
 }
@@ -134,19 +127,14 @@ impl Display for Response {
             Self::Applied { revision: at } => write!(f, "applied at revision {at}"),
             Self::ConditionFailed {
                 revision: at,
-                current: Some(current),
-            } => {
-                write!(
+                current,
+            } => match current {
+                Some(current) => write!(
                     f,
                     "not applied at revision {at}: the key has revision {current}"
-                )
-            }
-            Self::ConditionFailed {
-                revision: at,
-                current: None,
-            } => {
-                write!(f, "not applied at revision {at}: the key does not exist")
-            }
+                ),
+                None => write!(f, "not applied at revision {at}: the key does not exist"),
+            },
             Self::Found {
                 revision: at,
                 value,

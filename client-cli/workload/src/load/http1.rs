@@ -269,38 +269,22 @@ mod tests {
 
     #[test]
     fn parses_responses_without_body() {
-        for (response, status, closes) in [
+        for (response, expected) in [
+            ("204 No Content\r\nconnection: close", (204, true, None)),
+            ("200\r\ncontent-length: 0", (200, false, None)),
             (
-                "HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n",
-                204,
-                true,
+                "429 Busy\r\nretry-after: 3\r\ncontent-length: 0",
+                (429, false, Some(Duration::from_secs(3))),
             ),
-            ("HTTP/1.1 200\r\ncontent-length: 0\r\n\r\n", 200, false),
         ] {
-            let head = ResponseHead {
-                status,
-                header_bytes: response.len(),
-                body_bytes: 0,
-                retry_after: None,
-                closes_connection: closes,
-            };
+            let response = format!("HTTP/1.1 {response}\r\n\r\n");
+            let head = ResponseHead::parse(response.as_bytes()).unwrap().unwrap();
+            assert_eq!((head.header_bytes, head.body_bytes), (response.len(), 0));
             assert_eq!(
-                ResponseHead::parse(response.as_bytes()).unwrap(),
-                Some(head),
-                "{response:?}"
+                (head.status, head.closes_connection, head.retry_after),
+                expected
             );
         }
-    }
-
-    #[test]
-    fn parses_retry_after() {
-        let response =
-            b"HTTP/1.1 429 Too Many Requests\r\nretry-after: 3\r\ncontent-length: 0\r\n\r\n";
-        let head = ResponseHead::parse(response).unwrap().unwrap();
-        assert_eq!(
-            (head.status, head.retry_after),
-            (429, Some(Duration::from_secs(3)))
-        );
     }
 
     #[test]
