@@ -61,14 +61,10 @@ impl Output<'_> {
     /// Creates an output that writes to stdout.
     pub fn to_stdout(format: Format) -> Output<'static> {
         let stdout = io::stdout();
-        let sink = Box::new(BufWriter::new(io::stdout()));
-        let coloured = colours_enabled(&stdout);
         Output {
-            format,
             is_terminal: stdout.is_terminal(),
-            coloured,
-            sink,
-            notes: Box::new(io::stderr()),
+            coloured: colours_enabled(&stdout),
+            ..Output::to_writers(format, BufWriter::new(stdout), io::stderr())
         }
     }
 
@@ -256,20 +252,15 @@ fn is_plain_text(bytes: &[u8]) -> bool {
 mod tests {
     use super::{Colour, Format, Output, StreamingTable};
 
-    #[test]
-    fn tables_are_aligned_without_trailing_spaces() {
+    /// Returns what `write` prints.
+    fn printed(write: impl FnOnce(&mut Output<'_>)) -> String {
         let mut written = Vec::new();
-        let mut output = Output::to_writers(Format::Table, &mut written, std::io::sink());
-        let rows = vec![
-            ["n1".to_owned(), "leader".to_owned()],
-            ["long\nname".to_owned(), String::new()],
-        ];
-        output.table(["NODE", "STATE"], rows).unwrap();
-        drop(output);
-        assert_eq!(
-            String::from_utf8(written).unwrap(),
-            "NODE        STATE\nn1          leader\nlong\\nname\n"
-        );
+        write(&mut Output::to_writers(
+            Format::Table,
+            &mut written,
+            std::io::sink(),
+        ));
+        String::from_utf8(written).unwrap()
     }
 
     #[test]
@@ -281,15 +272,11 @@ mod tests {
             (b"\x1b[2J", None),
             (b"a\0b", None),
         ] {
-            let mut written = Vec::new();
-            let mut output = Output::to_writers(Format::Table, &mut written, std::io::sink());
-            output.is_terminal = true;
-            assert_eq!(output.value(bytes).is_ok(), expected.is_some(), "{bytes:?}");
-            drop(output);
-            assert_eq!(
-                String::from_utf8(written).unwrap(),
-                expected.unwrap_or_default()
-            );
+            let text = printed(|output| {
+                output.is_terminal = true;
+                assert_eq!(output.value(bytes).is_ok(), expected.is_some(), "{bytes:?}");
+            });
+            assert_eq!(text, expected.unwrap_or_default());
         }
         let mut output = Output::to_writers(Format::Table, std::io::sink(), std::io::sink());
         assert_eq!(output.paint(Colour::Red, "x"), "x");
@@ -298,26 +285,20 @@ mod tests {
     }
 
     #[test]
-    fn columns_only_get_wider() {
-        let mut written = Vec::new();
-        let mut output = Output::to_writers(Format::Table, &mut written, std::io::sink());
-        let mut columns = StreamingTable::new(["A", "KEY", "VALUE"]);
+    fn columns_only_get_wider_and_leave_no_trailing_spaces() {
+        let mut table = StreamingTable::new(["A", "KEY", "VALUE"]);
         let row = |cells: [&str; 3]| cells.map(str::to_owned);
-        columns
-            .write(
-                vec![row(["1", "long key", "x"]), row(["é2", "k", ""])],
-                &mut output,
-            )
-            .unwrap();
-        columns
-            .write(vec![row(["3", "k", "a\n\x1bb"])], &mut output)
-            .unwrap();
-        columns.hide_last();
-        columns
-            .write(vec![row(["4", "k", "x"])], &mut output)
-            .unwrap();
-        drop(output);
-        let expected = "A   KEY       VALUE\n1   long key  x\né2  k\n3   k         a\\n�b\n4   k\n";
-        assert_eq!(String::from_utf8(written).unwrap(), expected);
+        let text = printed(|output| {
+            let first = vec![row(["1", "long\nkey", "x"]), row(["é2", "k", ""])];
+            table.write(first, output).unwrap();
+            table
+                .write(vec![row(["3", "k", "a\x1bb"])], output)
+                .unwrap();
+            table.hide_last();
+            table.write(vec![row(["4", "k", "x"])], output).unwrap();
+        });
+        let expected =
+            "A   KEY        VALUE\n1   long\\nkey  x\né2  k\n3   k          a�b\n4   k\n";
+        assert_eq!(text, expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Creates files and directories that are accessible only to the current user.
+//! Files and directories that are accessible only to the current user.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -7,6 +7,10 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::failure::Failure;
+
+pub(crate) fn read_text(file: &Path) -> Result<String, Failure> {
+    fs::read_to_string(file).map_err(|error| Failure::file("read", file, error))
+}
 
 /// Atomically writes a file with mode 0600. A concurrent reader sees either the old or the new
 /// contents.

@@ -1,5 +1,6 @@
 //! Human-readable formatting of text, sizes and durations.
 
+use std::path::Path;
 use std::time::Duration;
 
 /// Escapes characters that would break a line or control a terminal. Line breaks and tabs become
@@ -60,6 +61,11 @@ pub(crate) fn shell_quote(text: &str) -> String {
         return text.to_owned();
     }
     format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// Like [`shell_quote`], for a path.
+pub(crate) fn quote_path(path: &Path) -> String {
+    shell_quote(&path.to_string_lossy())
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use plotters::prelude::*;
 
-use super::report::{IntervalStats, Report, format_ms};
+use super::report::{IntervalStats, Report};
 use crate::support::failure::Failure;
 use crate::support::html::{escape_html, write_page};
 
@@ -78,7 +78,7 @@ fn render(report: &Report) -> Result<String, Box<dyn std::error::Error>> {
     let mut page = String::new();
     let title = format!(
         "hearth bench {}, {}",
-        escape_html(&report.workload),
+        escape_html(report.workload),
         escape_html(&report.began)
     );
     write!(
@@ -97,22 +97,7 @@ fn render(report: &Report) -> Result<String, Box<dyn std::error::Error>> {
          ms<th>p50<th>p90<th>p99<th>p99.9<th>max"
     )?;
     for request in &report.requests {
-        let (name, latency) = (escape_html(&request.name), &request.latency_ms);
-        write!(
-            page,
-            "<tr><td>{name}<td>{}<td>{:.0}",
-            request.answers, request.per_second
-        )?;
-        for value in [
-            latency.mean,
-            latency.p50,
-            latency.p90,
-            latency.p99,
-            latency.p99_9,
-            latency.max,
-        ] {
-            write!(page, "<td>{}", format_ms(&value))?;
-        }
+        write!(page, "<tr><td>{}", request.row().join("<td>"))?;
     }
     write!(page, "</table>")?;
     if !report.errors.is_empty() {
@@ -153,7 +138,7 @@ fn plot(
         .draw()?;
     for (name, colour, points) in lines {
         let series = chart.draw_series(LineSeries::new(points.iter().copied(), colour))?;
-        if !name.is_empty() && lines.len() > 1 {
+        if lines.len() > 1 {
             let colour = *colour;
             series
                 .label(*name)

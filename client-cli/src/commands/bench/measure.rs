@@ -1,15 +1,16 @@
 //! Runs a workload and measures the results.
 
 use std::ops::Range;
+use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use hearth_client::client::{Call, Client};
+use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
-use hearth_workload::load::request::{KEY_PLACEHOLDER, Request};
-use hearth_workload::load::{LoadRunner, Pace, Plan, Samples, http1, request, send_per_key};
+use hearth_workload::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
+use hearth_workload::load::{LoadRunner, Pace, Plan, Samples, http1, send_per_key};
 use indicatif::ProgressBar;
 use tokio::signal::ctrl_c;
 use tokio::time::{MissedTickBehavior, interval_at};
@@ -20,8 +21,7 @@ use super::{LoadArgs, html};
 use crate::support::failure::Failure;
 use crate::support::html::write_page;
 use crate::support::output::{Output, progress_style};
-use crate::support::scratch;
-use crate::support::scratch::reachable_endpoints;
+use crate::support::scratch::{delete_prefix, reachable_endpoints};
 
 /// Number of connections used to write the keys before a run and to remove them afterwards.
 const SETUP_CONNECTIONS: u32 = 64;
@@ -76,40 +76,23 @@ async fn measure_workload(
         begin,
         end,
     };
-    let pace = |number| match load.rate {
-        None => Some(Pace::Closed),
-        Some(rate) => Pace::open_loop(
-            f64::from(rate),
+    let pace = |number| {
+        Pace::open_loop(
+            load.rate?.into(),
             number,
             load.connections,
             begin - load.warm_up,
-        ),
+        )
     };
     let paces = (0..load.connections).map(|number| pace(number).unwrap_or(Pace::Closed));
-    let (connections, seed) = (requesters.into_iter().zip(paces).collect(), load.seed);
-    let runner = LoadRunner::start(
-        plan,
-        connections,
-        load.threads,
-        seed.unwrap_or_else(rand::random),
-    );
-    let runner = runner.map_err(|error| {
+    let connections = requesters.into_iter().zip(paces).collect();
+    let seed = load.seed.unwrap_or_else(rand::random);
+    let runner = LoadRunner::start(plan, connections, load.threads, seed).map_err(|error| {
         Failure::Failed(format!("cannot spawn a load generator thread: {error}"))
     })?;
-    let names: Vec<_> = workload
-        .requests
-        .iter()
-        .map(|request| request.name)
-        .collect();
-    let measurements = collect_measurements(runner, begin..end, names.len()).await;
+    let measurements = collect_measurements(runner, begin..end, workload.requests.len()).await;
     let settings = Settings::new(load, workload.data.as_ref(), endpoints);
-    Ok(Report::new(
-        workload.name,
-        &names,
-        settings,
-        wall_start,
-        measurements,
-    ))
+    Ok(Report::new(workload, settings, wall_start, measurements))
 }
 
 /// Writes the keys that the workload reads, and checks that the cluster accepts each request type.
@@ -120,11 +103,9 @@ async fn prepare(
 ) -> Result<(), Failure> {
     let first_key = KEY_PLACEHOLDER.replace('-', "0");
     if let (Some(fill), Some(data)) = (&workload.setup, &workload.data) {
-        client.call(fill(&first_key)?).await?;
-        let (fill, done) = (
-            setup_connections(client, endpoints, fill)?,
-            Arc::new(AtomicU32::new(0)),
-        );
+        client.call((fill.make_call)(&first_key)?).await?;
+        let fill = create_requesters(client, endpoints, SETUP_CONNECTIONS, slice::from_ref(fill))?;
+        let done = Arc::new(AtomicU32::new(0));
         let filling = send_per_key(fill, 0..data.keys, &done);
         let bar = ProgressBar::new(data.keys.into())
             .with_style(progress_style("{bar:30} {pos} of {len} keys written"));
@@ -160,51 +141,30 @@ async fn clean_up(
         return Ok(());
     };
     if let Some(remove) = &workload.cleanup {
-        let removed = send_per_key(
-            setup_connections(client, endpoints, remove)?,
-            0..data.keys,
-            &Arc::default(),
-        )
-        .await;
+        let remove = create_requesters(
+            client,
+            endpoints,
+            SETUP_CONNECTIONS,
+            slice::from_ref(remove),
+        )?;
+        let removed = send_per_key(remove, 0..data.keys, &Arc::default()).await;
         return removed.map_err(|reason| {
             Failure::Failed(format!("cannot remove the benchmark's age lists: {reason}"))
         });
     }
     match &workload.prefix {
-        Some(prefix) => scratch::delete_prefix(client, prefix).await,
+        Some(prefix) => delete_prefix(client, prefix).await,
         None => Ok(()),
     }
 }
 
-/// Creates the connections for setup or cleanup. Each sends the request built by `call`.
-fn setup_connections(
-    client: &Client,
-    endpoints: &[Endpoint],
-    call: &dyn Fn(&str) -> Result<Call, Error>,
-) -> Result<Vec<request::PreparedRequester>, Failure> {
-    (0..SETUP_CONNECTIONS)
-        .zip(endpoints.iter().cycle())
-        .map(|(_, endpoint)| {
-            let request = Request::new(
-                client.encode_request(endpoint, &call(KEY_PLACEHOLDER)?)?,
-                None,
-            );
-            let connection = http1::Connection::new(endpoint.clone(), client.connector(endpoint)?);
-            Ok(request::PreparedRequester {
-                connection,
-                requests: vec![request],
-            })
-        })
-        .collect()
-}
-
-/// Creates the load connections and assigns them to the endpoints round-robin.
+/// Creates connections that send `requests`, and assigns them to the endpoints round-robin.
 fn create_requesters(
     client: &Client,
     endpoints: &[Endpoint],
     connections: u32,
     requests: &[RequestSpec],
-) -> Result<Vec<request::PreparedRequester>, Failure> {
+) -> Result<Vec<PreparedRequester>, Failure> {
     (0..connections)
         .zip(endpoints.iter().cycle())
         .map(|(_, endpoint)| {
@@ -217,7 +177,7 @@ fn create_requesters(
                 )
             });
             let connection = http1::Connection::new(endpoint.clone(), client.connector(endpoint)?);
-            Ok(request::PreparedRequester {
+            Ok(PreparedRequester {
                 connection,
                 requests: encoded.collect::<Result<_, _>>()?,
             })

@@ -9,9 +9,11 @@ use hearth_client::endpoint::Endpoint;
 use hearth_workload::load::Samples;
 use serde::Serialize;
 
+use super::workload::{RequestSpec, Workload};
 use super::{DataArgs, LoadArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
+use crate::support::text::format_count;
 
 /// Utilization of the busiest thread above which the load generator is considered the bottleneck.
 const UTILIZATION_MAX: f64 = 0.9;
@@ -33,9 +35,9 @@ pub(super) struct Measurements {
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     /// Workload name, such as `put` or `mixed`.
-    pub(super) workload: String,
+    pub(super) workload: &'static str,
     /// Version of the `hearth` executable.
-    pub(super) version: String,
+    pub(super) version: &'static str,
     /// Start time, in RFC 3339 format.
     pub(super) began: String,
     pub(super) settings: Settings,
@@ -56,37 +58,37 @@ pub(super) struct Report {
 /// The settings of a run.
 #[derive(Debug, Serialize)]
 pub(super) struct Settings {
-    pub(super) endpoints: Vec<String>,
-    pub(super) connections: u32,
-    pub(super) threads: usize,
+    endpoints: Vec<String>,
+    connections: u32,
+    threads: usize,
     /// Target rate in requests per second, or null if unlimited.
-    pub(super) rate: Option<u32>,
+    rate: Option<u32>,
     /// Number of keys, or null if the workload uses none.
-    pub(super) keys: Option<u32>,
+    keys: Option<u32>,
     /// Zipf exponent, or null for a uniform key distribution.
-    pub(super) zipf: Option<f64>,
-    pub(super) value_bytes: Option<usize>,
+    zipf: Option<f64>,
+    value_bytes: Option<usize>,
 }
 
 /// The results for one request type.
 #[derive(Debug, Serialize)]
 pub(super) struct RequestStats {
-    pub(super) name: String,
+    name: &'static str,
     /// Number of successful responses.
-    pub(super) answers: u64,
-    pub(super) per_second: f64,
-    pub(super) latency_ms: Latency,
+    answers: u64,
+    per_second: f64,
+    latency_ms: Latency,
 }
 
 /// Latency statistics. All fields are null if there were no responses.
 #[derive(Debug, Serialize)]
-pub(super) struct Latency {
-    pub(super) mean: Option<f64>,
-    pub(super) p50: Option<f64>,
-    pub(super) p90: Option<f64>,
-    pub(super) p99: Option<f64>,
-    pub(super) p99_9: Option<f64>,
-    pub(super) max: Option<f64>,
+struct Latency {
+    mean: Option<f64>,
+    p50: Option<f64>,
+    p90: Option<f64>,
+    p99: Option<f64>,
+    p99_9: Option<f64>,
+    max: Option<f64>,
 }
 
 /// Statistics for one second of the run. The last interval may be shorter.
@@ -125,33 +127,27 @@ impl Settings {
 
 impl Report {
     pub(super) fn new(
-        workload: &str,
-        names: &[&str],
+        workload: &Workload,
         settings: Settings,
         started: SystemTime,
         measurements: Measurements,
     ) -> Self {
-        let Measurements {
-            samples: all,
-            intervals: seconds,
-            elapsed,
-            busy,
-        } = measurements;
-        let request = |(operation, name): (usize, &&str)| RequestStats {
-            name: (*name).to_owned(),
+        let (all, elapsed) = (measurements.samples, measurements.elapsed);
+        let request = |(operation, request): (usize, &RequestSpec)| RequestStats {
+            name: request.name,
             answers: all.successes_of(operation),
             per_second: per_second(all.successes_of(operation), elapsed),
             latency_ms: Latency::from_histogram(&all.latency[operation]),
         };
         Self {
-            workload: workload.to_owned(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            workload: workload.name,
+            version: env!("CARGO_PKG_VERSION"),
             began: humantime::format_rfc3339_seconds(started).to_string(),
             settings,
             elapsed_s: elapsed.as_secs_f64(),
-            requests: names.iter().enumerate().map(request).collect(),
-            load_busy: busy,
-            seconds,
+            requests: workload.requests.iter().enumerate().map(request).collect(),
+            load_busy: measurements.busy,
+            seconds: measurements.intervals,
             spread: distribution(&all.all_latencies()),
             errors: all.errors,
         }
@@ -163,33 +159,6 @@ impl Report {
             Format::Json => output.json(self)?,
             Format::Table => {
                 output.line(&format!("{self}\n"))?;
-                let row = |request: &RequestStats| {
-                    let Latency {
-                        mean,
-                        p50,
-                        p90,
-                        p99,
-                        p99_9,
-                        max,
-                    } = &request.latency_ms;
-                    let [mean, p50, p90, p99, p99_9, max] =
-                        [mean, p50, p90, p99, p99_9, max].map(format_ms);
-                    let (responses, rate) = (
-                        request.answers.to_string(),
-                        format!("{:.0}", request.per_second),
-                    );
-                    [
-                        request.name.clone(),
-                        responses,
-                        rate,
-                        mean,
-                        p50,
-                        p90,
-                        p99,
-                        p99_9,
-                        max,
-                    ]
-                };
                 output.table(
                     [
                         "REQUEST",
@@ -202,7 +171,7 @@ impl Report {
                         "P99.9 MS",
                         "MAX MS",
                     ],
-                    self.requests.iter().map(row).collect(),
+                    self.requests.iter().map(RequestStats::row).collect(),
                 )?;
                 if !self.errors.is_empty() {
                     output.line("")?;
@@ -228,8 +197,7 @@ impl Report {
         }
         match self.errors.values().sum::<u64>() {
             0 => Ok(()),
-            1 => Err(Failure::Failed("1 request failed".to_owned())),
-            errors => Err(Failure::Failed(format!("{errors} requests failed"))),
+            errors => Err(Failure::Failed(format_count(errors, "request") + " failed")),
         }
     }
 
@@ -289,6 +257,24 @@ impl fmt::Display for Report {
     }
 }
 
+impl RequestStats {
+    /// Returns the cells of this request type in the table of results.
+    pub(super) fn row(&self) -> [String; 9] {
+        let latency = &self.latency_ms;
+        [
+            self.name.to_owned(),
+            self.answers.to_string(),
+            format!("{:.0}", self.per_second),
+            format_ms(latency.mean),
+            format_ms(latency.p50),
+            format_ms(latency.p90),
+            format_ms(latency.p99),
+            format_ms(latency.p99_9),
+            format_ms(latency.max),
+        ]
+    }
+}
+
 impl IntervalStats {
     /// Summarizes the samples recorded between `since` and `until`.
     pub(super) fn new(samples: &Samples, since: Duration, until: Duration) -> Self {
@@ -306,18 +292,11 @@ impl IntervalStats {
 
 impl fmt::Display for IntervalStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            per_second,
-            errors,
-            p50_ms,
-            p99_ms,
-            ..
-        } = self;
+        let (p50, p99) = (format_ms(self.p50_ms), format_ms(self.p99_ms));
         write!(
             f,
-            "{per_second:.0}/s, p50 {} ms, p99 {} ms, {errors} errors",
-            format_ms(p50_ms),
-            format_ms(p99_ms)
+            "{:.0}/s, p50 {p50} ms, p99 {p99} ms, {} errors",
+            self.per_second, self.errors
         )
     }
 }
@@ -364,7 +343,7 @@ fn round_ms(ms: f64) -> f64 {
 }
 
 /// Formats a latency for display. Returns an empty string if there were no responses.
-pub(super) fn format_ms(ms: &Option<f64>) -> String {
+fn format_ms(ms: Option<f64>) -> String {
     ms.map(|ms| format!("{ms:.2}")).unwrap_or_default()
 }
 

@@ -24,9 +24,9 @@ pub(super) struct Workload {
     pub(super) name: &'static str,
     pub(super) requests: Vec<RequestSpec>,
     /// Request sent once per key before the run, to create the keys that will be read.
-    pub(super) setup: Option<MakeCall>,
+    pub(super) setup: Option<RequestSpec>,
     /// Request sent once per key after the run, to clean up.
-    pub(super) cleanup: Option<MakeCall>,
+    pub(super) cleanup: Option<RequestSpec>,
     /// Prefix of all the workload's keys, deleted after the run.
     pub(super) prefix: Option<String>,
     /// `None` if the workload uses no keys.
@@ -46,6 +46,36 @@ pub(super) struct RequestSpec {
     pub(super) forbidden_text: Option<&'static str>,
 }
 
+impl Workload {
+    /// Returns a workload that uses no keys.
+    fn new(name: &'static str, requests: Vec<RequestSpec>) -> Self {
+        Self {
+            name,
+            requests,
+            setup: None,
+            cleanup: None,
+            prefix: None,
+            data: None,
+            key_distribution: KeyDistribution::Uniform(1),
+        }
+    }
+
+    /// Returns a workload on the keys of `data`, which are under `prefix`.
+    fn on_keys(
+        name: &'static str,
+        requests: Vec<RequestSpec>,
+        prefix: String,
+        data: DataArgs,
+    ) -> Result<Self, Failure> {
+        Ok(Self {
+            prefix: Some(prefix),
+            key_distribution: key_distribution(&data)?,
+            data: Some(data),
+            ..Self::new(name, requests)
+        })
+    }
+}
+
 impl RequestSpec {
     fn new(name: &'static str, make_call: MakeCall) -> Self {
         Self {
@@ -61,8 +91,8 @@ impl RequestSpec {
 /// Writes keys.
 pub(super) fn put(data: DataArgs) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
-    let put = RequestSpec::new("put", put_call(&data, &run_prefix));
-    key_workload("put", vec![put], None, run_prefix, data)
+    let put = put_request(&data, &run_prefix);
+    Workload::on_keys("put", vec![put], run_prefix, data)
 }
 
 /// Writes `operations` keys per request, encoded as CBOR unless `is_json` is set.
@@ -80,17 +110,17 @@ pub(super) fn batch(data: DataArgs, operations: u16, is_json: bool) -> Result<Wo
         forbidden_text,
         ..RequestSpec::new("batch", call)
     };
-    key_workload("batch", vec![batch], None, run_prefix, data)
+    Workload::on_keys("batch", vec![batch], run_prefix, data)
 }
 
 /// Reads keys.
 pub(super) fn get(data: DataArgs, consistency: Consistency) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
-    let (get, fill) = (
-        get_request(&data, &run_prefix, consistency, 1),
-        put_call(&data, &run_prefix),
-    );
-    key_workload("get", vec![get], Some(fill), run_prefix, data)
+    let get = get_request(&data, &run_prefix, consistency, 1);
+    Ok(Workload {
+        setup: Some(put_request(&data, &run_prefix)),
+        ..Workload::on_keys("get", vec![get], run_prefix, data)?
+    })
 }
 
 /// Reads and writes keys. `reads` is the percentage of reads.
@@ -103,10 +133,12 @@ pub(super) fn mixed(
     let get = get_request(&data, &run_prefix, consistency, reads);
     let put = RequestSpec {
         weight: 100 - reads,
-        ..RequestSpec::new("put", put_call(&data, &run_prefix))
+        ..put_request(&data, &run_prefix)
     };
-    let fill = put_call(&data, &run_prefix);
-    key_workload("mixed", vec![get, put], Some(fill), run_prefix, data)
+    Ok(Workload {
+        setup: Some(put_request(&data, &run_prefix)),
+        ..Workload::on_keys("mixed", vec![get, put], run_prefix, data)?
+    })
 }
 
 /// Runs transactions that each update two counters.
@@ -119,13 +151,7 @@ pub(super) fn txn(data: DataArgs) -> Result<Workload, Failure> {
             .then(Op::add(format!("{to}{key}"), 1));
         Call::write(Method::POST, "/v1/txn", None).json(&txn)
     });
-    key_workload(
-        "txn",
-        vec![RequestSpec::new("txn", call)],
-        None,
-        run_prefix,
-        data,
-    )
+    Workload::on_keys("txn", vec![RequestSpec::new("txn", call)], run_prefix, data)
 }
 
 /// Appends to age lists.
@@ -143,52 +169,18 @@ pub(super) fn age(data: DataArgs) -> Result<Workload, Failure> {
             None,
         ))
     });
-    let requests = vec![RequestSpec::new("age", call)];
-    let keys = key_distribution(&data)?;
     Ok(Workload {
-        name: "age",
-        requests,
-        setup: None,
-        cleanup: Some(remove),
-        prefix: None,
+        cleanup: Some(RequestSpec::new("delete", remove)),
+        key_distribution: key_distribution(&data)?,
         data: Some(data),
-        key_distribution: keys,
+        ..Workload::new("age", vec![RequestSpec::new("age", call)])
     })
 }
 
 /// Repeats one fixed request.
 pub(super) fn simple(name: &'static str, path: &'static str) -> Result<Workload, Failure> {
     let call: MakeCall = Box::new(move |_| Ok(Call::get(RequestKind::Write, path)));
-    let requests = vec![RequestSpec::new(name, call)];
-    let keys = KeyDistribution::Uniform(1);
-    Ok(Workload {
-        name,
-        requests,
-        setup: None,
-        cleanup: None,
-        prefix: None,
-        data: None,
-        key_distribution: keys,
-    })
-}
-
-fn key_workload(
-    name: &'static str,
-    requests: Vec<RequestSpec>,
-    fill: Option<MakeCall>,
-    prefix: String,
-    data: DataArgs,
-) -> Result<Workload, Failure> {
-    let keys = key_distribution(&data)?;
-    Ok(Workload {
-        name,
-        requests,
-        setup: fill,
-        cleanup: None,
-        prefix: Some(prefix),
-        data: Some(data),
-        key_distribution: keys,
-    })
+    Ok(Workload::new(name, vec![RequestSpec::new(name, call)]))
 }
 
 fn key_distribution(data: &DataArgs) -> Result<KeyDistribution, Failure> {
@@ -202,17 +194,16 @@ fn key_distribution(data: &DataArgs) -> Result<KeyDistribution, Failure> {
     })
 }
 
-fn put_call(data: &DataArgs, prefix: &str) -> MakeCall {
+fn put_request(data: &DataArgs, prefix: &str) -> RequestSpec {
     let (value, prefix) = ("v".repeat(data.value_bytes), prefix.to_owned());
-    Box::new(move |key| {
-        let mut call = Call::write(
-            Method::PUT,
-            resource_path("/v1/kv", "key", &format!("{prefix}{key}"))?,
-            None,
-        );
-        call.body = value.clone().into();
-        Ok(call)
-    })
+    let call: MakeCall = Box::new(move |key| {
+        let path = resource_path("/v1/kv", "key", &format!("{prefix}{key}"))?;
+        Ok(Call {
+            body: value.clone().into(),
+            ..Call::write(Method::PUT, path, None)
+        })
+    });
+    RequestSpec::new("put", call)
 }
 
 fn get_request(

@@ -185,13 +185,13 @@ impl Check {
             Arc::clone(&completed),
             injecting,
         );
-        let (record, faults) = tokio::select! {
+        let (history, faults) = tokio::select! {
             recorded = recorded => recorded?,
             () = show_progress(&completed, started, options.duration) => return Err(interrupted()),
             () = shutdown_signal() => return Err(interrupted()),
         };
         Ok(CheckRun {
-            history: record,
+            history,
             faults: faults?,
         })
     }

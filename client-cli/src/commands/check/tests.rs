@@ -27,25 +27,15 @@ async fn fails_without_cluster() {
 #[test]
 fn missing_member_is_reported_unless_faults_were_injected() {
     let error_text = |faults| {
-        let (operations, streams, lists, missing) =
-            (vec![], vec![], BTreeMap::new(), vec!["n2".to_owned()]);
-        let record = History {
-            operations,
-            streams,
-            lists,
-            missing_members: missing,
+        let history = History {
+            operations: vec![],
+            streams: vec![],
+            lists: BTreeMap::new(),
+            missing_members: vec!["n2".to_owned()],
             historical_reads: Ok(Vec::new()),
         };
-        Verdict::new(
-            CheckRun {
-                history: record,
-                faults,
-            },
-            0,
-        )
-        .ensure_success()
-        .unwrap_err()
-        .to_string()
+        let verdict = Verdict::new(CheckRun { history, faults }, 0);
+        verdict.ensure_success().unwrap_err().to_string()
     };
     assert!(error_text(None).contains("n2 did not respond"));
     let killed = Fault {

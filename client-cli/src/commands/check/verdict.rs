@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use hearth_workload::check::record::History;
-use hearth_workload::check::{
-    Api, Change, Key, Operation, Request, Response, Violation, search, timeline,
-};
+use hearth_workload::check::{Key, Operation, Response, Violation, search, timeline};
 use hearth_workload::load::recorder::new_histogram;
 use serde_json::json;
 
@@ -71,15 +69,14 @@ impl Verdict {
     pub(super) fn new(run: CheckRun, seed: u64) -> Self {
         let started = std::time::Instant::now();
         let mut violations = run.history.violations();
-        let searched = check_key_histories(&run.history.operations, &mut violations);
+        let search_counts = check_key_histories(&run.history.operations, &mut violations);
         let categories = category_stats(&run.history.operations);
-        let inconclusive_reasons =
-            find_inconclusive_reasons(&categories, run.history.changes(), &run);
+        let inconclusive_reasons = find_inconclusive_reasons(&categories, &run);
         Self {
             run,
             seed,
             categories,
-            search_counts: searched,
+            search_counts,
             violations,
             inconclusive_reasons,
             elapsed: started.elapsed(),
@@ -95,24 +92,14 @@ impl Verdict {
             format!("{:.1}", latency.value_at_quantile(quantile) as f64 / 1e6)
         };
         let row = |category: &CategoryStats| {
-            let CategoryStats {
-                name,
-                completed,
-                rejected,
-                unknown,
-                latency,
-                ..
-            } = category;
-            let counts = [completed, rejected, unknown].map(u64::to_string);
-            let [completed, rejected, unknown] = counts;
             [
-                (*name).to_owned(),
-                completed,
-                rejected,
-                unknown,
-                ms(latency, 0.5),
-                ms(latency, 0.99),
-                ms(latency, 1.0),
+                category.name.to_owned(),
+                category.completed.to_string(),
+                category.rejected.to_string(),
+                category.unknown.to_string(),
+                ms(&category.latency, 0.5),
+                ms(&category.latency, 0.99),
+                ms(&category.latency, 1.0),
             ]
         };
         let header = [
@@ -201,12 +188,12 @@ impl Verdict {
         }
     }
 
+    fn responses(&self) -> u64 {
+        self.categories.iter().map(|stats| stats.completed).sum()
+    }
+
     fn summary(&self) -> String {
-        let responses: u64 = self
-            .categories
-            .iter()
-            .map(|category| category.completed)
-            .sum();
+        let responses = self.responses();
         let changes = self.run.history.changes().len();
         let (linearizable, undecided) = self.search_counts;
         let nodes = self.run.history.streams.len();
@@ -276,7 +263,7 @@ impl Verdict {
         let violations = self.violations.iter().take(PRINTED_VIOLATIONS_MAX);
         json!({
             "linearizable": self.violations.is_empty() && self.inconclusive_reasons.is_empty(),
-            "answers": self.categories.iter().map(|stats| stats.completed).sum::<u64>(),
+            "answers": self.responses(),
             "subjects": self.categories.iter().map(category).collect::<Vec<_>>(),
             "faults": faults.map(fault).collect::<Vec<_>>(),
             "violations_total": self.violations.len(),
@@ -346,29 +333,21 @@ fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
             }
         }
     }
-    let has_compute_requests = operations.iter().any(|operation| {
-        matches!(
-            operation.request,
-            Request::ComputeSum | Request::RunLocalProgram
-        )
-    });
-    let has_etcd_requests = operations
-        .iter()
-        .any(|operation| operation.api == Api::Etcd);
+    let was_used = |name| {
+        operations
+            .iter()
+            .any(|operation| operation.category() == name)
+    };
     let applies = |category: &CategoryStats| match category.name {
-        "keys (etcd API)" => has_etcd_requests,
-        "sums" | "local programs" => has_compute_requests,
+        "keys (etcd API)" => was_used(category.name),
+        "sums" | "local programs" => was_used("sums") || was_used("local programs"),
         _ => true,
     };
     categories.into_iter().filter(applies).collect()
 }
 
 /// Returns the reasons, if any, why the run is inconclusive.
-fn find_inconclusive_reasons(
-    categories: &[CategoryStats],
-    changes: &[Change],
-    run: &CheckRun,
-) -> Vec<String> {
+fn find_inconclusive_reasons(categories: &[CategoryStats], run: &CheckRun) -> Vec<String> {
     let too_few = categories
         .iter()
         .filter(|category| category.completed < category.responses_min);
@@ -380,7 +359,7 @@ fn find_inconclusive_reasons(
             )
         })
         .collect();
-    if !changes.iter().any(|change| change.is_expiry) {
+    if !run.history.changes().iter().any(|change| change.is_expiry) {
         reasons.push("no key expired".to_owned());
     }
     for kind in FaultKind::ALL.into_iter().filter(|_| run.faults.is_some()) {

@@ -38,11 +38,9 @@ pub(super) async fn apply_change(
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<Option<MembershipChangeResponse>, Failure> {
-    let accepted_risk = confirm_args.force.as_deref();
+    let send = |mode| client.change_membership(change, mode, confirm_args.force.as_deref());
     if confirm_args.yes {
-        let response = client
-            .change_membership(change, ChangeMode::Apply, accepted_risk)
-            .await?;
+        let response = send(ChangeMode::Apply).await?;
         if output.format == Format::Table {
             print_change(&response, output)?;
         }
@@ -51,9 +49,7 @@ pub(super) async fn apply_change(
     if !confirm_args.dry_run {
         require_terminal("a membership change requires confirmation")?;
     }
-    let planned = client
-        .change_membership(change, ChangeMode::DryRun, accepted_risk)
-        .await?;
+    let planned = send(ChangeMode::DryRun).await?;
     if confirm_args.dry_run {
         match output.format {
             Format::Json => output.json(&planned)?,
@@ -63,11 +59,7 @@ pub(super) async fn apply_change(
     }
     print_preview(&planned, output, io::stderr())?;
     confirm(&prompt_for(&planned.change))?;
-    Ok(Some(
-        client
-            .change_membership(change, ChangeMode::Apply, accepted_risk)
-            .await?,
-    ))
+    Ok(Some(send(ChangeMode::Apply).await?))
 }
 
 /// Applies the change after confirmation and prints the result.
@@ -80,19 +72,11 @@ pub(super) async fn apply_and_report(
     let Some(response) = apply_change(change, confirm_args, client, output).await? else {
         return Ok(());
     };
-    match output.format {
-        Format::Json => output.json(&response),
-        Format::Table => print_done(&response, output),
-    }
-}
-
-/// Prints a line such as `done: remove n2, log index 7`.
-fn print_done(response: &MembershipChangeResponse, output: &mut Output<'_>) -> Result<(), Failure> {
     let index = response
         .log_index
-        .map(|index| format!(", log index {index}"))
-        .unwrap_or_default();
-    output.line(&format!("\ndone: {}{index}", response.change))
+        .map(|index| format!(", log index {index}"));
+    let text = format!("\ndone: {}{}", response.change, index.unwrap_or_default());
+    output.json_or_line(&response, &text)
 }
 
 /// Turns a change description into a prompt such as `Remove n2?`.

@@ -1,7 +1,7 @@
 //! `hearth cluster verify`: checks that all members hold the same data.
 
 use hearth_client::client::Client;
-use hearth_client::verification::{FindingKind, MemberVerification, VerifyResponse};
+use hearth_client::verification::{FindingKind, MemberVerification};
 
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
@@ -33,19 +33,16 @@ impl Verify {
                 verification.members.iter().map(row).collect(),
             )?;
             output.line("")?;
-            let has_mismatch = verification.has_mismatch();
-            let summary = output.paint(
-                if has_mismatch {
-                    Colour::Red
-                } else {
-                    Colour::Green
-                },
-                summary(&verification),
-            );
-            output.line(&format!(
-                "{summary} (at log index {})",
-                verification.log_index
-            ))?;
+            let (colour, summary) = match (verification.has_mismatch(), verification.complete) {
+                (true, _) => (Colour::Red, "NOT ALL MEMBERS HOLD THE SAME DATA"),
+                (false, true) => (Colour::Green, "all members hold the same data"),
+                (false, false) => (
+                    Colour::Green,
+                    "all members that could be compared hold the same data",
+                ),
+            };
+            let (summary, index) = (output.paint(colour, summary), verification.log_index);
+            output.line(&format!("{summary} (at log index {index})"))?;
         }
         if verification.has_mismatch() {
             Err(Failure::Reported)
@@ -72,14 +69,6 @@ fn row(member: &MemberVerification) -> [String; 5] {
         or_dash(&member.hash),
         or_dash(&member.detail),
     ]
-}
-
-fn summary(verification: &VerifyResponse) -> &'static str {
-    match (verification.has_mismatch(), verification.complete) {
-        (true, _) => "NOT ALL MEMBERS HOLD THE SAME DATA",
-        (false, true) => "all members hold the same data",
-        (false, false) => "all members that could be compared hold the same data",
-    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::support::arguments::name;
 use crate::support::connection::ConnectionArgs;
 use crate::support::context_file::{Context, Contexts};
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 use crate::support::private_files::absolute_path;
 
 /// Saves a cluster's endpoints and credentials as a named context.
@@ -76,17 +76,17 @@ impl Add {
         let is_current = contexts.current.get_or_insert_with(|| name.clone()) == &name;
         contexts.all.insert(name.clone(), context);
         contexts.write(&file)?;
-        match output.format {
-            Format::Json => output.json(&AddOutput {
+        let text = if is_current {
+            format!("added {name} and made it the current context")
+        } else {
+            format!("added {name}; select it with `hearth context use {name}`")
+        };
+        output.json_or_line(
+            &AddOutput {
                 name: &name,
                 current: is_current,
-            }),
-            Format::Table if is_current => {
-                output.line(&format!("added {name} and made it the current context"))
-            }
-            Format::Table => output.line(&format!(
-                "added {name}; select it with `hearth context use {name}`"
-            )),
-        }
+            },
+            &text,
+        )
     }
 }

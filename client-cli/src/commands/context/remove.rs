@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::support::context_file::Contexts;
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 /// Removes a context. The files that it refers to are not deleted.
 #[derive(Debug, clap::Args)]
@@ -34,15 +34,16 @@ impl Remove {
             .take_if(|current| *current == name)
             .is_some();
         contexts.write(file)?;
-        match output.format {
-            Format::Json => output.json(&RemoveOutput {
+        let mut text = format!("removed {name}");
+        if was_current && !contexts.all.is_empty() {
+            text += "; select a new current context with `hearth context use NAME`";
+        }
+        output.json_or_line(
+            &RemoveOutput {
                 name: &name,
                 removed: true,
-            }),
-            Format::Table if was_current && !contexts.all.is_empty() => output.line(&format!(
-                "removed {name}; select a new current context with `hearth context use NAME`"
-            )),
-            Format::Table => output.line(&format!("removed {name}")),
-        }
+            },
+            &text,
+        )
     }
 }

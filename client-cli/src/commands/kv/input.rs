@@ -16,8 +16,7 @@ pub(super) fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
         return read_bounded(io::stdin(), "stdin");
     }
     let name = path.display().to_string();
-    let file = File::open(path)
-        .map_err(|error| Failure::Failed(format!("cannot open {name}: {error}")))?;
+    let file = File::open(path).map_err(|error| Failure::file("open", path, error))?;
     read_bounded(file, &name)
 }
 

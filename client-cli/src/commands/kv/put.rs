@@ -13,7 +13,7 @@ use super::input::read_input;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::support::duration;
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 /// Sets a key to a value.
 #[derive(Debug, clap::Args)]
@@ -86,17 +86,15 @@ impl Put {
                     }
                     other => other.into(),
                 })?;
-        match output.format {
-            Format::Json => output.json(&written),
-            Format::Table => {
-                let action = if written.created {
-                    "created"
-                } else {
-                    "updated"
-                };
-                output.line(&format!("{action}, revision {}", written.revision))
-            }
-        }
+        let action = if written.created {
+            "created"
+        } else {
+            "updated"
+        };
+        output.json_or_line(
+            &written,
+            &format!("{action}, revision {}", written.revision),
+        )
     }
 
     /// Reads the value from the argument, a file or stdin.

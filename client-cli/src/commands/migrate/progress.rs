@@ -2,9 +2,9 @@
 
 use std::cell::RefCell;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
-use crate::support::output::Output;
+use crate::support::output::{Output, progress_style};
 
 /// Shared by the concurrent parts of a migration. The bar is drawn only on a terminal.
 pub(super) struct Progress<'a, 'w> {
@@ -26,9 +26,7 @@ impl<'a, 'w> Progress<'a, 'w> {
             Some(_) => "{msg:9} {bar:30} {human_pos} of {human_len} keys, {eta} left",
             None => "{msg}",
         };
-        let style = ProgressStyle::with_template(template);
-        self.bar
-            .set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+        self.bar.set_style(progress_style(template));
         self.bar.reset();
         self.bar.set_length(keys.unwrap_or(0));
         self.bar.set_message(step);

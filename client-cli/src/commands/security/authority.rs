@@ -1,18 +1,19 @@
 //! A certificate authority and the certificates that it signs.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hearth_client::tokens::Role;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SerialNumber, date_time_ymd,
 };
 
 use super::certificate::Certificate;
 use super::secret::random_bytes;
 use crate::support::failure::Failure;
+use crate::support::private_files::read_text;
 
 /// Amount by which new certificates are backdated, so that machines with slow clocks accept them
 /// immediately.
@@ -94,22 +95,17 @@ impl CertificateAuthority {
     /// Loads the CA whose key is `NAME.key` in `dir`. During a CA rotation, `NAME.crt` may also
     /// contain other certificates.
     pub(super) fn load(dir: &Path, name: &str) -> Result<Self, Failure> {
-        let (key_file, file) = (
-            dir.join(format!("{name}.key")),
-            dir.join(format!("{name}.crt")),
-        );
-        let read = |file: &Path| {
-            let read_error = |error| Failure::file("read", file, error);
-            fs::read_to_string(file).map_err(read_error)
-        };
+        let key_file = dir.join(format!("{name}.key"));
+        let file = dir.join(format!("{name}.crt"));
         let invalid_key = |error| {
             Failure::Failed(format!(
                 "{} does not contain a valid private key: {error}",
                 key_file.display()
             ))
         };
-        let key = KeyPair::from_pem(&read(&key_file)?).map_err(invalid_key)?;
-        let mut certificates = Certificate::parse_all(read(&file)?.as_bytes(), &file)?.into_iter();
+        let key = KeyPair::from_pem(&read_text(&key_file)?).map_err(invalid_key)?;
+        let mut certificates =
+            Certificate::parse_all(read_text(&file)?.as_bytes(), &file)?.into_iter();
         let Some(ca) =
             certificates.find(|certificate| certificate.public_key == key.public_key_raw())
         else {
@@ -157,14 +153,11 @@ impl CertificateAuthority {
         // Extended key usage is also unrestricted by default. A server certificate must not be
         // usable to authenticate to other nodes.
         params.extended_key_usages = match subject {
-            Subject::Server { .. } => vec![ExtendedKeyUsagePurpose::ServerAuth],
+            Subject::Server { .. } => vec![ServerAuth],
             Subject::Peer { .. } => {
-                vec![
-                    ExtendedKeyUsagePurpose::ServerAuth,
-                    ExtendedKeyUsagePurpose::ClientAuth,
-                ]
+                vec![ServerAuth, ClientAuth]
             }
-            Subject::Client { .. } => vec![ExtendedKeyUsagePurpose::ClientAuth],
+            Subject::Client { .. } => vec![ClientAuth],
         };
         let key = new_key()?;
         let certificate = params

@@ -9,6 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
+use x509_parser::x509::AttributeTypeAndValue;
 
 use crate::support::failure::Failure;
 
@@ -41,18 +42,15 @@ impl Certificate {
             let der = der.map_err(|error| invalid(error.to_string()))?;
             let (_, parsed) = x509_parser::parse_x509_certificate(&der)
                 .map_err(|error| invalid(error.to_string()))?;
-            let (subject, names, role) = (common_name(&parsed), alt_names(&parsed), role(&parsed));
             // An expiry before 1970 is treated as the epoch, which is also in the past.
             let not_after =
                 u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or_default();
-            let public_key = parsed.public_key().subject_public_key.data.to_vec();
-            let not_after = UNIX_EPOCH + Duration::from_secs(not_after);
             Ok(Self {
-                common_name: subject,
-                role,
-                alt_names: names,
-                not_after,
-                public_key,
+                common_name: first_value(parsed.subject().iter_common_name()),
+                role: role(&parsed),
+                alt_names: alt_names(&parsed),
+                not_after: UNIX_EPOCH + Duration::from_secs(not_after),
+                public_key: parsed.public_key().subject_public_key.data.to_vec(),
                 der: der.clone(),
             })
         });
@@ -69,13 +67,9 @@ pub(super) fn format_expiry(time: SystemTime) -> String {
     )
 }
 
-fn common_name(certificate: &X509Certificate<'_>) -> String {
-    let mut names = certificate.subject().iter_common_name();
-    names
-        .next()
-        .and_then(|name| name.as_str().ok())
-        .unwrap_or("-")
-        .to_owned()
+fn first_value<'a>(mut attributes: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>) -> String {
+    let text = attributes.next().and_then(|first| first.as_str().ok());
+    text.unwrap_or("-").to_owned()
 }
 
 fn role(certificate: &X509Certificate<'_>) -> String {
@@ -85,14 +79,7 @@ fn role(certificate: &X509Certificate<'_>) -> String {
         _ if certificate.is_ca() => "ca".to_owned(),
         Some((true, true)) => "peer".to_owned(),
         Some((true, false)) => "server".to_owned(),
-        _ => {
-            let mut units = certificate.subject().iter_organizational_unit();
-            units
-                .next()
-                .and_then(|unit| unit.as_str().ok())
-                .unwrap_or("-")
-                .to_owned()
-        }
+        _ => first_value(certificate.subject().iter_organizational_unit()),
     }
 }
 

@@ -12,8 +12,8 @@ use super::certificate::format_expiry;
 use super::revoke::is_revoked;
 use crate::support::arguments::{name, role_parser};
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
-use crate::support::text::shell_quote;
+use crate::support::output::Output;
+use crate::support::text::quote_path;
 use crate::support::{duration, private_files};
 
 /// Issues or renews a client certificate. Revoke it with `hearth security revoke`.
@@ -76,30 +76,20 @@ impl Client {
         let issued = CertificateAuthority::load(&dir, "ca")?
             .issue(subject, Validity::from_now(self.valid_for))?;
         issued.write(&dir, &name)?;
-        let (cert, key) = (
-            dir.join(format!("{name}.crt")),
-            dir.join(format!("{name}.key")),
-        );
         let result = ClientOutput {
-            cert,
-            key,
+            cert: dir.join(format!("{name}.crt")),
+            key: dir.join(format!("{name}.key")),
             ends_at: format_expiry(issued.not_after),
         };
-        if output.format == Format::Json {
-            return output.json(&result);
-        }
-        let quote = |path: &PathBuf| shell_quote(&path.display().to_string());
-        let (cert, key, ca) = (
-            quote(&result.cert),
-            quote(&result.key),
-            quote(&dir.join("ca.crt")),
+        let text = format!(
+            "issued a certificate for {name} with role {}, valid until {}:\n\n  \
+             hearth --ca {} --cert {} --key {} status",
+            self.role,
+            result.ends_at,
+            quote_path(&dir.join("ca.crt")),
+            quote_path(&result.cert),
+            quote_path(&result.key)
         );
-        output.line(&format!(
-            "issued a certificate for {name} with role {}, valid until {}:\n",
-            self.role, result.ends_at
-        ))?;
-        output.line(&format!(
-            "  hearth --ca {ca} --cert {cert} --key {key} status"
-        ))
+        output.json_or_line(&result, &text)
     }
 }

@@ -13,13 +13,10 @@ use super::authority::{CertificateAuthority, Subject, Validity};
 use super::node::{
     Authorities, Node, NodeAddresses, NodeLocation, Peers, copy_shared_files, write_config,
 };
-use super::secret::{
-    CertificateEntry, TOKEN_FILE_COMMENT, TokenFile, generate_secret, generate_token, hex,
-    random_bytes,
-};
+use super::secret::{generate_secret, generate_token_file, hex, random_bytes};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::shell_quote;
+use crate::support::text::{quote_path, shell_quote};
 use crate::support::{duration, private_files};
 
 /// Name of the initial token and client certificate.
@@ -124,10 +121,8 @@ impl Init {
     fn generate(&self, dir: &Path) -> Result<Vec<NodeAddresses>, Failure> {
         // Distinguishes the CAs of different clusters in browsers and in `security show`.
         let ca_suffix = hex(&random_bytes::<4>()?);
-        let (validity, ca_validity) = (
-            Validity::from_now(self.valid_for),
-            Validity::from_now(self.ca_valid_for),
-        );
+        let validity = Validity::from_now(self.valid_for);
+        let ca_validity = Validity::from_now(self.ca_valid_for);
         let (http, ca) =
             CertificateAuthority::create(&format!("Hearth CA {ca_suffix}"), ca_validity)?;
         let (peer, peer_ca) =
@@ -146,21 +141,8 @@ impl Init {
             )?
             .write(dir, ADMIN)?;
 
-        let (token, entry) = generate_token(ADMIN, Role::Admin)?;
-        let certificate = vec![CertificateEntry {
-            name: ADMIN.to_owned(),
-            role: Role::Admin,
-            revoked: false,
-        }];
-        let tokens = toml::to_string(&TokenFile {
-            token: vec![entry],
-            certificate,
-        })
-        .map_err(|error| Failure::Failed(format!("cannot serialize the token file: {error}")))?;
-        private_files::write(
-            &dir.join("tokens.toml"),
-            &format!("{TOKEN_FILE_COMMENT}{tokens}"),
-        )?;
+        let (token, token_file) = generate_token_file(ADMIN, Role::Admin)?;
+        private_files::write(&dir.join("tokens.toml"), &token_file)?;
         private_files::write(&dir.join("admin.token"), &format!("{token}\n"))?;
         private_files::write(
             &dir.join("peer.secret"),
@@ -213,7 +195,6 @@ impl Init {
         if output.format == Format::Json {
             return output.json(&result);
         }
-        let quote = |path: &Path| shell_quote(&path.display().to_string());
         output.line(&format!(
             "created {}: keep it private, because it grants full access to the cluster",
             dir.display()
@@ -233,13 +214,13 @@ impl Init {
         let commands: BTreeSet<String> = result
             .nodes
             .iter()
-            .map(|node| format!("  hearthd --config {}", quote(&node.config)))
+            .map(|node| format!("  hearthd --config {}", quote_path(&node.config)))
             .collect();
         commands
             .iter()
             .try_for_each(|command| output.line(command))?;
         if let Some(first) = members.iter().min_by_key(|member| &member.name) {
-            let data_dir = quote(&self.location(first, dir).data_dir());
+            let data_dir = quote_path(&self.location(first, dir).data_dir());
             output.line(&format!(
                 "\n\
                  then create the cluster, once, on the machine of {}:\n\n  hearth cluster \
@@ -250,8 +231,8 @@ impl Init {
         let options = format!(
             "--endpoints {} --ca {} --token-file {}",
             shell_quote(&result.endpoints.join(",")),
-            quote(&result.ca),
-            quote(&result.token_file),
+            quote_path(&result.ca),
+            quote_path(&result.token_file),
         );
         output.line(&format!(
             "\nthen check the cluster:\n\n  hearth {options} status"

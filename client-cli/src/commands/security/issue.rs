@@ -15,7 +15,7 @@ use super::node::{
 };
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::shell_quote;
+use crate::support::text::quote_path;
 use crate::support::{duration, private_files};
 
 /// Generates the directory for a new node, or renews the certificates of an existing node.
@@ -127,7 +127,7 @@ impl Issue {
         {
             let node_dir = node.dir.display();
             if *is_new {
-                let config = shell_quote(&node.config.display().to_string());
+                let config = quote_path(&node.config);
                 output.line(&format!(
                     "created {node_dir}, valid until {ends_at}: copy it to the node's machine and \
                      start the node"

@@ -187,10 +187,9 @@ pub(super) fn copy_shared_files(name: &str, dir: &Path) -> Result<(), Failure> {
             .into_iter()
             .max_by_key(|path| path.metadata().and_then(|file| file.modified()).ok());
         let from = newest.unwrap_or_else(|| dir.join(file));
-        let read_error = |error| Failure::file("read", &from, error);
         private_files::write(
             &dir.join(name).join(file),
-            &fs::read_to_string(&from).map_err(read_error)?,
+            &private_files::read_text(&from)?,
         )?;
     }
     Ok(())
@@ -251,18 +250,17 @@ pub(super) fn configured_install_dir(dir: &Path) -> Option<PathBuf> {
 #[derive(Debug, Clone)]
 pub(super) struct NodeLocation {
     /// Absolute path of the directory.
-    pub(super) dir: PathBuf,
+    dir: PathBuf,
     /// Whether the node is installed as a service on another machine.
-    pub(super) is_installed: bool,
+    is_installed: bool,
 }
 
 impl NodeLocation {
     /// Returns the location for the node `name`: `install_dir` if given, otherwise its directory in
     /// `dir`.
     pub(super) fn new(name: &str, dir: &Path, install_dir: Option<&Path>) -> Self {
-        let node_dir = install_dir.map_or_else(|| dir.join(name), Path::to_owned);
         Self {
-            dir: node_dir,
+            dir: install_dir.map_or_else(|| dir.join(name), Path::to_owned),
             is_installed: install_dir.is_some(),
         }
     }
@@ -294,15 +292,6 @@ pub(super) fn write_config(
     dir: &Path,
     location: &NodeLocation,
 ) -> Result<(), Failure> {
-    let text = render_config(addresses, peers, location)?;
-    private_files::write(&dir.join(&addresses.name).join(CONFIG_FILE), &text)
-}
-
-fn render_config(
-    addresses: &NodeAddresses,
-    peers: Peers<'_>,
-    location: &NodeLocation,
-) -> Result<String, Failure> {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let path = |path: PathBuf| match path.to_str() {
         Some(text) => Ok(quoted(text)),
@@ -349,7 +338,7 @@ fn render_config(
     for (key, file) in PEER_TLS_FILES {
         text.push_str(&format!("# {key} = {}\n", path(location.dir.join(file))?));
     }
-    Ok(text)
+    private_files::write(&dir.join(name).join(CONFIG_FILE), &text)
 }
 
 /// Returns the listen address for an advertised `address`: the wildcard address, or loopback if

@@ -1,6 +1,5 @@
 //! `hearth security revoke`
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -75,12 +74,8 @@ impl Revoke {
 }
 
 fn read_token_file(file: &Path) -> Result<Table, Failure> {
-    let table = fs::read_to_string(file).map_err(|error| error.to_string());
-    let table = table.and_then(|text| {
-        text.parse()
-            .map_err(|error: toml::de::Error| error.message().to_owned())
-    });
-    table.map_err(|error| Failure::file("read", file, error))
+    let table = toml::from_str(&private_files::read_text(file)?);
+    table.map_err(|error| Failure::file("read", file, error.message()))
 }
 
 /// Removes the tokens called `name`, and revokes the certificate if there is one. Returns whether

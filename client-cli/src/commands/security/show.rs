@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use serde::Serialize;
 
 use super::DIR;
 use super::certificate::{Certificate, format_expiry};
 use super::revoke::is_revoked;
+use crate::support::duration::DAY;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::shell_quote;
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Certificates with fewer days left than this should be renewed.
 const RENEWAL_THRESHOLD_DAYS: u64 = 30;
 /// Names added to every server certificate besides those passed to `security issue`.
@@ -65,12 +65,13 @@ impl Show {
         let mut certificates = Vec::new();
         for path in &self.paths {
             let before = certificates.len();
-            if path.is_dir() {
-                for file in find_certificate_files(path, 1)? {
-                    collect_certificates(file, now, &mut certificates)?;
-                }
+            let files = if path.is_dir() {
+                find_certificate_files(path, 1)?
             } else {
-                collect_certificates(path.clone(), now, &mut certificates)?;
+                vec![path.clone()]
+            };
+            for file in files {
+                collect_certificates(file, now, &mut certificates)?;
             }
             if certificates.len() == before {
                 return Err(Failure::Failed(format!(
@@ -180,16 +181,11 @@ impl CertificateStatus {
     }
 
     fn row(&self) -> [String; 6] {
-        let Certificate {
-            common_name: subject,
-            role,
-            alt_names: names,
-            ..
-        } = &self.certificate;
+        let names = &self.certificate.alt_names;
         [
             self.file.display().to_string(),
-            subject.clone(),
-            role.clone(),
+            self.certificate.common_name.clone(),
+            self.certificate.role.clone(),
             if names.is_empty() {
                 "-".to_owned()
             } else {

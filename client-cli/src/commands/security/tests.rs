@@ -9,6 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use hearth_client::mock_server::{MockServer, json};
 use hearth_client::tokens::Role;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -18,7 +21,7 @@ use tempfile::TempDir;
 use super::authority::{CertificateAuthority, Subject, Validity};
 use super::certificate::Certificate;
 use super::node::Node;
-use super::secret::{TokenFile, hash_secret};
+use super::secret::hash_secret;
 use crate::commands::tests::{Transcript, hearth, parse_line, run_parsed};
 use crate::support::failure::Failure;
 
@@ -79,26 +82,19 @@ fn roots(dir: &Path, file: &str) -> Arc<RootCertStore> {
 }
 
 #[allow(deprecated, reason = "the client uses this provider")]
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// Returns whether a client that trusts `ca` accepts `file` as the certificate of the server
 /// `name`.
 fn is_valid_server_cert(dir: &Path, file: &str, ca: &str, name: &str) -> bool {
-    let verifier =
-        rustls::client::WebPkiServerVerifier::builder_with_provider(roots(dir, ca), provider());
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots(dir, ca), provider());
     let name = ServerName::try_from(name).unwrap();
     let verifier = verifier.build().unwrap();
-    rustls::client::danger::ServerCertVerifier::verify_server_cert(
-        &*verifier,
-        &der(dir, file),
-        &[],
-        &name,
-        &[],
-        UnixTime::now(),
-    )
-    .is_ok()
+    verifier
+        .verify_server_cert(&der(dir, file), &[], &name, &[], UnixTime::now())
+        .is_ok()
 }
 
 /// Returns whether a server that trusts `ca` accepts `file` as a client certificate.
@@ -198,26 +194,16 @@ async fn certificates_are_valid_only_for_their_purpose() {
 #[tokio::test]
 async fn admin_token_matches_stored_hash() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1").await;
-    let file: TokenFile = toml::from_str(&read(&dir, "tokens.toml")).unwrap();
-    let [entry] = &file.token[..] else {
-        panic!("{file:?}")
-    };
+    let file = read_toml(&dir, "tokens.toml");
+    let field = |name: &str| file["token"][0][name].as_str().unwrap();
     let token = read(&dir, "admin.token");
     let ["hearth", id, secret] = token.trim().split('_').collect::<Vec<_>>()[..] else {
         panic!("{token}")
     };
-    assert_eq!(
-        (id.len(), secret.len(), entry.salt.len(), entry.hash.len()),
-        (16, 64, 32, 64)
-    );
-    assert_eq!(
-        (entry.id.as_str(), entry.name.as_str(), entry.role),
-        (id, "admin", Role::Admin)
-    );
-    let salt: Vec<u8> = (0..16)
-        .map(|index| u8::from_str_radix(&entry.salt[2 * index..2 * index + 2], 16).unwrap())
-        .collect();
-    assert_eq!(hash_secret(&salt, secret), entry.hash);
+    assert_eq!([id, secret, field("salt")].map(str::len), [16, 64, 32]);
+    assert_eq!(["id", "name", "role"].map(field), [id, "admin", "admin"]);
+    let salt = u128::from_str_radix(field("salt"), 16).unwrap();
+    assert_eq!(hash_secret(&salt.to_be_bytes(), secret), field("hash"));
 }
 
 /// Test case 2 of RFC 4231, to guarantee compatibility with other implementations.

@@ -1,4 +1,4 @@
-//! `hearth session end`
+//! `hearth session close`
 
 use hearth_client::client::Client;
 
