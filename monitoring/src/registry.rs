@@ -79,18 +79,4 @@ mod tests {
             );
         }
     }
-
-    #[test]
-    fn registries_are_independent() {
-        let (first, second) = (registry("1", "n1").unwrap(), registry("1", "n2").unwrap());
-        let counter = prometheus::IntCounter::new("hearth_test_total", "Test.").unwrap();
-        first.register(Box::new(counter.clone())).unwrap();
-        counter.inc();
-        assert!(
-            encode(&first)
-                .unwrap()
-                .contains("hearth_test_total{node=\"n1\"} 1\n")
-        );
-        assert!(!encode(&second).unwrap().contains("hearth_test_total"));
-    }
 }

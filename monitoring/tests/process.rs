@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use hearth_monitoring::logs::recent::RecentLogLimits;
@@ -125,15 +125,9 @@ fn file_logging_continues_after_stdout_closes() {
     stdout.read_line(&mut line).unwrap();
     stdout.read_line(&mut line).unwrap();
     drop(stdout);
-    let status = child.wait().unwrap();
-    let mut errors = String::new();
-    child
-        .stderr
-        .take()
-        .unwrap()
-        .read_to_string(&mut errors)
-        .unwrap();
-    assert!(status.success(), "{status}: {errors}");
+    let output = child.wait_with_output().unwrap();
+    let errors = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{errors}");
     assert!(!errors.contains("panicked"), "{errors}");
     assert_expected_lines(&file_lines(dir.path()));
 }

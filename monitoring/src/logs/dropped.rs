@@ -19,12 +19,6 @@ pub(super) struct DropCounters {
     pub(super) write_failed: Arc<AtomicU64>,
 }
 
-impl DropCounters {
-    pub(super) fn total(&self) -> u64 {
-        self.queue_full.dropped_lines() as u64 + self.write_failed.load(Ordering::Relaxed)
-    }
-}
-
 /// A collector that reads the counters when metrics are gathered.
 pub(super) struct DroppedLinesCollector {
     outputs: Vec<DropCounters>,
@@ -60,9 +54,9 @@ impl Collector for DroppedLinesCollector {
             return Vec::new();
         };
         for dropped in &self.outputs {
-            family
-                .with_label_values(&[dropped.output])
-                .inc_by(dropped.total());
+            let counter = family.with_label_values(&[dropped.output]);
+            counter.inc_by(dropped.queue_full.dropped_lines() as u64);
+            counter.inc_by(dropped.write_failed.load(Ordering::Relaxed));
         }
         family.collect()
     }

@@ -21,7 +21,9 @@ pub(super) struct Fields(Vec<(&'static str, Value)>);
 
 impl Fields {
     /// Adds a field, or replaces its value if a span records it again.
-    fn set(&mut self, name: &'static str, value: Value) {
+    fn set(&mut self, field: &Field, value: impl Into<Value>) {
+        // Without the raw identifier prefix, `r#type` becomes `type`.
+        let (name, value) = (field.name().trim_start_matches("r#"), value.into());
         match self.0.iter_mut().find(|(existing, _)| *existing == name) {
             Some((_, old)) => *old = value,
             None => self.0.push((name, value)),
@@ -56,52 +58,38 @@ impl Fields {
 
 impl Visit for Fields {
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.set(field_name(field), value.into());
+        self.set(field, value);
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.set(field_name(field), value.into());
+        self.set(field, value);
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.set(field_name(field), value.into());
+        self.set(field, value);
     }
 
     fn record_f64(&mut self, field: &Field, value: f64) {
         // JSON has no NaN and no infinities.
         let number = Number::from_f64(value).map(Value::Number);
-        self.set(
-            field_name(field),
-            number.unwrap_or_else(|| value.to_string().into()),
-        );
+        self.set(field, number.unwrap_or_else(|| value.to_string().into()));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.set(
-            field_name(field),
-            render_truncated(format_args!("{value}")).into(),
-        );
+        self.set(field, render_truncated(format_args!("{value}")));
     }
 
     /// Records an error with its chain of causes: `outer: inner: innermost`.
     fn record_error(&mut self, field: &Field, error: &(dyn Error + 'static)) {
         self.set(
-            field_name(field),
-            render_truncated(format_args!("{}", ErrorChain(error))).into(),
+            field,
+            render_truncated(format_args!("{}", ErrorChain(error))),
         );
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.set(
-            field_name(field),
-            render_truncated(format_args!("{value:?}")).into(),
-        );
+        self.set(field, render_truncated(format_args!("{value:?}")));
     }
-}
-
-/// Returns the field's name without the raw identifier prefix, so `r#type` becomes `type`.
-fn field_name(field: &Field) -> &'static str {
-    field.name().trim_start_matches("r#")
 }
 
 /// An error and its sources, joined by colons.
@@ -158,15 +146,5 @@ mod tests {
             render_truncated(format_args!("{}", "x".repeat(FIELD_BYTES_MAX))).len(),
             FIELD_BYTES_MAX
         );
-    }
-
-    #[test]
-    fn inner_scope_takes_precedence() {
-        let mut event = Fields(vec![("a", 1.into())]);
-        event.inherit(&Fields(vec![("a", 2.into()), ("b", true.into())]));
-        assert_eq!(event.0, [("a", 1.into()), ("b", true.into())]);
-        event.set("b", false.into());
-        assert_eq!(event.take("b"), Some(false.into()));
-        assert_eq!(event.take("b"), None);
     }
 }

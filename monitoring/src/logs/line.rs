@@ -88,7 +88,7 @@ impl Line<'_> {
     }
 }
 
-/// The escape sequences of the text format. All are empty if colour is disabled.
+/// The escape sequences of the text format. By default all are empty, which disables colour.
 #[derive(Default)]
 pub(super) struct Style {
     dim: &'static str,
@@ -101,11 +101,6 @@ pub(super) struct Style {
 }
 
 impl Style {
-    /// Returns a style without escape sequences.
-    pub(super) fn plain() -> Self {
-        Self::default()
-    }
-
     /// Returns a style with ANSI (ECMA-48) colours.
     pub(super) fn coloured() -> Self {
         Self {

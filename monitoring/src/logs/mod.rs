@@ -179,7 +179,7 @@ fn build_subscriber(
     let mut sinks = vec![match config.format {
         LogFormat::Json => Sink::Json(queue),
         LogFormat::Text if config.colour => Sink::Text(queue, Style::coloured()),
-        LogFormat::Text => Sink::Text(queue, Style::plain()),
+        LogFormat::Text => Sink::Text(queue, Style::default()),
     }];
     if let Some(dir) = &config.dir {
         if config.files_max < 2 {
@@ -195,7 +195,11 @@ fn build_subscriber(
             files,
         )));
     }
-    let layer = LogLayer::new(config.node.clone(), sinks, recent);
+    let layer = LogLayer {
+        node: config.node.clone(),
+        sinks,
+        recent,
+    };
     let dispatch = Dispatch::new(tracing_subscriber::registry().with(filter).with(layer));
     Ok((dispatch, guard))
 }
@@ -282,11 +286,6 @@ impl LogGuard {
     /// Returns the in-memory buffer of recent lines.
     pub fn recent_logs(&self) -> Arc<RecentLogs> {
         Arc::clone(&self.recent)
-    }
-
-    /// Returns the total number of lines dropped so far, across all outputs.
-    pub fn dropped_lines(&self) -> u64 {
-        self.drop_counters.iter().map(DropCounters::total).sum()
     }
 }
 

@@ -301,51 +301,53 @@ mod tests {
             &line(2, ",\"message\":\",\\\"request_id\\\":\\\"a\\\"\""),
         );
         recent.push(Level::ERROR, &line(3, ",\"request_id\":\"ab\""));
-        let matching = |query: LogQuery<'_>| seconds(&recent.select(&query));
-        assert_eq!(
-            matching(LogQuery {
-                level: Level::INFO,
-                ..ALL
-            }),
-            [1, 2, 3]
-        );
-        assert_eq!(
-            matching(LogQuery {
-                level: Level::ERROR,
-                ..ALL
-            }),
-            [3]
-        );
-        assert_eq!(
-            matching(LogQuery {
-                since: Some("2026-01-31T12:34:02"),
-                ..ALL
-            }),
-            [2, 3]
-        );
-        assert_eq!(
-            matching(LogQuery {
-                request_id: Some("a"),
-                ..ALL
-            }),
-            [0, 1]
-        );
-        assert_eq!(
-            matching(LogQuery {
-                lines_max: 2,
-                ..ALL
-            }),
-            [2, 3],
-            "the newest lines are selected"
-        );
-        assert_eq!(
-            matching(LogQuery {
-                bytes_max: 1,
-                ..ALL
-            }),
-            [3],
-            "at least one line is returned"
-        );
+        for (query, expected) in [
+            (
+                LogQuery {
+                    level: Level::INFO,
+                    ..ALL
+                },
+                &[1, 2, 3][..],
+            ),
+            (
+                LogQuery {
+                    level: Level::ERROR,
+                    ..ALL
+                },
+                &[3],
+            ),
+            (
+                LogQuery {
+                    since: Some("2026-01-31T12:34:02"),
+                    ..ALL
+                },
+                &[2, 3],
+            ),
+            (
+                LogQuery {
+                    request_id: Some("a"),
+                    ..ALL
+                },
+                &[0, 1],
+            ),
+            // The newest lines are selected, and at least one.
+            (
+                LogQuery {
+                    lines_max: 2,
+                    ..ALL
+                },
+                &[2, 3],
+            ),
+            (
+                LogQuery {
+                    bytes_max: 1,
+                    ..ALL
+                },
+                &[3],
+            ),
+        ] {
+            assert_eq!(seconds(&recent.select(&query)), expected, "{query:?}");
+        }
     }
 
     #[test]

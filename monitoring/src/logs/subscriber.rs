@@ -26,20 +26,10 @@ pub(super) enum Sink {
 /// A layer that renders each event as one line per sink.
 pub(super) struct LogLayer {
     /// The node's name.
-    node: String,
-    sinks: Vec<Sink>,
+    pub(super) node: String,
+    pub(super) sinks: Vec<Sink>,
     /// The in-memory buffer, which also receives every line.
-    recent: Arc<RecentLogs>,
-}
-
-impl LogLayer {
-    pub(super) fn new(node: String, sinks: Vec<Sink>, recent: Arc<RecentLogs>) -> Self {
-        Self {
-            node,
-            sinks,
-            recent,
-        }
-    }
+    pub(super) recent: Arc<RecentLogs>,
 }
 
 impl<S> Layer<S> for LogLayer

@@ -1,31 +1,9 @@
 use std::fs;
-use std::sync::Mutex;
 
 use serde_json::Value;
 use tracing::{error, info, info_span, warn};
 
 use super::*;
-
-/// Captures standard output in a test.
-#[derive(Clone, Default)]
-struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
-
-impl Write for CapturedOutput {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl CapturedOutput {
-    fn text(&self) -> String {
-        String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
-    }
-}
 
 fn config(format: LogFormat) -> LogConfig {
     LogConfig {
@@ -43,13 +21,18 @@ fn config(format: LogFormat) -> LogConfig {
     }
 }
 
-/// Runs `events` and returns the text written to standard output.
-fn capture(config: &LogConfig, events: impl FnOnce()) -> String {
-    let stdout = CapturedOutput::default();
-    let (dispatch, guard) = build_subscriber(config, stdout.clone()).unwrap();
+/// Runs `events`, and returns the text written to standard output and the in-memory buffer.
+fn capture_with_recent(config: &LogConfig, events: impl FnOnce()) -> (String, Arc<RecentLogs>) {
+    let stdout = tempfile::NamedTempFile::new().unwrap();
+    let (dispatch, guard) = build_subscriber(config, stdout.reopen().unwrap()).unwrap();
     tracing::dispatcher::with_default(&dispatch, events);
+    let recent = guard.recent_logs();
     drop(guard);
-    stdout.text()
+    (fs::read_to_string(stdout).unwrap(), recent)
+}
+
+fn capture(config: &LogConfig, events: impl FnOnce()) -> String {
+    capture_with_recent(config, events).0
 }
 
 fn parse_lines(lines: &str) -> Vec<Value> {
@@ -102,7 +85,7 @@ fn inherits_span_fields_with_innermost_first() {
         );
         let _outer = outer.enter();
         let _inner = info_span!("inner", key = "inner").entered();
-        outer.record("late", 7);
+        outer.record("late", 6).record("late", 7);
         info!("one");
         info!(key = "event", "two");
     }));
@@ -188,60 +171,21 @@ fn errors_name_invalid_setting() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
-    let good = config(LogFormat::Json);
-    let table = [
-        (
-            LogConfig {
-                level: "inof".to_owned(),
-                ..good.clone()
-            },
-            "log.level: \"inof\"",
-        ),
-        (
-            LogConfig {
-                level: String::new(),
-                ..good.clone()
-            },
-            "log.level: \"\"",
-        ),
-        (
-            LogConfig {
-                level: "info,a=loud".to_owned(),
-                ..good.clone()
-            },
-            "log.level: ",
-        ),
-        (
-            LogConfig {
-                level: "info,a[b=c".to_owned(),
-                ..good.clone()
-            },
-            "log.level: ",
-        ),
-        (
-            LogConfig {
-                dir: Some(file.clone()),
-                ..good.clone()
-            },
-            "log.dir: ",
-        ),
-        (
-            LogConfig {
-                dir: Some(file.join("below")),
-                ..good.clone()
-            },
-            "log.dir: ",
-        ),
-        (
-            LogConfig {
-                dir: Some(dir.path().into()),
-                files_max: 1,
-                ..good
-            },
-            "log.files_max: 1 ",
-        ),
-    ];
-    for (config, expected) in table {
+    for (level, dir, files_max, expected) in [
+        ("inof", None, 2, "log.level: \"inof\""),
+        ("", None, 2, "log.level: \"\""),
+        ("info,a=loud", None, 2, "log.level: "),
+        ("info,a[b=c", None, 2, "log.level: "),
+        ("info", Some(file.clone()), 2, "log.dir: "),
+        ("info", Some(file.join("below")), 2, "log.dir: "),
+        ("info", Some(dir.path().into()), 1, "log.files_max: 1 "),
+    ] {
+        let config = LogConfig {
+            level: level.to_owned(),
+            dir,
+            files_max,
+            ..config(LogFormat::Json)
+        };
         let error = build_subscriber(&config, io::sink())
             .unwrap_err()
             .to_string();
@@ -259,52 +203,37 @@ fn appends_json_to_daily_files_and_prunes_old_ones() {
     };
     capture(&config, || info!(request_id = "r-1", "first"));
     capture(&config, || info!("second"));
-    let files: Vec<_> = fs::read_dir(&logs)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .collect();
-    let [file] = files.as_slice() else {
-        panic!("{files:?}")
+    let names = || {
+        let entries = fs::read_dir(&logs).unwrap();
+        let mut names: Vec<_> = entries
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
+        names.sort();
+        names
     };
-    let name = file.file_name().unwrap().to_str().unwrap();
+    let [name] = <[String; 1]>::try_from(names()).unwrap();
     // hearthd.2026-01-31.log
     assert!(
         name.starts_with("hearthd.20") && name.ends_with(".log") && name.len() == 22,
         "{name}"
     );
-    let lines = parse_lines(&fs::read_to_string(file).unwrap());
+    let lines = parse_lines(&fs::read_to_string(logs.join(&name)).unwrap());
     assert_eq!(
-        (&lines[0]["message"], &lines[0]["request_id"]),
-        (&"first".into(), &"r-1".into())
+        [&lines[0]["message"], &lines[0]["request_id"]],
+        ["first", "r-1"]
     );
-    assert_eq!(
-        (&lines[1]["message"], &lines[1]["node"]),
-        (&"second".into(), &"n1".into())
-    );
+    assert_eq!([&lines[1]["message"], &lines[1]["node"]], ["second", "n1"]);
 
     for day in 1..=4 {
         fs::write(logs.join(format!("hearthd.2001-01-0{day}.log")), "").unwrap();
     }
-    let unrelated_files = ["hearthd-crash.log", "hearthd.2001-01-01.copy.log"];
-    unrelated_files
-        .iter()
-        .for_each(|name| fs::write(logs.join(name), "").unwrap());
+    let [crash, copy] = ["hearthd-crash.log", "hearthd.2001-01-01.copy.log"];
+    for unrelated in [crash, copy] {
+        fs::write(logs.join(unrelated), "").unwrap();
+    }
     for _restart in 0..2 {
         capture(&config, || info!("third"));
-        let mut remaining: Vec<_> = fs::read_dir(&logs)
-            .unwrap()
-            .map(|entry| entry.unwrap().file_name())
-            .collect();
-        remaining.sort();
-        assert_eq!(
-            remaining,
-            [
-                unrelated_files[0],
-                unrelated_files[1],
-                "hearthd.2001-01-04.log",
-                name
-            ]
-        );
+        assert_eq!(names(), [crash, copy, "hearthd.2001-01-04.log", &name]);
     }
 }
 
@@ -332,28 +261,24 @@ fn blocked_output_drops_and_counts_lines() {
     let (dispatch, guard) = build_subscriber(&config, BlockedOutput(stuck)).unwrap();
     let registry = Registry::new();
     guard.register_metrics(&registry).unwrap();
-    let metric = || crate::registry::encode(&registry).unwrap();
-    assert!(
-        metric().contains("hearth_log_lines_dropped_total{output=\"stdout\"} 0\n"),
-        "{}",
-        metric()
-    );
+    let dropped = || {
+        let text = crate::registry::encode(&registry).unwrap();
+        let name = "hearth_log_lines_dropped_total{output=\"stdout\"} ";
+        let count = text.lines().find_map(|line| line.strip_prefix(name));
+        count.unwrap().parse::<u64>().unwrap()
+    };
+    assert_eq!(dropped(), 0);
     // At most 10 lines are queued and one batch is being written, so most of these lines are
     // dropped.
     let padding = "x".repeat(4000);
     tracing::dispatcher::with_default(&dispatch, || (0..1000).for_each(|_| info!(padding, "line")));
-    let dropped = guard.dropped_lines();
-    assert!((900..1000).contains(&dropped), "{dropped}");
-    let expected = format!("hearth_log_lines_dropped_total{{output=\"stdout\"}} {dropped}\n");
-    assert!(metric().contains(&expected), "{}", metric());
+    assert!((900..1000).contains(&dropped()), "{}", dropped());
     drop(release);
 }
 
 #[test]
 fn buffers_recent_lines_verbatim() {
-    let stdout = CapturedOutput::default();
-    let (dispatch, guard) = build_subscriber(&config(LogFormat::Json), stdout.clone()).unwrap();
-    tracing::dispatcher::with_default(&dispatch, || {
+    let (stdout, recent) = capture_with_recent(&config(LogFormat::Json), || {
         info!(request_id = "r-1", "one");
         tracing::debug!("less severe than log.level");
         warn!("two");
@@ -366,9 +291,8 @@ fn buffers_recent_lines_verbatim() {
         lines_max: 10,
         bytes_max: 10_000,
     };
-    let buffered = guard.recent_logs().select(&all).lines;
-    drop(guard);
-    assert_eq!(buffered, stdout.text());
+    let buffered = recent.select(&all).lines;
+    assert_eq!(buffered, stdout);
     assert!(
         buffered
             .lines()

@@ -134,14 +134,10 @@ mod tests {
 
     #[test]
     fn writes_large_batch_without_flush() {
-        let flaky = FlakyWriter {
-            failures_left: 0,
-            written: Vec::new(),
-        };
-        let mut output = BatchWriter::new(flaky, "test", Arc::default());
+        let mut output = BatchWriter::new(Vec::new(), "test", Arc::default());
         for _ in 0..=BATCH_BYTES_MAX / 8 {
             output.write_all(b"1234567\n").unwrap();
         }
-        assert!(output.inner.written.len() >= BATCH_BYTES_MAX);
+        assert!(output.inner.len() >= BATCH_BYTES_MAX);
     }
 }

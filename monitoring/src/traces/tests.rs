@@ -34,7 +34,7 @@ async fn client_sampling_decision_overrides_random_sampling() {
     let (never, always) = (tracer(0.0).0, tracer(100.0).0);
     let is_traced = |tracer: &Arc<Tracer>, headers: HeaderMap| {
         tracer
-            .start_request_span(&headers, || "GET /".to_owned())
+            .start_request_span(&headers, String::new)
             .map(|span| span.context().trace_id)
     };
 
@@ -59,7 +59,7 @@ async fn child_span_uses_task_local_context() {
     assert_eq!(current(), None);
     assert!(tracer.current_child_span("a part").is_none());
     let request = tracer
-        .start_request_span(&HeaderMap::new(), || "GET /".to_owned())
+        .start_request_span(&HeaderMap::new(), String::new)
         .unwrap();
     let child = with_context(request.context(), async {
         tracer.current_child_span("a part").unwrap()
@@ -75,7 +75,7 @@ async fn unexported_spans_are_counted_and_do_not_block() {
     let (tracer, registry) = tracer(100.0);
     let total = 20_000;
     for _ in 0..total {
-        drop(tracer.start_request_span(&HeaderMap::new(), || "GET /".to_owned()));
+        drop(tracer.start_request_span(&HeaderMap::new(), String::new));
     }
     tokio::task::spawn_blocking(move || tracer.export_queue.close(Duration::from_secs(60)))
         .await
