@@ -25,7 +25,8 @@ fn main() -> ExitCode {
     };
     let result = match action {
         Action::Print(text) => print(&text),
-        Action::Man(directory) => config::write_man_pages(&directory)
+        Action::Completions { shell } => print(&config::completion_script(shell)),
+        Action::Man { directory } => config::write_man_pages(&directory)
             .map(|()| ExitCode::SUCCESS)
             .with_context(|| format!("cannot write to {}", directory.display())),
         Action::CheckConfig(options) => node::check(&options).and_then(|()| {

@@ -4,9 +4,12 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use hearth_raft::Member;
+use tokio::sync::Semaphore;
 
+use crate::compute::local_program::config::LocalProgramConfig;
 use crate::config::memory;
 use crate::config::settings::Settings;
+use crate::config::values::InitialCluster;
 
 /// A setting with an invalid or suspicious value.
 #[derive(Debug)]
@@ -25,6 +28,11 @@ impl InvalidSetting {
     }
 }
 
+/// Fails with the `reason` why the value of `key` is invalid.
+pub(super) fn reject<T>(key: &'static str, reason: impl Into<String>) -> Result<T, InvalidSetting> {
+    Err(InvalidSetting::new(key, reason))
+}
+
 /// Rejects settings that a node cannot run with.
 pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
     check_minimums(s)?;
@@ -32,38 +40,38 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
     let cache_bytes = s.storage_cache_bytes.as_u64();
     if cache_bytes < 8 << 20 {
         let reason = format!("must be at least 8MiB, got {cache_bytes} bytes");
-        return Err(InvalidSetting::new("storage.cache_bytes", reason));
+        return reject("storage.cache_bytes", reason);
     }
     if let Some(bytes) = s.storage_memory_bytes_max.map(|size| size.as_u64())
         && bytes < memory::QUOTA_BYTES_MIN
     {
         let reason = format!("must be at least 1MiB, got {bytes} bytes");
-        return Err(InvalidSetting::new("storage.memory_bytes_max", reason));
+        return reject("storage.memory_bytes_max", reason);
     }
     if !(1..=100).contains(&s.http_bulk_share_percent) {
-        return Err(InvalidSetting::new(
+        return reject(
             "http.bulk_share_percent",
             format!(
                 "must be between 1 and 100, got {}",
                 s.http_bulk_share_percent
             ),
-        ));
+        );
     }
     if s.log_files_max < 2 {
-        return Err(InvalidSetting::new(
+        return reject(
             "log.files_max",
             format!(
                 "must be at least 2 (today's file and the previous file), got {}",
                 s.log_files_max
             ),
-        ));
+        );
     }
     // More frequent hash checks cost more than they are worth.
     let verify_interval = s.cluster_verify_interval;
     if !verify_interval.is_zero() && verify_interval < Duration::from_secs(1) {
         let reason =
             format!("must be at least 1s, or 0s to disable verification, got {verify_interval:?}");
-        return Err(InvalidSetting::new("cluster.verify_interval", reason));
+        return reject("cluster.verify_interval", reason);
     }
     // A cached response must be kept for as long as this node or the leader may retry the write.
     let window_min = s.request_timeout.saturating_mul(2);
@@ -72,13 +80,10 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
             "{:?} is less than twice request_timeout ({window_min:?})",
             s.idempotency_window
         );
-        return Err(InvalidSetting::new("idempotency.window", reason));
+        return reject("idempotency.window", reason);
     }
     if s.etcd_advertise.is_some() && s.etcd_listen.is_none() {
-        return Err(InvalidSetting::new(
-            "etcd.advertise",
-            "requires etcd.listen",
-        ));
+        return reject("etcd.advertise", "requires etcd.listen");
     }
     check_timeouts(s)?;
     check_members(s)?;
@@ -110,10 +115,7 @@ fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
     ];
     for (key, value) in durations {
         if value < Duration::from_millis(10) {
-            return Err(InvalidSetting::new(
-                key,
-                format!("must be at least 10ms, got {value:?}"),
-            ));
+            return reject(key, format!("must be at least 10ms, got {value:?}"));
         }
     }
     let positive = [
@@ -140,7 +142,7 @@ fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
     ];
     for (key, value) in positive {
         if value == 0 {
-            return Err(InvalidSetting::new(key, "must be at least 1"));
+            return reject(key, "must be at least 1");
         }
     }
     Ok(())
@@ -169,7 +171,7 @@ fn check_ports(s: &Settings) -> Result<(), InvalidSetting> {
                 let reason = format!(
                     "{listen} conflicts with {other_key} ({other}). Use a different port for each"
                 );
-                return Err(InvalidSetting::new(key, reason));
+                return reject(key, reason);
             }
             taken.push((key, listen, address));
         }
@@ -190,62 +192,59 @@ fn check_timeouts(s: &Settings) -> Result<(), InvalidSetting> {
         let reason = format!(
             "{heartbeat:?} is not between 10ms and half of raft.election_timeout_min ({min:?})"
         );
-        return Err(InvalidSetting::new("raft.heartbeat_interval", reason));
+        return reject("raft.heartbeat_interval", reason);
     }
     if min >= max {
         let reason = format!("{max:?} must be greater than raft.election_timeout_min ({min:?})");
-        return Err(InvalidSetting::new("raft.election_timeout_max", reason));
+        return reject("raft.election_timeout_max", reason);
     }
     if s.storage_stall_timeout < max {
         let reason = format!(
             "{:?} is less than raft.election_timeout_max ({max:?})",
             s.storage_stall_timeout
         );
-        return Err(InvalidSetting::new("storage.stall_timeout", reason));
+        return reject("storage.stall_timeout", reason);
     }
     // A restart or a disk stall must not make a node count as dead.
     let dead_after_min = max.saturating_mul(10);
-    match s
-        .cluster_remove_dead_after
-        .filter(|after| *after < dead_after_min)
+    if let Some(after) = s.cluster_remove_dead_after
+        && after < dead_after_min
     {
-        Some(after) => {
-            let reason = format!(
-                "{after:?} is less than ten times raft.election_timeout_max ({dead_after_min:?})"
-            );
-            Err(InvalidSetting::new("cluster.remove_dead_after", reason))
-        }
-        None => Ok(()),
+        let reason = format!(
+            "{after:?} is less than ten times raft.election_timeout_max ({dead_after_min:?})"
+        );
+        return reject("cluster.remove_dead_after", reason);
     }
+    Ok(())
 }
 
 /// Rejects an `initial_cluster` that omits this node or cannot form a cluster. A joining node
 /// ignores the list.
 fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
     if s.replace.is_some() && s.join.is_empty() {
-        return Err(InvalidSetting::new(
+        return reject(
             "replace",
             "requires join. Set join to the peer addresses of the cluster that contains the \
              member to replace",
-        ));
+        );
     }
     if s.bootstrap_backup.is_some() && (s.rejoin || !s.join.is_empty()) {
         let reason = "creates a new cluster, but join and rejoin require an existing cluster. \
                       Remove bootstrap_backup, or remove join and rejoin";
-        return Err(InvalidSetting::new("bootstrap_backup", reason));
+        return reject("bootstrap_backup", reason);
     }
-    let Some(list) = s.initial_cluster.as_ref().filter(|_| s.join.is_empty()) else {
+    let Some(InitialCluster(members)) = s.initial_cluster.as_ref().filter(|_| s.join.is_empty())
+    else {
         return Ok(());
     };
-    let invalid = |reason: String| Err(InvalidSetting::new("initial_cluster", reason));
-    if !list.0.iter().any(|member| member.name == s.name) {
+    let invalid = |reason: String| reject("initial_cluster", reason);
+    if !members.iter().any(|member| member.name == s.name) {
         return invalid(format!("does not include this node ({})", s.name));
     }
     // Detect a configuration copied from another node: peers would look for this node at that
     // node's address.
     let advertised = s.peer_advertise.as_ref();
-    if let Some(other) = list
-        .0
+    if let Some(other) = members
         .iter()
         .find(|member| member.name != s.name && Some(&member.peer) == advertised)
     {
@@ -253,24 +252,22 @@ fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
             "{} is the address of {} in initial_cluster, but this node is {}",
             other.peer, other.name, s.name
         );
-        return Err(InvalidSetting::new("peer_advertise", reason));
+        return reject("peer_advertise", reason);
     }
-    if list.0.len() == 1 {
+    if members.len() == 1 {
         return Ok(());
     }
     if let Some(Member { name, peer, .. }) =
-        list.0.iter().find(|member| member.peer.ends_with(":0"))
+        members.iter().find(|member| member.peer.ends_with(":0"))
     {
         return invalid(format!("{name}={peer}: peers cannot connect to port 0"));
     }
     // Reject a mix of local and remote addresses: every machine would resolve the local addresses
     // to itself.
-    let remote = list
-        .0
+    let remote = members
         .iter()
         .find(|member| AddressScope::of(&member.peer) == AddressScope::Remote);
-    let local = list
-        .0
+    let local = members
         .iter()
         .find(|member| AddressScope::of(&member.peer) != AddressScope::Remote);
     if let (Some(remote), Some(local)) = (remote, local) {
@@ -285,75 +282,45 @@ fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
 
 /// Rejects security settings that are incomplete or mutually exclusive.
 fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
-    let dependencies = [
-        (
-            "security.tls_cert",
-            &s.security_tls_cert,
-            "security.tls_key",
-            &s.security_tls_key,
-        ),
-        (
-            "security.tls_key",
-            &s.security_tls_key,
-            "security.tls_cert",
-            &s.security_tls_cert,
-        ),
-        (
-            "security.client_ca",
-            &s.security_client_ca,
-            "security.tls_cert",
-            &s.security_tls_cert,
-        ),
-        (
-            "security.peer_cert",
-            &s.security_peer_cert,
-            "security.peer_key",
-            &s.security_peer_key,
-        ),
-        (
-            "security.peer_cert",
-            &s.security_peer_cert,
-            "security.peer_ca",
-            &s.security_peer_ca,
-        ),
-        (
-            "security.peer_key",
-            &s.security_peer_key,
-            "security.peer_cert",
-            &s.security_peer_cert,
-        ),
-        (
-            "security.peer_ca",
-            &s.security_peer_ca,
-            "security.peer_cert",
-            &s.security_peer_cert,
-        ),
-    ];
-    for (key, value, required_key, required) in dependencies {
+    let tls_cert = ("security.tls_cert", &s.security_tls_cert);
+    let tls_key = ("security.tls_key", &s.security_tls_key);
+    let client_ca = ("security.client_ca", &s.security_client_ca);
+    let peer_cert = ("security.peer_cert", &s.security_peer_cert);
+    let peer_key = ("security.peer_key", &s.security_peer_key);
+    let peer_ca = ("security.peer_ca", &s.security_peer_ca);
+    for ((key, value), (required_key, required)) in [
+        (tls_cert, tls_key),
+        (tls_key, tls_cert),
+        (client_ca, tls_cert),
+        (peer_cert, peer_key),
+        (peer_cert, peer_ca),
+        (peer_key, peer_cert),
+        (peer_ca, peer_cert),
+    ] {
         if value.is_some() && required.is_none() {
-            return Err(InvalidSetting::new(key, format!("requires {required_key}")));
+            return reject(key, format!("requires {required_key}"));
         }
     }
     if s.security_peer_secret.is_some() && s.security_peer_cert.is_some() {
-        return Err(InvalidSetting::new(
+        return reject(
             "security.peer_secret",
             "cannot be used with security.peer_cert. Choose one method of peer authentication",
-        ));
+        );
     }
     let has_client_auth = requires_client_auth(s);
     if s.no_auth && has_client_auth {
-        return Err(InvalidSetting::new(
+        return reject(
             "no_auth",
             "conflicts with security.tokens and security.client_ca. Remove either no_auth or \
              those settings",
-        ));
+        );
     }
     // A browser presents a client certificate on behalf of any page, but does not attach a token.
     let is_open = !has_client_auth || s.security_client_ca.is_some();
     if is_open && s.http_cors_origins.iter().any(|origin| origin == "*") {
         let reason = "* would let any web page act with its visitor's access. List the allowed \
                       origins, or authenticate clients with security.tokens only";
-        return Err(InvalidSetting::new("http.cors_origins", reason));
+        return reject("http.cors_origins", reason);
     }
     Ok(())
 }
@@ -363,12 +330,16 @@ fn requires_client_auth(s: &Settings) -> bool {
     s.security_tokens.is_some() || s.security_client_ca.is_some()
 }
 
+/// Returns whether peers can authenticate.
+fn has_peer_auth(s: &Settings) -> bool {
+    s.security_peer_secret.is_some() || s.security_peer_cert.is_some()
+}
+
 /// Rejects a non-loopback listener that is neither secured nor explicitly marked insecure.
 fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
     let tls_ok = s.insecure || s.security_tls_cert.is_some();
     let client_auth_ok = s.no_auth || requires_client_auth(s);
-    let has_peer_auth = s.security_peer_secret.is_some() || s.security_peer_cert.is_some();
-    let peer_auth_ok = s.insecure || (has_peer_auth && !s.security_peer_allow_plaintext);
+    let peer_auth_ok = s.insecure || (has_peer_auth(s) && !s.security_peer_allow_plaintext);
     let for_clients = [
         (
             tls_ok,
@@ -379,16 +350,12 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
             "security.tokens for client authentication (or no_auth)",
         ),
     ];
-    let for_peers = match has_peer_auth {
-        true => [(
-            peer_auth_ok,
-            "insecure, because security.peer_allow_plaintext allows unauthenticated peers",
-        )],
-        false => [(
-            peer_auth_ok,
-            "security.peer_secret for peer authentication (or insecure)",
-        )],
+    let peer_remedy = if has_peer_auth(s) {
+        "insecure, because security.peer_allow_plaintext allows unauthenticated peers"
+    } else {
+        "security.peer_secret for peer authentication (or insecure)"
     };
+    let for_peers = [(peer_auth_ok, peer_remedy)];
     let admin = s.http_admin_listen.as_ref();
     let addresses = [
         ("http_listen", Some(&s.http_listen), &for_clients[..]),
@@ -415,8 +382,57 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
                  init to generate the required files",
                 missing.join(", and ")
             );
-            return Err(InvalidSetting::new(key, reason));
+            return reject(key, reason);
         }
+    }
+    Ok(())
+}
+
+/// Validates everything about the local program that does not depend on the file system, because
+/// the program may be installed later.
+pub(super) fn check_local_program(config: &LocalProgramConfig) -> Result<(), InvalidSetting> {
+    let LocalProgramConfig {
+        running_max,
+        queue_max,
+        ..
+    } = *config;
+    for (key, path) in [
+        ("compute.local_program.path", &config.program),
+        ("compute.local_program.working_dir", &config.working_dir),
+    ] {
+        if !path.is_absolute() || path.as_os_str().as_encoded_bytes().contains(&0) {
+            return reject(key, format!("{} is not an absolute path", path.display()));
+        }
+    }
+    if config.args.iter().any(|arg| arg.contains('\0')) {
+        return reject(
+            "compute.local_program.args",
+            "an argument contains a NUL byte",
+        );
+    }
+    for (name, value) in &config.env {
+        if name.contains('\0') || value.contains('\0') {
+            let reason =
+                format!("{name:?} is not a valid variable name, or its value contains a NUL byte");
+            return reject("compute.local_program.env", reason);
+        }
+    }
+    if running_max == 0 {
+        return reject(
+            "compute.local_program.running_max",
+            "must be greater than zero",
+        );
+    }
+    if running_max.saturating_add(queue_max) > Semaphore::MAX_PERMITS {
+        let reason = format!(
+            "{queue_max} is too large: its sum with running_max must be at most {}",
+            Semaphore::MAX_PERMITS
+        );
+        return reject("compute.local_program.queue_max", reason);
+    }
+    if config.pool.size > 0 && config.precompute_runs_max() == 0 {
+        let reason = format!("requires running_max to be at least 4, but it is {running_max}");
+        return reject("compute.local_program.pool", reason);
     }
     Ok(())
 }
@@ -424,6 +440,7 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
 /// Returns warnings about settings that are valid but probably unintended.
 pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting> {
     let mut warnings = Vec::new();
+    let mut warn = |key, reason: String| warnings.push(InvalidSetting { key, reason });
     let members = s.initial_members();
     let others = members
         .iter()
@@ -444,7 +461,7 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
         let reason = format!(
             "{name} is advertised at {peer}, a wildcard address that other nodes cannot connect to"
         );
-        warnings.push(InvalidSetting::new(key, reason));
+        warn(key, reason);
     }
     if is_on_several_machines && AddressScope::of(&s.peer_listen) == AddressScope::Loopback {
         let reason = format!(
@@ -456,7 +473,7 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
                 "join"
             }
         );
-        warnings.push(InvalidSetting::new("peer_listen", reason));
+        warn("peer_listen", reason);
     }
     let is_used_remotely =
         is_on_several_machines || AddressScope::of(&s.http_listen) != AddressScope::Loopback;
@@ -470,16 +487,15 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
             "this node advertises {http_advertise}, a loopback or wildcard address that other \
              machines cannot connect to"
         );
-        warnings.push(InvalidSetting::new("http_advertise", reason));
+        warn("http_advertise", reason);
     }
     if s.security_peer_allow_plaintext {
         let reason = "anyone who can reach the peer port can join the cluster and read or modify \
                       all data. Remove this setting as soon as all nodes have peer credentials";
-        warnings.push(InvalidSetting::new("security.peer_allow_plaintext", reason));
+        warn("security.peer_allow_plaintext", reason.to_owned());
     }
-    let has_peer_auth = s.security_peer_secret.is_some() || s.security_peer_cert.is_some();
     if requires_client_auth(s)
-        && !has_peer_auth
+        && !has_peer_auth(s)
         && AddressScope::of(&s.peer_listen) != AddressScope::Loopback
     {
         let reason = format!(
@@ -488,7 +504,7 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
              security.peer_secret on all nodes",
             s.peer_listen
         );
-        warnings.push(InvalidSetting::new("peer_listen", reason));
+        warn("peer_listen", reason);
     }
     // PID 1 indicates that the node runs in a container.
     if std::process::id() == 1 && AddressScope::of(&s.http_listen) == AddressScope::Loopback {
@@ -497,7 +513,7 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
              --http-listen 0.0.0.0:8080 --insecure --no-auth",
             s.http_listen
         );
-        warnings.push(InvalidSetting::new("http_listen", reason));
+        warn("http_listen", reason);
     }
     warnings.extend(program_warning(s));
     warnings

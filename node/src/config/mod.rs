@@ -55,7 +55,7 @@ use crate::sys;
 struct Cli {
     /// Subcommand to run instead of a node
     #[command(subcommand)]
-    command: Option<Command>,
+    action: Option<Action>,
 
     /// TOML configuration file. Use --print-config to see the format
     #[arg(long, value_name = "FILE", env = CONFIG_VARIABLE)]
@@ -74,9 +74,18 @@ struct Cli {
     settings: Settings,
 }
 
-/// The subcommands of `hearthd`.
+/// The action requested on the command line.
 #[derive(Debug, Subcommand)]
-enum Command {
+pub enum Action {
+    /// Run a node.
+    #[command(skip)]
+    Node(Box<NodeOptions>),
+    /// Validate a node's configuration.
+    #[command(skip)]
+    CheckConfig(Box<NodeOptions>),
+    /// Print the help, the version or the configuration.
+    #[command(skip)]
+    Print(String),
     /// Run a multi-node development cluster on this machine
     Dev(DevOptions),
     /// Allow a node with an empty data directory to bootstrap a new cluster. Required if the node
@@ -102,32 +111,6 @@ enum Command {
         /// Lock file to wait for
         lock: Option<OsString>,
     },
-}
-
-/// The action requested on the command line.
-#[derive(Debug)]
-pub enum Action {
-    /// Run a node.
-    Node(Box<NodeOptions>),
-    /// Validate a node's configuration.
-    CheckConfig(Box<NodeOptions>),
-    /// Run a cluster on this machine.
-    Dev(DevOptions),
-    /// Authorize a one-time bootstrap.
-    Bootstrap(BootstrapOptions),
-    /// Restore a node from a backup.
-    Restore(RestoreOptions),
-    /// Create a new cluster from a surviving node.
-    Recover(RecoverOptions),
-    /// Run the default program of `/local_program`.
-    VeryImportantValue {
-        /// The lock file to wait for.
-        lock: Option<OsString>,
-    },
-    /// Write the man pages to this directory.
-    Man(PathBuf),
-    /// Print the help, the version, a completion script or the configuration.
-    Print(String),
 }
 
 /// An invalid flag, variable, key or value. The message is a single line for the user.
@@ -160,6 +143,13 @@ pub fn write_man_pages(directory: &Path) -> std::io::Result<()> {
     clap_mangen::generate_to(Cli::command(), directory)
 }
 
+/// Returns the completion script for `shell`.
+pub fn completion_script(shell: clap_complete::Shell) -> String {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "hearthd", &mut script);
+    String::from_utf8_lossy(&script).into_owned()
+}
+
 fn parse_action(
     args: Vec<OsString>,
     variable: impl Fn(&OsStr) -> Option<OsString>,
@@ -168,7 +158,7 @@ fn parse_action(
     let without_variables =
         |command: clap::Command| command.mut_args(|arg| arg.env(None::<&'static str>));
     let command = without_variables(Cli::command()).mut_subcommands(without_variables);
-    let no_sources = Sources::default();
+    let mut sources = Sources::default();
     let matches = match command.clone().try_get_matches_from(&args) {
         Ok(matches) => matches,
         Err(error)
@@ -184,11 +174,10 @@ fn parse_action(
                 .unwrap_or(error);
             return Ok(Action::Print(full.render().to_string()));
         }
-        Err(error) => return Err(ConfigError(format_clap_error(&error, &no_sources))),
+        Err(error) => return Err(clap_error(&error, &sources)),
     };
 
     let env_value = |name: &OsStr| variable(name).filter(|value| !value.is_empty());
-    let mut sources = Sources::default();
     let mut warnings = Vec::new();
     // `command_arg_count` is the number of leading arguments that name the command.
     let (flags, command_arg_count) = match matches.subcommand() {
@@ -203,8 +192,8 @@ fn parse_action(
             )
         }
         None => {
-            let cli = Cli::from_arg_matches(&matches)
-                .map_err(|error| ConfigError(format_clap_error(&error, &no_sources)))?;
+            let cli =
+                Cli::from_arg_matches(&matches).map_err(|error| clap_error(&error, &sources))?;
             let entries = match (&cli.config, env_value(CONFIG_VARIABLE.as_ref())) {
                 (Some(path), _) => read_config_file(path, &path.display().to_string())?,
                 (None, Some(path)) => read_config_file(
@@ -228,33 +217,15 @@ fn parse_action(
     };
     let (before, rest) = args.split_at(args.len().min(command_arg_count));
     let all_args = [before, &flags[..], rest].concat();
-    let Cli {
-        command,
-        mut settings,
-        print_config,
-        check_config,
-        ..
-    } = command
+    let cli = command
         .try_get_matches_from(all_args)
         .and_then(|matches| Cli::from_arg_matches(&matches))
-        .map_err(|error| ConfigError(format_clap_error(&error, &sources)))?;
+        .map_err(|error| clap_error(&error, &sources))?;
 
-    match command {
-        Some(Command::Dev(options)) => return Ok(Action::Dev(options)),
-        Some(Command::Bootstrap(options)) => return Ok(Action::Bootstrap(options)),
-        Some(Command::Restore(options)) => return Ok(Action::Restore(options)),
-        Some(Command::Recover(options)) => return Ok(Action::Recover(options)),
-        Some(Command::Completions { shell }) => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "hearthd", &mut script);
-            return Ok(Action::Print(String::from_utf8_lossy(&script).into_owned()));
-        }
-        Some(Command::Man { directory }) => return Ok(Action::Man(directory)),
-        Some(Command::VeryImportantValue { lock }) => {
-            return Ok(Action::VeryImportantValue { lock });
-        }
-        None => {}
+    if let Some(subcommand) = cli.action {
+        return Ok(subcommand);
     }
+    let mut settings = cli.settings;
     if !sources.contains("name") {
         settings.name = settings.default_name();
     }
@@ -272,9 +243,9 @@ fn parse_action(
     let name = sources.name_of("storage.memory_bytes_max");
     warnings.extend(memory_warning.map(|reason| format!("{name}: {reason}")));
     options.warnings.extend(warnings);
-    Ok(if print_config {
+    Ok(if cli.print_config {
         Action::Print(print::to_toml(&settings, Secrets::Include))
-    } else if check_config {
+    } else if cli.check_config {
         Action::CheckConfig(Box::new(options))
     } else {
         Action::Node(Box::new(options))
@@ -407,7 +378,7 @@ fn as_flags(key: &Arg, values: Vec<OsString>) -> Result<Vec<OsString>, String> {
 }
 
 /// Formats a parser error as one line.
-fn format_clap_error(error: &clap::Error, sources: &Sources) -> String {
+fn clap_error(error: &clap::Error, sources: &Sources) -> ConfigError {
     let context = |kind| {
         error
             .get(kind)
@@ -416,7 +387,7 @@ fn format_clap_error(error: &clap::Error, sources: &Sources) -> String {
     };
     let argument = context(ContextKind::InvalidArg).unwrap_or_default();
     let name = sources.name_of_flag(argument.split(' ').next().unwrap_or_default());
-    match (error.kind(), context(ContextKind::InvalidValue)) {
+    let message = match (error.kind(), context(ContextKind::InvalidValue)) {
         (ErrorKind::ValueValidation, Some(value)) => {
             let cause = error.source().map(ToString::to_string).unwrap_or_default();
             format!("invalid value {value:?} for {name}: {cause}")
@@ -443,7 +414,8 @@ fn format_clap_error(error: &clap::Error, sources: &Sources) -> String {
             _ => format!("{name} is given more than once"),
         },
         (kind, _) => format!("{name}: {}", kind.as_str().unwrap_or("invalid argument")),
-    }
+    };
+    ConfigError(message)
 }
 
 #[cfg(test)]

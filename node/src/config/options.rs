@@ -18,7 +18,7 @@ use crate::compute::local_program::config::LocalProgramConfig;
 use crate::compute::pool::PoolConfig;
 use crate::compute::very_important_value;
 use crate::compute::very_important_value::steps::LOCK_VARIABLE;
-use crate::config::checks::{self, AddressScope, InvalidSetting};
+use crate::config::checks::{self, AddressScope, InvalidSetting, reject};
 use crate::config::print::{self, Secrets};
 use crate::config::settings::Settings;
 use crate::config::values::Bootstrap;
@@ -117,10 +117,10 @@ impl NodeOptions {
             self.shutdown_timeout,
             self.shutdown_timeout,
             logs::FLUSH_TIMEOUT,
+            traces,
         ];
         parts
             .into_iter()
-            .chain([traces])
             .fold(Duration::ZERO, Duration::saturating_add)
     }
 
@@ -135,15 +135,15 @@ impl NodeOptions {
             .http_advertise
             .clone()
             .or_else(|| derive_advertise(s, &s.http_listen));
-        let warnings =
-            checks::collect_warnings(s, http_advertise.as_ref().unwrap_or(&s.http_listen));
+        let http_address = http_advertise.as_ref().unwrap_or(&s.http_listen);
+        let warnings = checks::collect_warnings(s, http_address);
         let format_warning =
             |InvalidSetting { key, reason }: InvalidSetting| format!("{}: {reason}", name_of(key));
         Ok(Self {
             name: s.name.clone(),
             http_listen: s.http_listen.clone(),
             peer_listen: s.peer_listen.clone(),
-            security: security_files(s, http_advertise.as_ref().unwrap_or(&s.http_listen)),
+            security: security_files(s, http_address),
             http_advertise,
             shutdown_delay: s.shutdown_delay,
             shutdown_timeout: s.shutdown_timeout,
@@ -294,18 +294,18 @@ fn backup_schedule(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSettin
     let Some(interval) = s.backup_interval else {
         return Ok(None);
     };
-    let invalid = |key, reason: &str| Err(InvalidSetting::new(key, reason));
+
     let Some(directory) = s.backup_directory.clone() else {
-        return invalid(
+        return reject(
             "backup.directory",
             "is required when backup.interval is set",
         );
     };
     if interval < BACKUP_INTERVAL_MIN {
-        return invalid("backup.interval", "must be at least 1s");
+        return reject("backup.interval", "must be at least 1s");
     }
     if s.backup_keep == 0 {
-        return invalid("backup.keep", "must be at least 1");
+        return reject("backup.keep", "must be at least 1");
     }
     let disk_free_min = s.storage_disk_free_min.as_u64();
     Ok(Some(BackupSchedule {
@@ -334,12 +334,10 @@ fn log_config(s: &Settings) -> Result<LogConfig, InvalidSetting> {
 }
 
 fn trace_options(s: &Settings) -> Option<TraceOptions> {
-    let endpoint = s.trace_endpoint.clone()?;
-    let (percent, node) = (s.trace_percent, s.name.clone());
     Some(TraceOptions {
-        endpoint,
-        sample_percent: percent,
-        node,
+        endpoint: s.trace_endpoint.clone()?,
+        sample_percent: s.trace_percent,
+        node: s.name.clone(),
         version: env!("CARGO_PKG_VERSION"),
     })
 }
@@ -385,26 +383,17 @@ fn local_program_config(s: &Settings) -> Result<LocalProgramConfig, InvalidSetti
         })?,
     };
     let is_bundled = s.compute_local_program_path.is_none();
-    let pool_default = if is_bundled {
+    // The default must not make another setting invalid.
+    let pool_default = if is_bundled && s.compute_local_program_running_max >= 4 {
         BUNDLED_PROGRAM_POOL_SIZE
     } else {
         0
     };
-    // The default must not make another setting invalid.
-    let pool_default = if s.compute_local_program_running_max < 4 {
-        0
-    } else {
-        pool_default
-    };
-    let env = s
-        .compute_local_program_env
-        .iter()
-        .map(|v| (v.name.clone(), v.value.clone()))
-        .collect();
+
     let config = LocalProgramConfig {
         program,
         args,
-        env,
+        env: s.compute_local_program_env.clone(),
         working_dir: s.compute_local_program_working_dir.clone(),
         timeout: s.compute_local_program_timeout,
         running_max: s.compute_local_program_running_max,
@@ -419,20 +408,18 @@ fn local_program_config(s: &Settings) -> Result<LocalProgramConfig, InvalidSetti
             cpu_percent: POOL_CPU_PERCENT,
         },
     };
-    config
-        .validate()
-        .map_err(|error| InvalidSetting::new(error.key, error.reason))?;
+    checks::check_local_program(&config)?;
     Ok(config)
 }
 
 /// Returns the lock file of the bundled program, or `None` if another program is configured.
 fn lock_file(s: &Settings) -> Option<PathBuf> {
     let argument = s.compute_local_program_args.first().map(OsString::from);
-    let variables = || s.compute_local_program_env.iter().rev();
     let variable = || {
-        variables()
-            .find(|v| v.name == LOCK_VARIABLE)
-            .map(|v| OsString::from(&v.value))
+        let mut variables = s.compute_local_program_env.iter();
+        variables
+            .rfind(|(name, _)| name == LOCK_VARIABLE)
+            .map(|(_, value)| value.into())
     };
     let lock = very_important_value::lock_file(argument, variable);
     s.compute_local_program_path

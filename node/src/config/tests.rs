@@ -32,6 +32,27 @@ fn print_config(variables: &[(&str, &str)], args: &[&str]) -> String {
     }
 }
 
+/// Returns the options of the node that these variables and arguments describe.
+fn node_options(variables: &[(&str, &str)], args: &[&str]) -> NodeOptions {
+    match parse(variables, args) {
+        Ok(Action::Node(options)) => *options,
+        other => panic!("{args:?}: {other:?}"),
+    }
+}
+
+/// Splits a command line into its arguments.
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+#[track_caller]
+fn assert_has_line(text: &str, line: &str) {
+    assert!(
+        text.lines().any(|other| other == line),
+        "{line} is not in\n{text}"
+    );
+}
+
 /// Returns the error for these variables and arguments, and asserts that it is one line.
 fn parse_error(variables: &[(&str, &str)], args: &[&str]) -> String {
     let error = parse(variables, args).unwrap_err().to_string();
@@ -41,9 +62,10 @@ fn parse_error(variables: &[(&str, &str)], args: &[&str]) -> String {
 
 #[test]
 fn completions_and_man_pages_cover_settings_and_subcommands() {
-    let Ok(Action::Print(script)) = parse(&[], &["completions", "bash"]) else {
-        panic!("no completion script");
+    let Ok(Action::Completions { shell }) = parse(&[], &["completions", "bash"]) else {
+        panic!("expected completions");
     };
+    let script = completion_script(shell);
     assert!(script.contains("--raft-heartbeat-interval"));
 
     let directory = tempfile::tempdir().unwrap();
@@ -82,10 +104,7 @@ fn flags_override_environment_overrides_file() {
         "listen = \"127.0.0.1:8080\"",
         "data_bytes_max = \"64GiB\"",
     ] {
-        assert!(
-            text.contains(&format!("\n{line}\n")),
-            "{line} is not in\n{text}"
-        );
+        assert_has_line(&text, line);
     }
 }
 
@@ -163,21 +182,16 @@ fn parses_switches_and_lists_from_environment() {
         ("", false),
     ] {
         let text = print_config(&[("HEARTH_INSECURE", value)], &[]);
-        assert!(
-            text.contains(&format!("\ninsecure = {expected}\n")),
-            "{value}"
-        );
+        assert_has_line(&text, &format!("insecure = {expected}"));
     }
     for (value, expected) in [
         ("-c,exit 3", r#"["-c", "exit 3"]"#),
         (r#"["-c", "echo a,b"]"#, r#"["-c", "echo a,b"]"#),
+        ("a, b", r#"["a", " b"]"#),
         ("-v", r#"["-v"]"#),
     ] {
         let text = print_config(&[("HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", value)], &[]);
-        assert!(
-            text.contains(&format!("\nlocal_program_args = {expected}\n")),
-            "{value}: {text}"
-        );
+        assert_has_line(&text, &format!("local_program_args = {expected}"));
     }
     for (name, value, expected) in [
         (
@@ -190,289 +204,263 @@ fn parses_switches_and_lists_from_environment() {
             "A=1, B=2",
             r#"local_program_env = ["A=1", "B=2"]"#,
         ),
-        (
-            "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS",
-            "a, b",
-            r#"local_program_args = ["a", " b"]"#,
-        ),
     ] {
-        let text = print_config(&[(name, value)], &[]);
-        assert!(
-            text.contains(&format!("\n{expected}\n")),
-            "{name}={value}: {text}"
-        );
+        assert_has_line(&print_config(&[(name, value)], &[]), expected);
     }
     // A flag's value is one argument, even if it contains commas.
     let text = print_config(&[], &["--compute-local-program-args=a,b"]);
-    assert!(
-        text.contains("\nlocal_program_args = [\"a,b\"]\n"),
-        "{text}"
-    );
+    assert_has_line(&text, r#"local_program_args = ["a,b"]"#);
 }
 
 #[test]
 fn errors_name_the_flag() {
-    let cases: [(&[&str], &str); 63] = [
+    let cases = [
         (
-            &["--idempotency-window", "9s"],
+            "--idempotency-window 9s",
             "--idempotency-window: 9s is less than twice request_timeout (10s)",
         ),
         (
-            &["--backup-interval", "1h"],
+            "--backup-interval 1h",
             "backup.directory: is required when backup.interval is set",
         ),
         (
-            &["--compute-cpu-pool", "1000001"],
+            "--compute-cpu-pool 1000001",
             "must be a number from 0 to 1000000",
         ),
+        ("--trace-percent 101", "must be a number from 0 to 100"),
+        ("--trace-endpoint https://h", "must begin with http://"),
         (
-            &["--trace-percent", "101"],
-            "must be a number from 0 to 100",
-        ),
-        (
-            &["--trace-endpoint", "https://h"],
-            "must begin with http://",
-        ),
-        (
-            &["--nmae", "x"],
+            "--nmae x",
             "unexpected argument --nmae; did you mean --name?",
         ),
-        (&["--name"], "--name requires a value"),
+        ("--name", "--name requires a value"),
+        ("--name a --name b", "--name is given more than once"),
+        ("--insecure=1", "--insecure takes no value, got \"1\""),
+        ("start", "unexpected argument start"),
+        ("--name a/b", "invalid value \"a/b\" for --name: "),
+        ("--request-timeout 5", "for --request-timeout: "),
         (
-            &["--name", "a", "--name", "b"],
-            "--name is given more than once",
-        ),
-        (&["--insecure=1"], "--insecure takes no value, got \"1\""),
-        (&["start"], "unexpected argument start"),
-        (&["--name", "a b"], "invalid value \"a b\" for --name: "),
-        (&["--request-timeout", "5"], "for --request-timeout: "),
-        (
-            &["--request-timeout", "1ms"],
+            "--request-timeout 1ms",
             "--request-timeout: must be at least 10ms, got 1ms",
         ),
         (
-            &["--storage-data-bytes-max", "much"],
+            "--storage-data-bytes-max much",
             "for --storage-data-bytes-max: ",
         ),
         (
-            &["--log-level", "warning"],
+            "--log-level warning",
             "for --log-level: \"warning\" is not a level",
         ),
         (
-            &["--compute-local-program-path", "bin/x"],
+            "--compute-local-program-path bin/x",
             "--compute-local-program-path: bin/x is not an absolute path",
         ),
         (
-            &["--compute-local-program-running-max", "0"],
+            "--compute-local-program-running-max 0",
             "--compute-local-program-running-max: must be greater than zero",
         ),
         (
-            &["--http-listen", "::1:80"],
+            "--http-listen ::1:80",
             "enclose an IPv6 address in brackets",
         ),
         (
-            &["--http-listen", "0.0.0.0:8080"],
+            "--http-listen 0.0.0.0:8080",
             "--http-listen: 0.0.0.0:8080 is reachable from outside",
         ),
         (
-            &["--http-listen", "0.0.0.0:8080", "--insecure"],
+            "--http-listen 0.0.0.0:8080 --insecure",
             "set security.tokens for client authentication (or no_auth)",
         ),
         (
-            &["--http-listen", "0.0.0.0:8080", "--no-auth"],
+            "--http-listen 0.0.0.0:8080 --no-auth",
             "set security.tls_cert and tls_key for TLS (or insecure)",
         ),
         (
-            &["--peer-listen", "[::]:1", "--no-auth"],
+            "--peer-listen [::]:1 --no-auth",
             "set security.peer_secret for peer authentication (or insecure)",
         ),
         (
-            &["--etcd-listen", "0.0.0.0:2379"],
+            "--etcd-listen 0.0.0.0:2379",
             "--etcd-listen: 0.0.0.0:2379 is reachable from outside",
         ),
         (
-            &["--etcd-listen", "0.0.0.0:2379", "--insecure"],
+            "--etcd-listen 0.0.0.0:2379 --insecure",
             "set security.tokens for client authentication (or no_auth)",
         ),
         (
-            &["--etcd-listen", "127.0.0.1:7080"],
+            "--etcd-listen 127.0.0.1:7080",
             "--etcd-listen: 127.0.0.1:7080 conflicts with peer_listen",
         ),
         (
-            &["--etcd-advertise", "n1:2379"],
+            "--etcd-advertise n1:2379",
             "--etcd-advertise: requires etcd.listen",
         ),
         (
-            &["--etcd-progress-notify-interval", "0s"],
+            "--etcd-progress-notify-interval 0s",
             "--etcd-progress-notify-interval: must be at least 10ms",
         ),
         (
-            &["--http-admin-listen", "0.0.0.0:1"],
+            "--http-admin-listen 0.0.0.0:1",
             "--http-admin-listen: 0.0.0.0:1 is reachable from outside",
         ),
         (
-            &[
-                "--peer-listen",
-                "[::]:1",
-                "--security-peer-secret",
-                "s",
-                "--security-peer-allow-plaintext",
-            ],
+            "--peer-listen [::]:1 --security-peer-secret s --security-peer-allow-plaintext",
             "set insecure, because security.peer_allow_plaintext allows unauthenticated peers",
         ),
         (
-            &["--security-tls-cert", "c"],
+            "--security-tls-cert c",
             "--security-tls-cert: requires security.tls_key",
         ),
         (
-            &["--security-client-ca", "c"],
+            "--security-client-ca c",
             "--security-client-ca: requires security.tls_cert",
         ),
         (
-            &["--security-peer-cert", "c", "--security-peer-key", "k"],
+            "--security-peer-cert c --security-peer-key k",
             "--security-peer-cert: requires security.peer_ca",
         ),
         (
-            &["--security-tokens", "t", "--no-auth"],
+            "--security-tokens t --no-auth",
             "--no-auth: conflicts with security.tokens",
         ),
         (
-            &["--http-cors-origins", "*"],
+            "--http-cors-origins *",
             "--http-cors-origins: * would let any web page act with its visitor's access",
         ),
         (
-            &["--http-listen", "127.0.0.1:7080"],
+            "--http-listen 127.0.0.1:7080",
             "peer_listen: 127.0.0.1:7080 conflicts with http_listen (127.0.0.1:7080)",
         ),
         (
-            &["--peer-listen", "127.0.0.1:8080"],
+            "--peer-listen 127.0.0.1:8080",
             "--peer-listen: 127.0.0.1:8080 conflicts with http_listen",
         ),
         (
-            &[
-                "--http-listen",
-                "[::]:1",
-                "--peer-listen",
-                "127.0.0.1:1",
-                "--insecure",
-                "--no-auth",
-            ],
+            "--http-listen [::]:1 --peer-listen 127.0.0.1:1 --insecure --no-auth",
             "--peer-listen: 127.0.0.1:1 conflicts with http_listen ([::]:1)",
         ),
         (
-            &["--http-writes-max", "0"],
+            "--http-writes-max 0",
             "--http-writes-max: must be at least 1",
         ),
         (
-            &["--history-bytes-max", "0"],
+            "--history-bytes-max 0",
             "--history-bytes-max: must be at least 1",
         ),
         (
-            &["--history-retention", "0s"],
+            "--history-retention 0s",
             "--history-retention: must be at least 10ms",
         ),
         (
-            &["--storage-cache-bytes", "4MiB"],
+            "--storage-cache-bytes 4MiB",
             "--storage-cache-bytes: must be at least 8MiB",
         ),
         (
-            &["--watch-heartbeat-interval", "1ms"],
+            "--watch-heartbeat-interval 1ms",
             "--watch-heartbeat-interval: must be at least 10ms, got 1ms",
         ),
         (
-            &["--http-cors-origins", "https://App.example"],
+            "--http-cors-origins https://App.example",
             "in lower case and without a path",
         ),
-        (&["--http-hosts", "node.example:80"], "without a port"),
+        ("--http-hosts node.example:80", "without a port"),
         (
-            &["--http-proxies", "10.0.0.0/40"],
+            "--http-proxies 10.0.0.0/40",
             "or a CIDR block such as 10.0.0.0/8",
         ),
+        ("--initial-cluster n1=a:1,n1=b:2", "n1 is listed twice"),
         (
-            &["--initial-cluster", "n1=a:1,n1=b:2"],
-            "n1 is listed twice",
-        ),
-        (
-            &["--initial-cluster", "n1=a:1,n2=a:1"],
+            "--initial-cluster n1=a:1,n2=a:1",
             "n1 and n2 have the same address",
         ),
         (
-            &["--initial-cluster", "n2=a:1"],
+            "--initial-cluster n2=a:1",
             "--initial-cluster: does not include this node (n1)",
         ),
         (
-            &[
-                "--initial-cluster",
-                "n1=a:1,n2=b:1",
-                "--peer-advertise",
-                "b:1",
-            ],
+            "--initial-cluster n1=a:1,n2=b:1 --peer-advertise b:1",
             "--peer-advertise: b:1 is the address of n2 in initial_cluster, but this node is n1",
         ),
         (
-            &["--initial-cluster", "n1=a:1,n2=b:0"],
+            "--initial-cluster n1=a:1,n2=b:0",
             "--initial-cluster: n2=b:0: peers cannot connect to port 0",
         ),
         (
-            &["--initial-cluster", "n1=0.0.0.0:1,n2=10.0.0.2:1"],
+            "--initial-cluster n1=0.0.0.0:1,n2=10.0.0.2:1",
             "--initial-cluster: n1=0.0.0.0:1 is a loopback or wildcard address, but n2 is on \
              another machine",
         ),
         (
-            &["--initial-cluster", "n1=a:1,n2=localhost:1"],
+            "--initial-cluster n1=a:1,n2=localhost:1",
             "n2=localhost:1 is a loopback or wildcard address",
         ),
         // A joining node ignores `initial_cluster`.
         (
-            &[
-                "--join",
-                "a:1",
-                "--initial-cluster",
-                "n2=a:1",
-                "--raft-heartbeat-interval=1s",
-            ],
+            "--join a:1 --initial-cluster n2=a:1 --raft-heartbeat-interval=1s",
             "is not between",
         ),
         (
-            &["--join", "a:1,b"],
+            "--join a:1,b",
             "invalid value \"b\" for --join: \"b\" is not HOST:PORT",
         ),
-        (&["--join", "a:0"], "for --join: cannot connect to port 0"),
-        (&["--replace", "n2"], "--replace: requires join"),
+        ("--join a:0", "for --join: cannot connect to port 0"),
+        ("--replace n2", "--replace: requires join"),
         (
-            &["--cluster-role", "leader"],
+            "--cluster-role leader",
             "for --cluster-role: must be voter or learner",
         ),
+        ("--cluster-auto-promote maybe", "for --cluster-auto-promote"),
         (
-            &["--cluster-auto-promote", "maybe"],
-            "for --cluster-auto-promote",
-        ),
-        (
-            &["--cluster-remove-dead-after", "5s"],
+            "--cluster-remove-dead-after 5s",
             "--cluster-remove-dead-after: 5s is less than ten times raft.election_timeout_max (6s)",
         ),
         (
-            &["--raft-heartbeat-interval", "200ms"],
+            "--raft-heartbeat-interval 200ms",
             "--raft-heartbeat-interval: 200ms is not between",
         ),
         (
-            &["--raft-election-timeout-max", "300ms"],
+            "--raft-election-timeout-max 300ms",
             "--raft-election-timeout-max: 300ms must be greater than",
         ),
         (
-            &["--raft-election-timeout-max", "300ms 9us"],
+            "--raft-election-timeout-max 300ms9us",
             "300ms must be greater than",
         ),
         (
-            &["--storage-stall-timeout", "500ms"],
+            "--storage-stall-timeout 500ms",
             "--storage-stall-timeout: 500ms is less than",
+        ),
+        (
+            "--compute-local-program-working-dir .",
+            "--compute-local-program-working-dir: . is not an absolute path",
+        ),
+        (
+            "--compute-local-program-args \0",
+            "--compute-local-program-args: an argument contains a NUL byte",
+        ),
+        (
+            "--compute-local-program-env A=\0",
+            "--compute-local-program-env: \"A\" is not a valid",
+        ),
+        ("--compute-local-program-env =a", "must be NAME=VALUE"),
+        (
+            "--compute-local-program-timeout 0s",
+            "--compute-local-program-timeout: must be at least",
+        ),
+        (
+            "--compute-local-program-queue-max 18446744073709551615",
+            "--compute-local-program-queue-max: 18446744073709551615 is too large",
+        ),
+        (
+            "--compute-local-program-pool 1 --compute-local-program-running-max 3",
+            "--compute-local-program-pool: requires running_max to be at least 4",
         ),
     ];
     for (args, message) in cases {
         // Startup and --check-config report the same error.
-        for args in [args, &[args, &["--check-config"]].concat()] {
-            let error = parse_error(&[], args);
-            assert!(error.contains(message), "{args:?}: {error}");
+        for line in [args, &format!("{args} --check-config")] {
+            let error = parse_error(&[], &words(line));
+            assert!(error.contains(message), "{line}: {error}");
         }
     }
     assert_eq!(
@@ -608,74 +596,53 @@ fn errors_name_the_line_in_the_file() {
 
 #[test]
 fn warns_about_suspicious_settings() {
-    let warnings_for = |args: &[&str]| match parse(&[], args) {
-        Ok(Action::Node(options)) => options.warnings().collect::<Vec<_>>().join("\n"),
-        other => panic!("{args:?}: {other:?}"),
-    };
-    let open = ["--insecure", "--no-auth"];
-    let three_members = ["--initial-cluster", "n1=a:1,n2=b:1,n3=c:1"];
     for (args, message) in [
-        (&[][..], ""),
-        (&["--initial-cluster", "n1=127.0.0.1:1,n2=127.0.0.1:2"], ""),
-        (&["--compute-local-program-path", "/bin/sh"], ""),
+        ("", ""),
+        ("--initial-cluster n1=127.0.0.1:1,n2=127.0.0.1:2", ""),
+        ("--compute-local-program-path /bin/sh", ""),
         (
-            &["--compute-local-program-path", "/no/program"],
+            "--compute-local-program-path /no/program",
             "--compute-local-program-path: /no/program: No such file",
         ),
         (
-            &["--compute-local-program-path", "/etc/passwd"],
+            "--compute-local-program-path /etc/passwd",
             "/etc/passwd: is not an executable file",
         ),
         (
-            &[&open[..], &["--http-listen", "0.0.0.0:1"]].concat(),
+            "--insecure --no-auth --http-listen 0.0.0.0:1",
             "advertises 0.0.0.0:1, a loopback or wildcard address",
         ),
         (
-            &[&open[..], &["--peer-listen", "0.0.0.0:1"]].concat(),
+            "--insecure --no-auth --peer-listen 0.0.0.0:1",
             "n1 is advertised at 0.0.0.0:1, a wildcard address",
         ),
         (
-            &["--initial-cluster", "n1=0.0.0.0:1,n2=0.0.0.0:2"],
+            "--initial-cluster n1=0.0.0.0:1,n2=0.0.0.0:2",
             "--initial-cluster: n1 is advertised at",
         ),
         (
-            &three_members,
+            "--initial-cluster n1=a:1,n2=b:1,n3=c:1",
             "peer_listen: 127.0.0.1:7080 accepts only local connections",
         ),
         (
-            &[
-                &open[..],
-                &three_members,
-                &["--peer-listen", "0.0.0.0:1", "--http-listen", "0.0.0.0:2"],
-            ]
-            .concat(),
+            "--insecure --no-auth --initial-cluster n1=a:1,n2=b:1,n3=c:1 --peer-listen 0.0.0.0:1 \
+             --http-listen 0.0.0.0:2",
             "",
         ),
-        (&["--join", "127.0.0.1:7081"], ""),
+        ("--join 127.0.0.1:7081", ""),
         (
-            &["--join", "b:1"],
+            "--join b:1",
             "127.0.0.1:7080 accepts only local connections, but join lists members",
         ),
         (
-            &[
-                &open[..],
-                &[
-                    "--name",
-                    "n1",
-                    "--join",
-                    "b:1",
-                    "--peer-listen",
-                    "0.0.0.0:1",
-                ],
-            ]
-            .concat(),
+            "--insecure --no-auth --name n1 --join b:1 --peer-listen 0.0.0.0:1",
             "peer_advertise: n1 is advertised at 0.0.0.0:1",
         ),
     ] {
-        let warnings = warnings_for(args);
+        let warnings = node_options(&[], &words(args)).warnings.join("\n");
         assert!(
             warnings.contains(message) && warnings.is_empty() == message.is_empty(),
-            "{args:?}: {warnings}"
+            "{args}: {warnings}"
         );
     }
 }
@@ -683,14 +650,11 @@ fn warns_about_suspicious_settings() {
 /// Without a member list, the node may be an existing member whose disk is not mounted.
 #[test]
 fn reachable_node_bootstraps_only_with_initial_cluster() {
-    let member_count = |args: &[&str]| match parse(&[], args) {
-        Ok(Action::Node(options)) => options.store.initial_cluster.len(),
-        other => panic!("{args:?}: {other:?}"),
-    };
-    assert_eq!(member_count(&[]), 1);
-    assert_eq!(member_count(&["--peer-advertise", "h:1"]), 0);
+    let member_count = |args| node_options(&[], &words(args)).store.initial_cluster.len();
+    assert_eq!(member_count(""), 1);
+    assert_eq!(member_count("--peer-advertise h:1"), 0);
     assert_eq!(
-        member_count(&["--peer-advertise", "h:1", "--initial-cluster", "n1=h:1"]),
+        member_count("--peer-advertise h:1 --initial-cluster n1=h:1"),
         1
     );
 }
@@ -699,9 +663,7 @@ fn reachable_node_bootstraps_only_with_initial_cluster() {
 fn removed_settings_are_ignored_with_a_warning() {
     let file = file("[compute.cpu]\nthreads = 0");
     let path = file.path().to_str().unwrap();
-    let Ok(Action::Node(options)) = parse(&[], &["--config", path, "--log-lines-max", "0"]) else {
-        panic!("expected a node")
-    };
+    let options = node_options(&[], &["--config", path, "--log-lines-max", "0"]);
     for name in [
         "--log-lines-max",
         &format!("{path}: line 2: compute.cpu.threads"),
@@ -763,22 +725,7 @@ fn printed_config_round_trips() {
             // These conflict with the peer certificate and `join`, respectively.
             continue;
         }
-        let key = id
-            .trim_start_matches("log_")
-            .trim_start_matches("raft_")
-            .trim_start_matches("cluster_");
-        let key = key
-            .trim_start_matches("cluster_")
-            .trim_start_matches("storage_")
-            .trim_start_matches("idempotency_")
-            .trim_start_matches("history_")
-            .trim_start_matches("watch_")
-            .trim_start_matches("backup_")
-            .trim_start_matches("compute_")
-            .trim_start_matches("security_")
-            .trim_start_matches("trace_")
-            .trim_start_matches("etcd_")
-            .trim_start_matches("http_");
+        let key = settings::split_section(id).map_or(id, |(_, key)| key);
         assert!(
             text.contains(&format!("\n{key} = ")),
             "{id} has no value in\n{text}"
@@ -837,11 +784,10 @@ fn configuration_reference_is_current() {
 /// Otherwise, running one after the other in the same directory would fail.
 #[test]
 fn dev_cluster_and_node_use_separate_data_dirs() {
-    let (Ok(Action::Dev(dev)), Ok(Action::Node(node))) = (parse(&[], &["dev"]), parse(&[], &[]))
-    else {
-        panic!("expected a dev task and a node task")
+    let Ok(Action::Dev(dev)) = parse(&[], &["dev"]) else {
+        panic!("expected a dev task")
     };
-    let (dev, node) = (dev.data_dir, node.store.data_dir);
+    let (dev, node) = (dev.data_dir, node_options(&[], &[]).store.data_dir);
     assert!(
         !dev.starts_with(&node) && !node.starts_with(&dev),
         "{dev:?}, {node:?}"
@@ -850,10 +796,6 @@ fn dev_cluster_and_node_use_separate_data_dirs() {
 
 #[test]
 fn resolves_lock_file_of_bundled_program() {
-    let lock_file = |args: &[&str]| match parse(&[], args) {
-        Ok(Action::Node(options)) => options.lock_file,
-        other => panic!("{args:?}: {other:?}"),
-    };
     let variable = "--compute-local-program-env=VERY_IMPORTANT_LOCK=/run/a";
     for (args, expected) in [
         (&[][..], Some("/tmp/very_important_value.lock")),
@@ -861,7 +803,11 @@ fn resolves_lock_file_of_bundled_program() {
         (&[variable, "--compute-local-program-args=b"], Some("/b")),
         (&["--compute-local-program-path=/bin/sh"], None),
     ] {
-        assert_eq!(lock_file(args), expected.map(PathBuf::from), "{args:?}");
+        assert_eq!(
+            node_options(&[], args).lock_file,
+            expected.map(PathBuf::from),
+            "{args:?}"
+        );
     }
 }
 
@@ -884,12 +830,9 @@ fn value_of<'a>(text: &'a str, key: &str) -> &'a str {
 
 #[test]
 fn supervisor_grace_period_exceeds_shutdown_time() {
-    let shutdown_max = |variables: &[(&str, &str)], args: &[&str]| match parse(variables, args) {
-        Ok(Action::Node(options)) => options.shutdown_duration_max(),
-        other => panic!("{other:?}"),
-    };
+    let shutdown_max = |args: &[&str]| node_options(&[], args).shutdown_duration_max();
     assert_eq!(
-        shutdown_max(&[], &["--shutdown-delay=1s", "--shutdown-timeout=7s"]),
+        shutdown_max(&["--shutdown-delay=1s", "--shutdown-timeout=7s"]),
         Duration::from_secs(1 + 2 + 7 + 7 + 3)
     );
 
@@ -910,32 +853,24 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
         );
     }
     let seconds = |text: &str| Duration::from_secs(text.trim_end_matches('s').parse().unwrap());
-    for (grace_period, shutdown_time) in [
+    for (grace_period, args) in [
         (
             value_of(compose, "stop_grace_period: "),
-            shutdown_max(
-                &[(
-                    "HEARTH_SHUTDOWN_DELAY",
-                    value_of(compose, "HEARTH_SHUTDOWN_DELAY: "),
-                )],
-                &[],
-            ),
+            [
+                "--shutdown-delay",
+                value_of(compose, "HEARTH_SHUTDOWN_DELAY: "),
+            ],
         ),
         (
             value_of(kubernetes, "terminationGracePeriodSeconds: "),
-            shutdown_max(
-                &[(
-                    "HEARTH_SHUTDOWN_DELAY",
-                    value_of(kubernetes, "HEARTH_SHUTDOWN_DELAY, value: "),
-                )],
-                &[],
-            ),
+            [
+                "--shutdown-delay",
+                value_of(kubernetes, "HEARTH_SHUTDOWN_DELAY, value: "),
+            ],
         ),
-        (
-            value_of(unit, "TimeoutStopSec="),
-            shutdown_max(&[], &["--config", toml]),
-        ),
+        (value_of(unit, "TimeoutStopSec="), ["--config", toml]),
     ] {
+        let shutdown_time = shutdown_max(&args);
         assert!(
             seconds(grace_period) > shutdown_time,
             "the supervisor waits {grace_period}, but shutdown may take {shutdown_time:?}"
@@ -949,20 +884,8 @@ fn redacted_config_has_no_secrets() {
         "--compute-local-program-args=--password=s3cret",
         "--compute-local-program-env=TOKEN=s3cret",
     ];
-    let Ok(Action::Node(options)) = parse(&[], &args) else {
-        panic!("expected a node task")
-    };
     assert!(print_config(&[], &args).contains("s3cret"));
-    assert!(
-        !options.redacted_toml.contains("s3cret"),
-        "{}",
-        options.redacted_toml
-    );
-    assert!(
-        options
-            .redacted_toml
-            .contains("\nlocal_program_env = [\"hidden\"]\n"),
-        "{}",
-        options.redacted_toml
-    );
+    let redacted = node_options(&[], &args).redacted_toml;
+    assert!(!redacted.contains("s3cret"), "{redacted}");
+    assert_has_line(&redacted, r#"local_program_env = ["hidden"]"#);
 }

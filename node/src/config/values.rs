@@ -48,7 +48,7 @@ impl_to_toml! {
     LogFormat: |format| format.to_string();
     Role: |role| match role { Role::Voter => "voter", Role::Learner => "learner" };
     InitialCluster: |members| members.to_string();
-    Variable: |variable| format!("{}={}", variable.name, variable.value);
+    Variable: |variable| format!("{}={}", variable.0, variable.1);
 }
 
 impl<T: ToToml> ToToml for Option<T> {
@@ -100,14 +100,8 @@ pub(super) fn parse_bootstrap(text: &str) -> Result<Bootstrap, String> {
     }
 }
 
-/// An environment variable, written as `NAME=VALUE`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Variable {
-    /// The text before the first `=`.
-    pub name: String,
-    /// The text after the first `=`.
-    pub value: String,
-}
+/// The name and value of an environment variable, written as `NAME=VALUE`.
+pub type Variable = (String, String);
 
 /// The value of `initial_cluster`: names and peer addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -128,16 +122,11 @@ impl FromStr for InitialCluster {
         };
         let members: Vec<Member> = list.split(',').map(member).collect::<Result<_, String>>()?;
         for (position, member) in members.iter().enumerate() {
-            if members[..position]
-                .iter()
-                .any(|other| other.name == member.name)
-            {
+            let earlier = &members[..position];
+            if earlier.iter().any(|other| other.name == member.name) {
                 return Err(format!("{} is listed twice", member.name));
             }
-            if let Some(other) = members[..position]
-                .iter()
-                .find(|other| other.peer == member.peer)
-            {
+            if let Some(other) = earlier.iter().find(|other| other.peer == member.peer) {
                 return Err(format!(
                     "{} and {} have the same address",
                     other.name, member.name
@@ -220,10 +209,7 @@ pub(super) fn parse_log_level(text: &str) -> Result<String, String> {
 
 pub(super) fn parse_variable(text: &str) -> Result<Variable, String> {
     match text.split_once('=') {
-        Some((name, value)) if !name.is_empty() => Ok(Variable {
-            name: name.to_owned(),
-            value: value.to_owned(),
-        }),
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
         _ => Err("must be NAME=VALUE".to_owned()),
     }
 }
