@@ -16,6 +16,7 @@
 pub mod cpu;
 pub(crate) mod endpoints;
 pub mod local_program;
+mod locks;
 pub mod pool;
 pub mod very_important_value;
 mod wakeups;

@@ -1,10 +1,12 @@
 //! A pool of precomputed results, each returned once, and its metrics.
 
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+
+use crate::compute::locks::{lock, try_lock};
 
 /// The origin of a result, reported in the `Hearth-Source` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +36,15 @@ pub struct ComputeResult<T> {
     pub source: ResultSource,
 }
 
+impl<T> ComputeResult<T> {
+    pub(super) fn live(value: T) -> Self {
+        Self {
+            value,
+            source: ResultSource::Live,
+        }
+    }
+}
+
 /// Limits of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PoolConfig {
@@ -59,10 +70,6 @@ impl PoolConfig {
         cpu_time * (100 - percent) / percent
     }
 }
-
-/// Number of attempts to acquire the lock when taking a result. Other consumers hold it for about
-/// 20 ns. Only a preempted producer holds it longer.
-const LOCK_ATTEMPTS: u32 = 64;
 
 /// A pool of precomputed results.
 ///
@@ -101,35 +108,22 @@ impl<T> Pool<T> {
         &self.config
     }
 
-    fn lock(&self) -> MutexGuard<'_, PoolState<T>> {
-        // No code panics while holding the lock.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn try_lock(&self) -> Option<MutexGuard<'_, PoolState<T>>> {
-        for _ in 0..LOCK_ATTEMPTS {
-            match self.state.try_lock() {
-                Ok(state) => return Some(state),
-                Err(TryLockError::Poisoned(poisoned)) => return Some(poisoned.into_inner()),
-                Err(TryLockError::WouldBlock) => std::hint::spin_loop(),
-            }
-        }
-        None
-    }
-
     /// Removes a result and counts it in the metrics. Returns `None` if the pool is empty or the
     /// lock is contended.
-    pub(super) fn take(&self) -> Option<T> {
-        let taken = self.take_unexpired(Instant::now())?;
-        self.metrics.record_source(ResultSource::Pool);
-        Some(taken)
+    pub(super) fn take(&self) -> Option<ComputeResult<T>> {
+        let value = self.take_unexpired(Instant::now())?;
+        self.metrics.from_pool.inc();
+        Some(ComputeResult {
+            value,
+            source: ResultSource::Pool,
+        })
     }
 
     fn take_unexpired(&self, now: Instant) -> Option<T> {
         if self.config.size == 0 {
             return None;
         }
-        let mut state = self.try_lock()?;
+        let mut state = try_lock(&self.state)?;
         let mut taken = None;
         while let Some((created, result)) = state.results.pop_front() {
             if now.saturating_duration_since(created) <= self.config.age_max {
@@ -143,13 +137,13 @@ impl<T> Pool<T> {
 
     /// Counts a result that was computed on demand.
     pub(super) fn record_live_result(&self) {
-        self.metrics.record_source(ResultSource::Live);
+        self.metrics.live.inc();
     }
 
     /// Adds new results, up to the pool's capacity.
     pub(super) fn fill(&self, results: impl IntoIterator<Item = T>) {
         let now = Instant::now();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let free = self.config.size.saturating_sub(state.results.len());
         state
             .results
@@ -160,7 +154,7 @@ impl<T> Pool<T> {
     /// Discards expired results and returns the number needed to fill the pool.
     pub(super) fn refill_count(&self) -> usize {
         let now = Instant::now();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let expired = state.results.partition_point(|(created, _)| {
             now.saturating_duration_since(*created) > self.config.age_max
         });
@@ -171,7 +165,7 @@ impl<T> Pool<T> {
 
     /// Blocks the producer's thread for `pause`. Returns false if the pool was closed.
     pub(super) fn sleep(&self, pause: Duration) -> bool {
-        let state = self.lock();
+        let state = lock(&self.state);
         let wait = self
             .closing
             .wait_timeout_while(state, pause, |state| !state.closed);
@@ -181,7 +175,7 @@ impl<T> Pool<T> {
 
     /// Stops the producers.
     pub(super) fn close(&self) {
-        self.lock().closed = true;
+        lock(&self.state).closed = true;
         self.closing.notify_all();
     }
 }
@@ -244,13 +238,6 @@ impl EndpointMetrics {
     fn set_ready(&self, results: usize) {
         self.ready.set(i64::try_from(results).unwrap_or(i64::MAX));
     }
-
-    fn record_source(&self, source: ResultSource) {
-        match source {
-            ResultSource::Pool => self.from_pool.inc(),
-            ResultSource::Live => self.live.inc(),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -271,16 +258,20 @@ mod tests {
         )
     }
 
+    fn take(pool: &Pool<u32>) -> Option<u32> {
+        pool.take().map(|result| result.value)
+    }
+
     #[test]
     fn returns_each_result_once_oldest_first() {
         let pool = pool(3, MINUTE);
-        assert_eq!((pool.take(), pool.refill_count()), (None, 3));
+        assert_eq!((take(&pool), pool.refill_count()), (None, 3));
         pool.fill([1, 2]);
         assert_eq!(pool.refill_count(), 1);
         pool.fill([3, 4]);
         assert_eq!(pool.refill_count(), 0);
         assert_eq!(
-            [pool.take(), pool.take(), pool.take(), pool.take()],
+            [take(&pool), take(&pool), take(&pool), take(&pool)],
             [Some(1), Some(2), Some(3), None]
         );
         assert_eq!(pool.refill_count(), 3);
@@ -301,17 +292,17 @@ mod tests {
     fn taking_never_waits_for_a_producer() {
         let pool = pool(3, MINUTE);
         pool.fill([1]);
-        let guard = pool.lock();
-        assert_eq!(pool.take(), None);
+        let guard = lock(&pool.state);
+        assert_eq!(take(&pool), None);
         drop(guard);
-        assert_eq!(pool.take(), Some(1));
+        assert_eq!(take(&pool), Some(1));
     }
 
     #[test]
     fn zero_size_disables_pool() {
         let pool = pool(0, MINUTE);
         pool.fill([1]);
-        assert_eq!((pool.take(), pool.refill_count()), (None, 0));
+        assert_eq!((take(&pool), pool.refill_count()), (None, 0));
     }
 
     #[test]

@@ -7,10 +7,12 @@
 
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
+
+use crate::compute::locks::lock;
 
 /// Number of bits in a word of the bitmap.
 const WORD_BITS: usize = 64;
@@ -203,11 +205,6 @@ async fn deliver(reader: pipe::Receiver, bitmap: Arc<WakeupBitmap>, waiters: Arc
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics while holding these locks.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -13,12 +13,13 @@
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 use std::{io, thread};
 
 use tokio::sync::oneshot;
 
+use crate::compute::locks::{lock, try_lock};
 use crate::compute::wakeups::{Wakeup, Wakeups};
 
 /// A job in the queue.
@@ -31,9 +32,6 @@ struct QueuedJob<S> {
 /// A unit of work that captures its reply channel and returns the wakeup for its caller.
 type Job<S> = Box<dyn FnOnce(&mut S) -> Wakeup + Send>;
 
-/// Number of attempts to acquire the lock before a submitter backs off. The lock is normally held
-/// for less time than these take.
-const LOCK_ATTEMPTS: u32 = 64;
 /// Delay before a submitter tries the lock again.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 
@@ -102,15 +100,13 @@ impl<S: Send + 'static> Workers<S> {
         let slots = queue_max.saturating_add(states.len()).saturating_add(1);
         // If a thread fails to spawn, dropping `workers` stops the threads that were already
         // started.
-        let unfinished = AtomicUsize::new(0);
-        let threads = states.len();
         let queue = Queue {
             state: waiting,
             changed: Condvar::new(),
             queue_max,
             batch_max,
-            threads,
-            unfinished_jobs: unfinished,
+            threads: states.len(),
+            unfinished_jobs: AtomicUsize::new(0),
         };
         let workers = Self {
             queue: Arc::new(queue),
@@ -173,7 +169,7 @@ impl<S: Send + 'static> Workers<S> {
 
 impl<S> Drop for Workers<S> {
     fn drop(&mut self) {
-        let mut state = self.queue.lock();
+        let mut state = lock(&self.queue.state);
         state.closed = true;
         state.jobs.clear();
         state.units = 0;
@@ -182,25 +178,9 @@ impl<S> Drop for Workers<S> {
 }
 
 impl<S> Queue<S> {
-    fn lock(&self) -> MutexGuard<'_, QueueState<S>> {
-        // Jobs run without the lock, so a poisoned lock never guards inconsistent state.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn try_lock(&self) -> Option<MutexGuard<'_, QueueState<S>>> {
-        for _ in 0..LOCK_ATTEMPTS {
-            match self.state.try_lock() {
-                Ok(state) => return Some(state),
-                Err(TryLockError::Poisoned(poisoned)) => return Some(poisoned.into_inner()),
-                Err(TryLockError::WouldBlock) => std::hint::spin_loop(),
-            }
-        }
-        None
-    }
-
     /// Queues a job, or returns it if a worker holds the lock.
     fn try_push(&self, job: QueuedJob<S>) -> Result<Result<(), QueuedJob<S>>, JobError> {
-        let Some(mut state) = self.try_lock() else {
+        let Some(mut state) = try_lock(&self.state) else {
             return Ok(Err(job));
         };
         let total_units = state.units.saturating_add(job.units);
@@ -218,7 +198,7 @@ impl<S> Queue<S> {
     /// Moves this thread's share of the jobs, at least one, to `batch`. Returns false if the queue
     /// is closed.
     fn pop(&self, batch: &mut Vec<QueuedJob<S>>) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         loop {
             if state.closed {
                 return false;
@@ -277,6 +257,8 @@ pub(super) fn lower_priority(niceness: i32) {
 mod tests {
     use std::sync::mpsc;
 
+    use futures_util::FutureExt;
+
     use super::*;
 
     #[tokio::test]
@@ -310,8 +292,7 @@ mod tests {
         // The thread is blocked, so one job is queued and the next is rejected.
         let (ran, skipped) = mpsc::channel::<()>();
         let mut second = Box::pin(workers.run(1, Duration::ZERO, move |_| ran.send(()).unwrap()));
-        let mut no_waker = std::task::Context::from_waker(std::task::Waker::noop());
-        assert!(second.as_mut().poll(&mut no_waker).is_pending());
+        assert!(second.as_mut().now_or_never().is_none());
         assert_eq!(
             workers.run(1, Duration::ZERO, |_| ()).await,
             Err(JobError::QueueFull)
@@ -332,13 +313,12 @@ mod tests {
         let (release, held) = mpsc::channel::<()>();
         let mut first =
             Box::pin(workers.run(1, Duration::ZERO, move |_| held.recv().unwrap_or_default()));
-        let mut no_waker = std::task::Context::from_waker(std::task::Waker::noop());
-        assert!(first.as_mut().poll(&mut no_waker).is_pending());
-        while !workers.queue.lock().jobs.is_empty() {
+        assert!(first.as_mut().now_or_never().is_none());
+        while !lock(&workers.queue.state).jobs.is_empty() {
             tokio::task::yield_now().await;
         }
         let mut large = Box::pin(workers.run(3, Duration::ZERO, |_| 8));
-        assert!(large.as_mut().poll(&mut no_waker).is_pending());
+        assert!(large.as_mut().now_or_never().is_none());
         assert_eq!(
             workers.run(1, Duration::ZERO, |_| ()).await,
             Err(JobError::QueueFull)

@@ -72,15 +72,7 @@ impl Kernel {
     /// several step counts.
     fn matches_portable(self) -> bool {
         // Any state with well-mixed bits will do.
-        let mut seed = 0x243f_6a88_85a3_08d3_u64;
-        let mut lanes = Lanes(std::array::from_fn(|_| {
-            std::array::from_fn(|_| {
-                seed = seed
-                    .wrapping_mul(6_364_136_223_846_793_005)
-                    .wrapping_add(1_442_695_040_888_963_407);
-                seed ^ (seed >> 29)
-            })
-        }));
+        let mut lanes = Lanes::from_seed(0);
         let mut reference = lanes.clone();
         let agrees = [1, 2, 63, STEPS_MAX].into_iter().all(|steps| {
             self.run_block(&mut lanes, steps) == Self::PORTABLE.run_block(&mut reference, steps)

@@ -46,6 +46,21 @@ impl Lanes {
         Ok(Self(lanes))
     }
 
+    /// Seeds the lanes deterministically.
+    pub(super) fn from_seed(seed: u64) -> Self {
+        // SplitMix64, which the authors of xoshiro recommend for seeding.
+        let mut state = seed;
+        let word = || {
+            state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+            let mut z = state;
+            z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+            Ok::<u64, std::convert::Infallible>(z ^ (z >> 31))
+        };
+        let Ok(lanes) = Self::from_words(word);
+        lanes
+    }
+
     /// Advances every lane and returns the eight results.
     pub(super) fn step(&mut self) -> [u64; LANES] {
         std::array::from_fn(|lane| {

@@ -15,9 +15,10 @@ mod vector;
 
 use std::num::NonZero;
 use std::sync::{Arc, Mutex, TryLockError};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
+use anyhow::Context;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::compute::cpu::sampler::Sampler;
@@ -89,17 +90,6 @@ pub enum CpuError {
     WorkerExited,
 }
 
-/// An error creating a [`Cpu`].
-#[derive(Debug, thiserror::Error)]
-pub enum CpuSetupError {
-    /// The operating system provided no randomness to seed the generators.
-    #[error("cannot seed the random number generators: {0}")]
-    Randomness(#[source] rand::rngs::SysError),
-    /// The threads could not be spawned.
-    #[error("cannot start the compute worker threads: {0}")]
-    Threads(#[source] io::Error),
-}
-
 /// Computes sums for callers.
 pub struct Cpu {
     /// Each worker has its own generators, so workers never contend.
@@ -115,31 +105,28 @@ impl Cpu {
     /// Starts the threads, each with generators seeded by the operating system, and the producer.
     ///
     /// # Errors
-    /// See [`CpuSetupError`].
-    pub fn new(config: &CpuConfig, metrics: &ComputeMetrics) -> Result<Self, CpuSetupError> {
-        let samplers: Result<Vec<_>, _> = (0..config.threads)
-            .map(|_| Sampler::from_system())
-            .collect();
-        let samplers = samplers.map_err(CpuSetupError::Randomness)?;
+    /// Fails if the generators cannot be seeded, or the threads cannot be started.
+    pub fn new(config: &CpuConfig, metrics: &ComputeMetrics) -> anyhow::Result<Self> {
+        const NO_THREADS: &str = "cannot start the compute worker threads";
+        let samplers = (0..config.threads)
+            .map(|_| new_sampler())
+            .collect::<Result<_, _>>()?;
         let workers = Workers::start(
             "cpu",
             NICENESS,
             config.queue_max,
             WORKER_BATCH_JOBS,
             samplers,
-        )
-        .map_err(CpuSetupError::Threads)?;
-        let (workers, pool) = (
-            Arc::new(workers),
-            Arc::new(Pool::new(config.pool, metrics.endpoint("cpu"))),
         );
+        let workers = Arc::new(workers.context(NO_THREADS)?);
+        let pool = Arc::new(Pool::new(config.pool, metrics.endpoint("cpu")));
         if config.pool.size > 0 {
-            let sampler = Sampler::from_system().map_err(CpuSetupError::Randomness)?;
+            let sampler = new_sampler()?;
             let (workers, pool) = (workers.clone(), pool.clone());
             let producer = thread::Builder::new().name("cpu-producer".to_owned());
             producer
                 .spawn(move || produce(&pool, &workers, sampler))
-                .map_err(CpuSetupError::Threads)?;
+                .context(NO_THREADS)?;
         }
         Ok(Self {
             workers,
@@ -160,15 +147,9 @@ impl Cpu {
             return Ok(result);
         }
         let pool = Arc::clone(&self.pool);
-        let result = move |sampler: &mut Sampler| match pool.take() {
-            Some(value) => ComputeResult {
-                value,
-                source: ResultSource::Pool,
-            },
-            None => ComputeResult {
-                value: sampler.sum(),
-                source: ResultSource::Live,
-            },
+        let result = move |sampler: &mut Sampler| {
+            pool.take()
+                .unwrap_or_else(|| ComputeResult::live(sampler.sum()))
         };
         let result = self
             .workers
@@ -183,11 +164,8 @@ impl Cpu {
 
     /// Returns a sum without using a worker thread. Never blocks.
     fn try_sum_inline(&self) -> Option<ComputeResult<u32>> {
-        if let Some(value) = self.pool.take() {
-            return Some(ComputeResult {
-                value,
-                source: ResultSource::Pool,
-            });
+        if let Some(result) = self.pool.take() {
+            return Some(result);
         }
         for sampler in &self.inline_samplers {
             let mut sampler = match sampler.try_lock() {
@@ -197,10 +175,7 @@ impl Cpu {
                 Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
             };
             self.pool.record_live_result();
-            return Some(ComputeResult {
-                value: sampler.sum(),
-                source: ResultSource::Live,
-            });
+            return Some(ComputeResult::live(sampler.sum()));
         }
         None
     }
@@ -222,16 +197,17 @@ impl Cpu {
             .await
             .map_err(to_cpu_error)?;
         self.pool.record_live_result();
-        Ok(ComputeResult {
-            value,
-            source: ResultSource::Live,
-        })
+        Ok(ComputeResult::live(value))
     }
 }
 
+fn new_sampler() -> anyhow::Result<Sampler> {
+    Sampler::from_system().context("cannot seed the random number generators")
+}
+
 /// Creates the samplers for inline use, or none if this CPU is too slow.
-fn create_inline_samplers() -> Result<Vec<Mutex<Sampler>>, CpuSetupError> {
-    let mut sampler = Sampler::from_system().map_err(CpuSetupError::Randomness)?;
+fn create_inline_samplers() -> anyhow::Result<Vec<Mutex<Sampler>>> {
+    let mut sampler = new_sampler()?;
     let sum = || {
         let started = Instant::now();
         std::hint::black_box(sampler.sum());
@@ -247,10 +223,9 @@ fn create_inline_samplers() -> Result<Vec<Mutex<Sampler>>, CpuSetupError> {
     }
     // One per Tokio worker thread.
     let threads = thread::available_parallelism().map_or(1, NonZero::get);
-    let sampler = (0..threads).map(|_| Sampler::from_system().map(Mutex::new));
-    sampler
-        .collect::<Result<_, _>>()
-        .map_err(CpuSetupError::Randomness)
+    (0..threads)
+        .map(|_| new_sampler().map(Mutex::new))
+        .collect()
 }
 
 impl Drop for Cpu {
@@ -298,6 +273,7 @@ fn thread_time() -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use prometheus::Registry;
 
     use super::*;
@@ -341,21 +317,17 @@ mod tests {
     #[tokio::test]
     async fn background_sum_runs_on_worker_thread() {
         let mut cpu = cpu(PoolConfig::OFF);
-        let mut no_waker = std::task::Context::from_waker(std::task::Waker::noop());
-        let ready = |cpu: &Cpu, priority, context: &mut _| {
-            let mut future = Box::pin(cpu.sum(priority));
-            future.as_mut().poll(context).is_ready()
-        };
+        let ready = |cpu: &Cpu, priority| cpu.sum(priority).now_or_never().is_some();
         // Simulate a CPU without vector instructions, which is too slow for inline sums.
         cpu.inline_samplers.clear();
-        assert!(!ready(&cpu, CpuPriority::Immediate, &mut no_waker));
+        assert!(!ready(&cpu, CpuPriority::Immediate));
         cpu.inline_samplers
             .push(Mutex::new(Sampler::from_system().unwrap()));
-        assert!(ready(&cpu, CpuPriority::Immediate, &mut no_waker));
-        assert!(!ready(&cpu, CpuPriority::Background, &mut no_waker));
+        assert!(ready(&cpu, CpuPriority::Immediate));
+        assert!(!ready(&cpu, CpuPriority::Background));
         // A busy inline sampler is never waited for: the sum goes to a worker.
         let guard = cpu.inline_samplers[0].lock().unwrap();
-        assert!(!ready(&cpu, CpuPriority::Immediate, &mut no_waker));
+        assert!(!ready(&cpu, CpuPriority::Immediate));
         drop(guard);
     }
 

@@ -50,17 +50,10 @@ impl Sampler {
 
     /// Creates a deterministic sampler on the given kernel, for tests and benchmarks.
     pub fn from_seed(seed: u64, kernel: Kernel) -> Self {
-        // SplitMix64, which the authors of xoshiro recommend for seeding.
-        let mut state = seed;
-        let word = || {
-            state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut z = state;
-            z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            Ok::<u64, std::convert::Infallible>(z ^ (z >> 31))
-        };
-        let Ok(lanes) = Lanes::from_words(word);
-        Self { lanes, kernel }
+        Self {
+            lanes: Lanes::from_seed(seed),
+            kernel,
+        }
     }
 
     /// Returns the sum of [`SAMPLES`] independent samples, each uniform on `0..=SAMPLE_MAX`.

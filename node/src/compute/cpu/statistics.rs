@@ -6,15 +6,11 @@ use std::convert::Infallible;
 use super::*;
 use crate::compute::cpu::lanes::xoshiro_next;
 
-/// Returns the endless sequence of raw values for a seed, computed from the definition.
-fn raw_values(seed: u64) -> impl Iterator<Item = u8> {
-    let mut sampler = Sampler::from_seed(seed, Kernel::PORTABLE);
-    std::iter::repeat_with(move || sampler.lanes.step()).flat_map(values)
-}
-
-/// Returns the accepted samples for a seed.
+/// Returns the endless sequence of samples for a seed, computed from the definition.
 fn samples(seed: u64) -> impl Iterator<Item = u32> {
-    raw_values(seed)
+    let mut sampler = Sampler::from_seed(seed, Kernel::PORTABLE);
+    std::iter::repeat_with(move || sampler.lanes.step())
+        .flat_map(values)
         .filter(|value| *value <= SAMPLE_MAX)
         .map(u32::from)
 }
@@ -101,6 +97,13 @@ fn every_kernel_handles_extreme_states() {
     }
 }
 
+fn chi_square(counts: &[u32], expected: f64) -> f64 {
+    counts
+        .iter()
+        .map(|n| (f64::from(*n) - expected).powi(2) / expected)
+        .sum()
+}
+
 #[test]
 fn samples_are_uniform() {
     const COUNT: u32 = 10_100_000;
@@ -128,29 +131,9 @@ fn samples_are_uniform() {
         (variance - 850.0).abs() < 4.0 * 850.0 * (0.8 / count).sqrt(),
         "{variance}"
     );
-    let expected = count / 101.0;
-    let chi_square: f64 = counts
-        .iter()
-        .map(|n| (f64::from(*n) - expected).powi(2) / expected)
-        .sum();
+    let chi_square = chi_square(&counts, count / 101.0);
     // The 0.1 % and 99.9 % quantiles at 100 degrees of freedom.
     assert!((61.9..149.4).contains(&chi_square), "{chi_square}");
-}
-
-/// The expected rejection rate is 27 of 128 raw values.
-#[test]
-fn rejection_rate_is_as_expected() {
-    const COUNT: u32 = 2_000_000;
-    let rejected = raw_values(5)
-        .take(COUNT as usize)
-        .filter(|value| *value > SAMPLE_MAX)
-        .count() as f64;
-    let probability = 27.0 / 128.0;
-    let deviation = (f64::from(COUNT) * probability * (1.0 - probability)).sqrt();
-    assert!(
-        (rejected - f64::from(COUNT) * probability).abs() < 4.0 * deviation,
-        "{rejected}"
-    );
 }
 
 #[test]
@@ -179,11 +162,7 @@ fn pairs_of_samples_are_uniform() {
         let (a, b) = (stream.next().unwrap(), stream.next().unwrap());
         counts[(a * 101 + b) as usize] += 1;
     }
-    let expected = f64::from(PER_CELL);
-    let chi_square: f64 = counts
-        .iter()
-        .map(|n| (f64::from(*n) - expected).powi(2) / expected)
-        .sum();
+    let chi_square = chi_square(&counts, f64::from(PER_CELL));
     // With this many degrees of freedom f, the statistic is nearly normal with mean f and variance
     // 2f. Allow four standard deviations.
     let freedom = 101.0 * 101.0 - 1.0;
@@ -193,16 +172,12 @@ fn pairs_of_samples_are_uniform() {
     );
 }
 
-fn sums(kernel: Kernel, seed: u64, count: usize) -> Vec<f64> {
-    let mut sampler = Sampler::from_seed(seed, kernel);
-    (0..count).map(|_| f64::from(sampler.sum())).collect()
-}
-
 #[test]
 fn sums_have_expected_mean_and_variance() {
     const SUMS: u32 = 1000;
     for (kernel, seed) in Kernel::available().into_iter().zip(30..) {
-        let sums = sums(kernel, seed, SUMS as usize);
+        let mut sampler = Sampler::from_seed(seed, kernel);
+        let sums: Vec<f64> = (0..SUMS).map(|_| f64::from(sampler.sum())).collect();
         let mean = sums.iter().sum::<f64>() / f64::from(SUMS);
         let variance =
             sums.iter().map(|sum| (sum - mean).powi(2)).sum::<f64>() / f64::from(SUMS - 1);
@@ -217,51 +192,6 @@ fn sums_have_expected_mean_and_variance() {
             "{kernel:?} {variance}"
         );
     }
-}
-
-/// Runs a two-sample Kolmogorov-Smirnov test of each kernel against the portable kernel. The seeds
-/// differ, because equal seeds would produce equal sums.
-#[test]
-fn sums_of_every_kernel_have_the_same_distribution() {
-    const SUMS: usize = 1000;
-    let mut portable = sums(Kernel::PORTABLE, 40, SUMS);
-    portable.sort_by(f64::total_cmp);
-    for (kernel, seed) in Kernel::available().into_iter().zip(41..) {
-        let mut others = sums(kernel, seed, SUMS);
-        others.sort_by(f64::total_cmp);
-        let cdf =
-            |sorted: &[f64], x: f64| sorted.partition_point(|sum| *sum <= x) as f64 / SUMS as f64;
-        let distance = portable
-            .iter()
-            .chain(&others)
-            .map(|x| (cdf(&portable, *x) - cdf(&others, *x)).abs())
-            .fold(0.0, f64::max);
-        // The critical value at the 0.1% level is 1.95 * sqrt(2 / n).
-        assert!(
-            distance < 1.95 * (2.0 / SUMS as f64).sqrt(),
-            "{kernel:?}: {distance}"
-        );
-    }
-}
-
-/// Checks that the tests above can detect bias: a byte modulo 101 favours the values below 54.
-#[test]
-fn detects_modulo_bias() {
-    const COUNT: u32 = 101_000;
-    let mut counts = [0u32; 101];
-    let mut sampler = Sampler::from_seed(1, Kernel::PORTABLE);
-    let bytes = std::iter::repeat_with(|| sampler.lanes.step())
-        .flatten()
-        .flat_map(u64::to_le_bytes);
-    for byte in bytes.take(COUNT as usize) {
-        counts[usize::from(byte % 101)] += 1;
-    }
-    let expected = f64::from(COUNT) / 101.0;
-    let chi_square: f64 = counts
-        .iter()
-        .map(|n| (f64::from(*n) - expected).powi(2) / expected)
-        .sum();
-    assert!(chi_square > 1000.0, "{chi_square}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Errors in setting up and running the local program.
+//! Errors in running the local program.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-use crate::compute::local_program::config::{ConfigError, LocalProgramConfig};
+use crate::compute::local_program::config::LocalProgramConfig;
 
 /// An error that prevented a run from producing an exit status.
 #[derive(Debug, thiserror::Error)]
@@ -67,20 +67,6 @@ pub enum LocalProgramError {
     /// program.
     #[error("the program's exit status was lost: {0}")]
     ExitStatusLost(#[source] io::Error),
-}
-
-/// An error creating a [`super::LocalProgram`].
-#[derive(Debug, thiserror::Error)]
-pub enum LocalProgramSetupError {
-    /// A setting is invalid.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The metrics are already registered.
-    #[error("cannot register the local program metrics: {0}")]
-    Metrics(#[from] prometheus::Error),
-    /// The threads could not be spawned.
-    #[error("cannot start the spawner threads: {0}")]
-    Threads(#[from] io::Error),
 }
 
 impl LocalProgramError {

@@ -31,15 +31,16 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use anyhow::Context;
 use prometheus::Registry;
 use tokio::sync::{Semaphore, oneshot};
 use tracing::warn;
 
 use crate::compute::local_program::config::LocalProgramConfig;
-use crate::compute::local_program::error::{LocalProgramError, LocalProgramSetupError};
+use crate::compute::local_program::error::LocalProgramError;
 use crate::compute::local_program::metrics::{Metrics, Outcome};
 use crate::compute::local_program::runs::{RunPermits, RunPurpose, RunResult, RunnerState};
-use crate::compute::pool::{ComputeMetrics, ComputeResult, Pool, ResultSource};
+use crate::compute::pool::{ComputeMetrics, ComputeResult, Pool};
 use crate::compute::workers::Workers;
 use crate::compute::{NICENESS, PRODUCER_NICENESS};
 
@@ -55,20 +56,19 @@ pub struct LocalProgram {
 }
 
 impl LocalProgram {
-    /// Validates the configuration and registers the `hearth_local_program_…` metrics. The
-    /// program's existence is checked on each run.
+    /// Registers the `hearth_local_program_…` metrics and starts the spawner threads. The program's
+    /// existence is checked on each run.
     ///
     /// If a pool is configured, this must be called within a Tokio runtime, where the producer runs
     /// until the last clone is dropped.
     ///
     /// # Errors
-    /// See [`LocalProgramSetupError`].
+    /// Fails if the metrics are already registered, or the threads cannot be started.
     pub fn new(
         config: LocalProgramConfig,
         registry: &Registry,
         metrics: &ComputeMetrics,
-    ) -> Result<Self, LocalProgramSetupError> {
-        config.validate()?;
+    ) -> anyhow::Result<Self> {
         // Descriptors inherited from a supervisor may lack close-on-exec.
         if let Err(error) = crate::sys::mark_close_on_exec() {
             warn!(
@@ -79,30 +79,19 @@ impl LocalProgram {
         }
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         let spawner_count = config.running_max.min(SPAWNERS_PER_CORE * cores);
-        let start_precompute_spawner = |precompute_limit| {
-            Workers::start(
-                "program-pool",
-                PRODUCER_NICENESS,
-                precompute_limit,
-                1,
-                vec![()],
-            )
+        let start_spawners = |name, niceness, queue_max, threads| {
+            Workers::start(name, niceness, queue_max, 1, vec![(); threads])
+                .context("cannot start the spawner threads")
         };
         let precompute_limit = config.precompute_runs_max();
         let shared = RunnerState {
-            metrics: Metrics::new(registry)?,
+            metrics: Metrics::new(registry).context("cannot register the local program metrics")?,
             admission_permits: Arc::new(Semaphore::new(config.running_max + config.queue_max)),
             run_permits: Arc::new(Semaphore::new(config.running_max)),
             average_run_ms: AtomicU64::new(0),
-            spawners: Workers::start(
-                "local-program",
-                NICENESS,
-                config.running_max,
-                1,
-                vec![(); spawner_count],
-            )?,
+            spawners: start_spawners("local-program", NICENESS, config.running_max, spawner_count)?,
             precompute_spawner: (precompute_limit > 0)
-                .then(|| start_precompute_spawner(precompute_limit))
+                .then(|| start_spawners("program-pool", PRODUCER_NICENESS, precompute_limit, 1))
                 .transpose()?,
             pool: Pool::new(config.pool, metrics.endpoint("local_program")),
             config,
@@ -127,18 +116,12 @@ impl LocalProgram {
     /// See [`LocalProgramError`].
     pub async fn run(&self) -> Result<ComputeResult<u8>, LocalProgramError> {
         let shared = &self.shared;
-        if let Some(value) = shared.pool.take() {
-            return Ok(ComputeResult {
-                value,
-                source: ResultSource::Pool,
-            });
+        if let Some(result) = shared.pool.take() {
+            return Ok(result);
         }
         let value = self.run_now().await?.status;
         shared.pool.record_live_result();
-        Ok(ComputeResult {
-            value,
-            source: ResultSource::Live,
-        })
+        Ok(ComputeResult::live(value))
     }
 
     async fn run_now(&self) -> Result<RunResult, LocalProgramError> {

@@ -68,18 +68,6 @@ pub(super) struct RunResult {
 /// The channel that receives the result of a run.
 pub(super) type Reply = oneshot::Sender<Result<RunResult, LocalProgramError>>;
 
-/// The reason why supervision of a program stopped.
-enum StopReason {
-    /// The program exited, or was terminated by a signal that the node did not send.
-    Exited,
-    /// The program exceeded its timeout.
-    TimedOut,
-    /// The program wrote more than this many bytes.
-    OutputLimit(u64),
-    /// The request was cancelled.
-    Cancelled,
-}
-
 impl RunnerState {
     /// Starts the program and supervises it until it is reaped.
     pub(super) async fn supervise(
@@ -100,40 +88,36 @@ impl RunnerState {
             }
         };
         let id = process.id();
-        let reason = wait_for_stop(
-            &process,
-            &mut output,
-            start + self.config.timeout,
-            &mut reply,
-        )
-        .await;
+        let timeout = self.config.timeout;
+        // Wait for the first event that ends the run. The program is then still alive or a zombie.
+        let kill_reason = tokio::select! {
+            // Poll in this order, so that a program that exits just in time reports its status.
+            biased;
+            // An error means that the runtime is shutting down, which reaping will report.
+            _ = process.wait_for_exit() => None,
+            () = reply.closed() => {
+                let error = LocalProgramError::exit_status_lost("the request was cancelled");
+                Some((Outcome::Cancelled, error))
+            }
+            bytes = output.read_until_limit() => {
+                Some((Outcome::OutputLimit, LocalProgramError::OutputLimit { bytes }))
+            }
+            () = sleep_until(start + timeout) => {
+                Some((Outcome::Timeout, LocalProgramError::Timeout { after: timeout }))
+            }
+        };
         let elapsed = start.elapsed();
         self.metrics.record_duration(elapsed);
         self.update_average(elapsed);
-        let error = match reason {
-            StopReason::Exited => {
-                let result = self.interpret_exit(process.reap().await, id, output);
-                // Release the permits before replying, so that an immediate follow-up request is
-                // not rejected.
-                drop((running, permits));
-                let _ = reply.send(result);
-                return;
-            }
-            StopReason::TimedOut => {
-                self.metrics.record_outcome(Outcome::Timeout);
-                LocalProgramError::Timeout {
-                    after: self.config.timeout,
-                }
-            }
-            StopReason::OutputLimit(bytes) => {
-                self.metrics.record_outcome(Outcome::OutputLimit);
-                LocalProgramError::OutputLimit { bytes }
-            }
-            StopReason::Cancelled => {
-                self.metrics.record_outcome(Outcome::Cancelled);
-                LocalProgramError::exit_status_lost("the request was cancelled")
-            }
+        let Some((outcome, error)) = kill_reason else {
+            let result = self.interpret_exit(process.reap().await, id, output);
+            // Release the permits before replying, so that an immediate follow-up request is not
+            // rejected.
+            drop((running, permits));
+            let _ = reply.send(result);
+            return;
         };
+        self.metrics.record_outcome(outcome);
         process.kill();
         debug!(
             %error,
@@ -225,24 +209,5 @@ impl RunnerState {
         let average_run_time = Duration::from_millis(self.average_run_ms.load(Ordering::Relaxed));
         let drain_time = average_run_time.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX));
         drain_time.min(self.config.timeout).max(RETRY_AFTER_MIN)
-    }
-}
-
-/// Waits for the first event that ends a run. The program is not reaped: it is still alive or a
-/// zombie.
-async fn wait_for_stop(
-    process: &Process,
-    output: &mut Output,
-    deadline: Instant,
-    reply: &mut Reply,
-) -> StopReason {
-    tokio::select! {
-        // Poll in this order, so that a program that exits just in time reports its exit status.
-        biased;
-        // An error means that the runtime is shutting down, which reaping will report.
-        _ = process.wait_for_exit() => StopReason::Exited,
-        () = reply.closed() => StopReason::Cancelled,
-        bytes = output.read_until_limit() => StopReason::OutputLimit(bytes),
-        () = sleep_until(deadline) => StopReason::TimedOut,
     }
 }

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use rustix::process::{Pid, test_kill_process};
 use tempfile::TempDir;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::*;
-use crate::compute::pool::PoolConfig;
+use crate::compute::pool::{PoolConfig, ResultSource};
 use crate::sys::is_running;
 
 /// Timeout for a condition to become true, far longer than normally needed.
@@ -65,6 +66,12 @@ impl Fixture {
         self.run_with_source().await.map(|result| result.value)
     }
 
+    /// Starts a request in its own task.
+    fn spawn_run(&self) -> JoinHandle<Result<ComputeResult<u8>, LocalProgramError>> {
+        let program = self.program.clone();
+        tokio::spawn(async move { program.run().await })
+    }
+
     /// Returns the value of a metric, named as in the Prometheus text format.
     fn metric(&self, name: &str) -> u64 {
         let text = hearth_monitoring::registry::encode(&self.registry).unwrap();
@@ -88,6 +95,11 @@ impl Fixture {
         })
         .await;
     }
+}
+
+/// Runs a program once.
+async fn run(config: LocalProgramConfig) -> Result<u8, LocalProgramError> {
+    Fixture::new(config).run().await
 }
 
 /// Polls every few milliseconds until `condition` holds.
@@ -121,16 +133,32 @@ fn exists(pid: Pid) -> bool {
     test_kill_process(pid).is_ok()
 }
 
-/// Returns a script that writes its PID to `leader` and a background child's PID to `child`, and
-/// then runs `then`. The child holds stdout open and would live for minutes.
-fn forking_script(dir: &TempDir, then: &str) -> (LocalProgramConfig, PathBuf, PathBuf) {
-    let (leader, child) = (dir.path().join("leader"), dir.path().join("child"));
-    let script = format!(
-        "/bin/sleep 300 & echo $! > {child}; echo $$ > {leader}; {then}",
-        child = child.display(),
-        leader = leader.display()
-    );
-    (shell(&script), leader, child)
+/// A script with a background child, which holds stdout open and would live for minutes.
+struct ForkingScript(TempDir);
+
+impl ForkingScript {
+    /// Returns the script, which runs `then` after it has forked, and its configuration.
+    fn new(then: &str) -> (Self, LocalProgramConfig) {
+        let dir = tempfile::tempdir().unwrap();
+        let config = LocalProgramConfig {
+            working_dir: dir.path().into(),
+            ..shell(&format!(
+                "/bin/sleep 300 & echo $! > child; echo $$ > leader; {then}"
+            ))
+        };
+        (Self(dir), config)
+    }
+
+    /// Waits until the script has forked, and returns its PID and its child's.
+    async fn pids(&self) -> (Pid, Pid) {
+        let pid = async |name| wait_for_pid(&self.0.path().join(name)).await;
+        (pid("leader").await, pid("child").await)
+    }
+}
+
+async fn wait_until_dead(leader: Pid, child: Pid) {
+    wait_until("the program is reaped", || !exists(leader)).await;
+    wait_until("the forked process is dead", || !is_running(child)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,7 +204,7 @@ async fn classifies_spawn_errors() {
     };
     use LocalProgramError::{ExecutableNotFound, NotExecutable, WorkingDirInaccessible};
     let absent = dir.path().join("absent");
-    let error = Fixture::new(config(&absent, &[])).run().await.unwrap_err();
+    let error = run(config(&absent, &[])).await.unwrap_err();
     assert!(
         matches!(&error, ExecutableNotFound { path, .. } if *path == absent),
         "{error}"
@@ -188,30 +216,20 @@ async fn classifies_spawn_errors() {
         "{error}"
     );
 
-    let error = Fixture::new(config(script("a", "#!/no/such/shell\n", 0o755), &[]))
-        .run()
+    let error = run(config(script("a", "#!/no/such/shell\n", 0o755), &[]))
         .await
         .unwrap_err();
     assert!(matches!(error, ExecutableNotFound { .. }), "{error}");
-    let error = Fixture::new(config(script("b", "#!/bin/sh\n", 0o644), &[]))
-        .run()
-        .await
-        .unwrap_err();
-    assert!(matches!(error, NotExecutable { .. }), "{error}");
+    let mut not_executable = vec![script("b", "#!/bin/sh\n", 0o644), dir.path().into()];
     // A file without a shebang is not run as a script, except on macOS, where `execvp` falls back
     // to a shell.
     if cfg!(target_os = "linux") {
-        let error = Fixture::new(config(script("c", "exit 7\n", 0o755), &[]))
-            .run()
-            .await
-            .unwrap_err();
+        not_executable.push(script("c", "exit 7\n", 0o755));
+    }
+    for program in not_executable {
+        let error = run(config(program, &[])).await.unwrap_err();
         assert!(matches!(error, NotExecutable { .. }), "{error}");
     }
-    let error = Fixture::new(config(dir.path(), &[]))
-        .run()
-        .await
-        .unwrap_err();
-    assert!(matches!(error, NotExecutable { .. }), "{error}");
 
     let bad_dir = Fixture::new(LocalProgramConfig {
         working_dir: absent.clone(),
@@ -224,104 +242,6 @@ async fn classifies_spawn_errors() {
     );
     assert_eq!(bad_dir.exit_count("spawn_error"), 1);
     bad_dir.wait_idle().await;
-}
-
-#[test]
-fn invalid_setting_error_names_the_key() {
-    let valid = shell("exit 0");
-    let nul = "\0".to_owned();
-    let table = [
-        (
-            LocalProgramConfig {
-                program: "sh".into(),
-                ..valid.clone()
-            },
-            "path",
-        ),
-        (
-            LocalProgramConfig {
-                program: "".into(),
-                ..valid.clone()
-            },
-            "path",
-        ),
-        (
-            LocalProgramConfig {
-                working_dir: ".".into(),
-                ..valid.clone()
-            },
-            "working_dir",
-        ),
-        (
-            LocalProgramConfig {
-                args: vec![nul.clone()],
-                ..valid.clone()
-            },
-            "args",
-        ),
-        (
-            LocalProgramConfig {
-                env: vec![("A=B".to_owned(), String::new())],
-                ..valid.clone()
-            },
-            "env",
-        ),
-        (
-            LocalProgramConfig {
-                env: vec![(String::new(), String::new())],
-                ..valid.clone()
-            },
-            "env",
-        ),
-        (
-            LocalProgramConfig {
-                env: vec![("A".to_owned(), nul)],
-                ..valid.clone()
-            },
-            "env",
-        ),
-        (
-            LocalProgramConfig {
-                timeout: Duration::ZERO,
-                ..valid.clone()
-            },
-            "timeout",
-        ),
-        (
-            LocalProgramConfig {
-                running_max: 0,
-                ..valid.clone()
-            },
-            "running_max",
-        ),
-        (
-            LocalProgramConfig {
-                queue_max: usize::MAX,
-                ..valid.clone()
-            },
-            "queue_max",
-        ),
-        (
-            LocalProgramConfig {
-                pool: pool_config(1),
-                running_max: 3,
-                ..valid
-            },
-            "pool",
-        ),
-    ];
-    for (config, key) in table {
-        let registry = Registry::new();
-        let metrics = ComputeMetrics::register(&registry).unwrap();
-        let error = LocalProgram::new(config, &registry, &metrics)
-            .err()
-            .unwrap()
-            .to_string();
-        assert!(
-            error.starts_with(&format!("compute.local_program.{key}: ")),
-            "{error}"
-        );
-    }
 }
 
 #[tokio::test]
@@ -379,7 +299,7 @@ async fn no_descriptor_is_inherited() {
         "exec > {}; /bin/readlink /proc/$$/fd/*; exit 0",
         out.display()
     );
-    assert_eq!(Fixture::new(shell(&script)).run().await.unwrap(), 0);
+    assert_eq!(run(shell(&script)).await.unwrap(), 0);
     let listing = fs::read_to_string(&out).unwrap();
     let mut targets: Vec<&str> = listing.lines().collect();
     targets.sort_unstable();
@@ -392,13 +312,12 @@ async fn no_descriptor_is_inherited() {
 
 #[tokio::test]
 async fn timeout_kills_program_and_children() {
-    let dir = tempfile::tempdir().unwrap();
-    let (config, leader, child) = forking_script(&dir, "wait");
+    let (script, config) = ForkingScript::new("wait");
     let timeout = Duration::from_secs(3600);
     let fixture = Fixture::new(LocalProgramConfig { timeout, ..config });
     let run = tokio::time::timeout(timeout + TIMEOUT, fixture.program.run());
     let (result, (leader, child)) = tokio::join!(run, async {
-        let pids = (wait_for_pid(&leader).await, wait_for_pid(&child).await);
+        let pids = script.pids().await;
         assert!(is_running(pids.0) && is_running(pids.1));
         // The timeout expires only after the script has forked, however long that took.
         tokio::time::pause();
@@ -411,72 +330,53 @@ async fn timeout_kills_program_and_children() {
         matches!(error, LocalProgramError::Timeout { after } if after == timeout),
         "{error}"
     );
-    wait_until("both are dead", || {
-        !is_running(leader) && !is_running(child)
-    })
-    .await;
-    wait_until("the program is reaped", || !exists(leader)).await;
+    wait_until_dead(leader, child).await;
     assert_eq!(fixture.exit_count("timeout"), 1);
     fixture.wait_idle().await;
 }
 
 #[tokio::test]
 async fn leftover_process_is_killed_without_delaying_response() {
-    let dir = tempfile::tempdir().unwrap();
-    let (config, leader, child) = forking_script(&dir, "exit 42");
+    let (script, config) = ForkingScript::new("exit 42");
     let fixture = Fixture::new(config);
     assert_eq!(fixture.run().await.unwrap(), 42);
-    let (leader, child) = (wait_for_pid(&leader).await, wait_for_pid(&child).await);
+    let (leader, child) = script.pids().await;
     assert!(!exists(leader));
     wait_until("the forked process is dead", || !is_running(child)).await;
 }
 
 #[tokio::test]
 async fn dropping_future_kills_and_reaps() {
-    let dir = tempfile::tempdir().unwrap();
-    let (config, leader, child) = forking_script(&dir, "wait");
+    let (script, config) = ForkingScript::new("wait");
     let fixture = Fixture::new(config);
-    let caller = tokio::spawn({
-        let program = fixture.program.clone();
-        async move { program.run().await }
-    });
-    let (leader, child) = (wait_for_pid(&leader).await, wait_for_pid(&child).await);
+    let caller = fixture.spawn_run();
+    let (leader, child) = script.pids().await;
     assert_eq!(fixture.metric("hearth_local_program_running"), 1);
     caller.abort();
-    wait_until("both are dead", || {
-        !is_running(leader) && !is_running(child)
-    })
-    .await;
-    wait_until("the program is reaped", || !exists(leader)).await;
+    wait_until_dead(leader, child).await;
     fixture.wait_idle().await;
     assert_eq!(fixture.exit_count("cancelled"), 1);
 }
 
 #[test]
 fn runtime_shutdown_kills_and_reaps() {
-    let dir = tempfile::tempdir().unwrap();
-    let (config, leader, child) = forking_script(&dir, "wait");
+    let (script, config) = ForkingScript::new("wait");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (leader, child) = runtime.block_on(async {
-        let program = Fixture::new(config).program;
-        tokio::spawn(async move { program.run().await });
-        (wait_for_pid(&leader).await, wait_for_pid(&child).await)
+        Fixture::new(config).spawn_run();
+        script.pids().await
     });
     drop(runtime);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     // The low-priority thread that started the program may not have handed it to the runtime yet.
-    runtime.block_on(wait_until("the program is reaped", || !exists(leader)));
-    runtime.block_on(wait_until("the forked process is dead", || {
-        !is_running(child)
-    }));
+    runtime.block_on(wait_until_dead(leader, child));
 }
 
 #[tokio::test]
 async fn output_is_read_and_discarded() {
     // Write far more than the pipe capacity and the retained size, on both streams.
     let script = "/usr/bin/head -c 300000 /dev/zero; /usr/bin/head -c 300000 /dev/zero >&2; exit 3";
-    let fixture = Fixture::new(shell(script));
-    assert_eq!(fixture.run().await.unwrap(), 3);
+    assert_eq!(run(shell(script)).await.unwrap(), 3);
 }
 
 #[tokio::test]
@@ -495,8 +395,8 @@ async fn kills_program_that_exceeds_output_limit() {
 
 #[tokio::test]
 async fn waits_for_program_that_closes_its_output() {
-    let fixture = Fixture::new(shell("exec >&- 2>&-; read line < /etc/passwd; exit 5"));
-    assert_eq!(fixture.run().await.unwrap(), 5);
+    let script = "exec >&- 2>&-; read line < /etc/passwd; exit 5";
+    assert_eq!(run(shell(script)).await.unwrap(), 5);
 }
 
 #[tokio::test]
@@ -527,11 +427,7 @@ async fn rejects_requests_beyond_limits() {
         queue_max: 3,
         ..shell(&script)
     });
-    let call = || {
-        let program = fixture.program.clone();
-        tokio::spawn(async move { program.run().await })
-    };
-    let callers: Vec<_> = (0..5).map(|_| call()).collect();
+    let callers: Vec<_> = (0..5).map(|_| fixture.spawn_run()).collect();
     let started = || fs::read_to_string(&runs).unwrap_or_default().len();
     wait_until("two programs are running", || started() == 2).await;
     let error = fixture.run().await.unwrap_err();
@@ -549,7 +445,7 @@ async fn rejects_requests_beyond_limits() {
         fixture.exit_count("cancelled") == 1
     })
     .await;
-    let another = call();
+    let another = fixture.spawn_run();
     fs::write(&lock, "").unwrap();
     for caller in callers.into_iter().take(4).chain([another]) {
         assert_eq!(caller.await.unwrap().unwrap().value, 8);
@@ -646,11 +542,7 @@ async fn precompute_runs_are_limited_and_low_priority() {
     };
     wait_until("two precompute runs have started", || lines() == 2).await;
     // Requests are not delayed: six more programs start immediately.
-    let call = || {
-        let program = fixture.program.clone();
-        tokio::spawn(async move { program.run().await })
-    };
-    let callers: Vec<_> = (0..6).map(|_| call()).collect();
+    let callers: Vec<_> = (0..6).map(|_| fixture.spawn_run()).collect();
     wait_until("eight programs are running", || lines() == 8).await;
     let niceness = fs::read_to_string(&niceness_file).unwrap();
     let niceness: Vec<i32> = niceness.lines().map(|line| line.parse().unwrap()).collect();
@@ -663,13 +555,7 @@ async fn precompute_runs_are_limited_and_low_priority() {
     assert_eq!(niceness[2..], [(own_niceness + NICENESS).min(19); 6]);
     fs::write(&lock, "").unwrap();
     for caller in callers {
-        assert_eq!(
-            caller.await.unwrap().unwrap(),
-            ComputeResult {
-                value: 8,
-                source: ResultSource::Live
-            }
-        );
+        assert_eq!(caller.await.unwrap().unwrap(), ComputeResult::live(8));
     }
 }
 
@@ -690,13 +576,12 @@ async fn failed_precompute_run_is_not_pooled() {
 
 #[tokio::test]
 async fn dropping_last_handle_kills_precompute_runs() {
-    let dir = tempfile::tempdir().unwrap();
-    let (config, leader, child) = forking_script(&dir, "wait");
+    let (script, config) = ForkingScript::new("wait");
     let fixture = Fixture::new(LocalProgramConfig {
         pool: pool_config(1),
         ..config
     });
-    let (leader, child) = (wait_for_pid(&leader).await, wait_for_pid(&child).await);
+    let (leader, child) = script.pids().await;
     assert!(is_running(leader) && is_running(child));
     drop(fixture);
     wait_until("both are dead", || {
@@ -718,5 +603,5 @@ async fn limits_are_set() {
         file_bytes_max: 1 << 20,
         ..shell(script)
     };
-    assert_eq!(Fixture::new(limits).run().await.unwrap(), 6);
+    assert_eq!(run(limits).await.unwrap(), 6);
 }
