@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use crate::dev::node::{NodeProgram, SupervisorLimits};
 use crate::dev::options::DevOptions;
 use crate::dev::output::MergedOutput;
-use crate::dev::supervise::{Cluster, StopReason};
+use crate::dev::supervise::Cluster;
 use crate::dev::welcome::WelcomeMessage;
 
 /// Runs the cluster until Ctrl-C, SIGTERM or SIGHUP, then stops it and returns success. A second
@@ -63,10 +63,8 @@ pub async fn run(options: DevOptions) -> anyhow::Result<ExitCode> {
     let cluster = Cluster::new(&options, program, SupervisorLimits::default(), &output);
     let outcome = cluster.run(&welcome, stop_requests).await;
     output.finish().await;
-    match outcome {
-        StopReason::Requested => Ok(ExitCode::SUCCESS),
-        StopReason::Failed(reason) => Err(anyhow::Error::msg(reason)),
-    }
+    outcome.map_err(anyhow::Error::msg)?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Returns a channel that receives the name of each shutdown signal.

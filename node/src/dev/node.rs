@@ -100,14 +100,12 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Creates the node with the zero-based `index`. `supervisor_output` receives the supervisor's
-    /// messages about it.
+    /// Creates the node with the zero-based `index`.
     pub(super) fn new(
         options: &DevOptions,
         index: u16,
         program: NodeProgram,
         output: &MergedOutput,
-        supervisor_output: LineSender,
     ) -> Self {
         let name = node_name(index);
         let others = (0..options.nodes).filter(|other| *other != index);
@@ -122,7 +120,7 @@ impl Node {
             is_bootstrapped: other_dirs.iter().any(|dir| dir.exists()),
             other_dirs,
             node_output: output.line_sender(&name, Some(index)),
-            supervisor_output,
+            supervisor_output: output.line_sender("dev", None),
             pid: Arc::default(),
             name,
         }

@@ -34,10 +34,6 @@ pub(super) fn node_name(index: u16) -> String {
 impl DevOptions {
     /// Validates the options and makes the data directory absolute.
     pub(super) fn validated(self) -> anyhow::Result<Self> {
-        ensure!(
-            (1..=9).contains(&self.nodes),
-            "--nodes must be between 1 and 9"
-        );
         let mut bases = vec![
             ("--base-port", self.base_port),
             ("--peer-base-port", self.peer_base_port),

@@ -98,22 +98,13 @@ impl LineSender {
     pub(super) async fn forward_lines(self, stream: impl AsyncRead + Unpin) {
         let mut stream = BufReader::new(stream);
         let mut line = Vec::new();
-        loop {
-            line.clear();
-            match read_line(&mut stream, &mut line).await {
-                Ok(Some(truncated_bytes)) => {
-                    if self
-                        .lines
-                        .send(self.format_line(&line, truncated_bytes))
-                        .await
-                        .is_err()
-                    {
-                        return;
-                    }
-                }
-                // Treat an unreadable pipe as closed.
-                Ok(None) | Err(_) => return,
+        // Treat an unreadable pipe as closed.
+        while let Ok(Some(truncated_bytes)) = read_line(&mut stream, &mut line).await {
+            let framed = self.format_line(&line, truncated_bytes);
+            if self.lines.send(framed).await.is_err() {
+                return;
             }
+            line.clear();
         }
     }
 
@@ -142,9 +133,7 @@ async fn read_line(
             return Ok((!line.is_empty() || truncated_bytes > 0).then_some(truncated_bytes));
         }
         let end = available.iter().position(|byte| *byte == b'\n');
-        let part = available
-            .get(..end.unwrap_or(available.len()))
-            .unwrap_or(available);
+        let part = &available[..end.unwrap_or(available.len())];
         let retained_bytes = part.len().min(LINE_BYTES_MAX - line.len());
         line.extend(part.iter().take(retained_bytes));
         truncated_bytes += part.len() - retained_bytes;
@@ -158,7 +147,7 @@ async fn read_line(
 
 #[cfg(test)]
 mod tests {
-    use std::io::{self, Write};
+    use std::io;
 
     use tokio::io::AsyncWriteExt;
 
@@ -227,16 +216,8 @@ mod tests {
 
     #[tokio::test]
     async fn closed_sink_does_not_block_nodes() {
-        struct Closed;
-        impl Write for Closed {
-            fn write(&mut self, _: &[u8]) -> io::Result<usize> {
-                Err(io::ErrorKind::BrokenPipe.into())
-            }
-            fn flush(&mut self) -> io::Result<()> {
-                Ok(())
-            }
-        }
-        let output = MergedOutput::start(Closed, false);
+        let (_, closed) = io::pipe().unwrap();
+        let output = MergedOutput::start(closed, false);
         let many = "line\n".repeat(5000);
         output
             .line_sender("n1", Some(0))

@@ -111,13 +111,19 @@ fn parse_readiness(response: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::time::Duration;
 
-    use super::{parse_readiness, wait_until_ready};
-    use crate::dev::tests::serve;
+    use super::*;
+    use crate::dev::options::node_name;
+    use crate::dev::tests::{NOT_READY, READY, TIMEOUT, serve};
 
-    const NOT_READY: &str =
-        "HTTP/1.1 503 Service Unavailable\r\n\r\n[+]storage ok\n[-]leader failed: none\n";
+    /// Waits for the nodes `n1`, `n2` and so on.
+    async fn wait(addresses: &[SocketAddr], timeout: Duration) -> Result<Vec<String>, String> {
+        let nodes: Vec<_> = (0..)
+            .map(node_name)
+            .zip(addresses.iter().copied())
+            .collect();
+        wait_until_ready(&nodes, Duration::from_millis(1), timeout).await
+    }
 
     #[test]
     fn parses_readiness_and_failing_checks() {
@@ -147,18 +153,12 @@ mod tests {
             if probes.fetch_add(1, Ordering::Relaxed) < 3 {
                 NOT_READY
             } else {
-                "HTTP/1.1 200 OK\r\n\r\n"
+                READY
             }
         })
         .await;
-        let quick = serve(|| "HTTP/1.1 200 OK\r\n\r\n").await;
-        let nodes = [("n1".to_owned(), slow), ("n2".to_owned(), quick)];
-        assert_eq!(
-            wait_until_ready(&nodes, Duration::from_millis(1), Duration::from_secs(30))
-                .await
-                .unwrap(),
-            [""; 0]
-        );
+        let quick = serve(|| READY).await;
+        assert_eq!(wait(&[slow, quick], TIMEOUT).await, Ok(vec![]));
     }
 
     #[tokio::test]
@@ -167,35 +167,19 @@ mod tests {
             \r\n\
             [-]member failed: removed\n\
             [-]leader failed: none\n";
-        let nodes = [
-            ("n1".to_owned(), serve(|| "HTTP/1.1 200 OK\r\n\r\n").await),
-            ("n2".to_owned(), serve(|| REMOVED).await),
-        ];
-        let ready_timeout = Duration::from_secs(30);
-        assert_eq!(
-            wait_until_ready(&nodes, Duration::from_millis(1), ready_timeout)
-                .await
-                .unwrap(),
-            ["n2"]
-        );
-        let reason = wait_until_ready(&nodes[1..], Duration::from_millis(1), ready_timeout)
-            .await
-            .unwrap_err();
-        assert_eq!(reason, "n2: member failed: removed, leader failed: none");
+        let (ready, removed) = (serve(|| READY).await, serve(|| REMOVED).await);
+        assert_eq!(wait(&[ready, removed], TIMEOUT).await.unwrap(), ["n2"]);
+        let reason = wait(&[removed], TIMEOUT).await.unwrap_err();
+        assert_eq!(reason, "n1: member failed: removed, leader failed: none");
     }
 
     #[tokio::test]
     async fn timeout_reports_unready_nodes_and_reasons() {
         let failing = serve(|| NOT_READY).await;
-        let ready = serve(|| "HTTP/1.1 200 OK\r\n\r\n").await;
+        let ready = serve(|| READY).await;
         // Outside the ephemeral range, so no concurrent test can bind it.
-        let closed = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
-        let nodes = [
-            ("n1".to_owned(), failing),
-            ("n2".to_owned(), ready),
-            ("n3".to_owned(), closed),
-        ];
-        let reason = wait_until_ready(&nodes, Duration::from_millis(1), Duration::from_millis(20))
+        let closed = SocketAddr::from(([127, 0, 0, 1], 1));
+        let reason = wait(&[failing, ready, closed], Duration::from_millis(20))
             .await
             .unwrap_err();
         assert_eq!(reason, "n1: leader failed: none; n3: connection refused");

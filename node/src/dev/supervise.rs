@@ -13,18 +13,9 @@ use crate::dev::output::{LineSender, MergedOutput};
 use crate::dev::ready;
 use crate::dev::welcome::WelcomeMessage;
 
-/// The reason why the cluster stopped.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum StopReason {
-    /// A shutdown was requested.
-    Requested,
-    /// The cluster failed for the given reason.
-    Failed(String),
-}
-
 /// A cluster that has not been started yet.
 pub(super) struct Cluster {
-    nodes: Vec<Node>,
+    pub(super) nodes: Vec<Node>,
     limits: SupervisorLimits,
     /// The sender for the supervisor's messages.
     supervisor_output: LineSender,
@@ -39,37 +30,22 @@ impl Cluster {
         limits: SupervisorLimits,
         output: &MergedOutput,
     ) -> Self {
-        let supervisor_output = output.line_sender("dev", None);
-        let node = |index| {
-            Node::new(
-                options,
-                index,
-                program.clone(),
-                output,
-                supervisor_output.clone(),
-            )
-        };
-        let nodes = (0..options.nodes).map(node).collect();
+        let node = |index| Node::new(options, index, program.clone(), output);
         Self {
-            nodes,
+            nodes: (0..options.nodes).map(node).collect(),
             limits,
-            supervisor_output,
+            supervisor_output: output.line_sender("dev", None),
             started: Instant::now(),
         }
     }
 
-    #[cfg(test)]
-    pub(super) fn nodes_mut(&mut self) -> &mut [Node] {
-        &mut self.nodes
-    }
-
-    /// Runs the cluster until a stop request arrives or the cluster fails. All children have exited
-    /// when this returns.
+    /// Runs the cluster until a stop request arrives, or returns the reason why it failed. All
+    /// children have exited when this returns.
     pub(super) async fn run(
         self,
         welcome: &WelcomeMessage,
         mut stop_requests: mpsc::Receiver<&'static str>,
-    ) -> StopReason {
+    ) -> Result<(), String> {
         let (stop, stopped) = watch::channel(StopMode::KeepRunning);
         let spawner = Spawner::start();
         let mut nodes = JoinSet::new();
@@ -104,7 +80,7 @@ impl Cluster {
         nodes: &mut JoinSet<Result<(), String>>,
         welcome: &WelcomeMessage,
         stop_requests: &mut mpsc::Receiver<&'static str>,
-    ) -> StopReason {
+    ) -> Result<(), String> {
         let addresses: Vec<_> = self
             .nodes
             .iter()
@@ -121,7 +97,7 @@ impl Cluster {
                 request = stop_requests.recv() => {
                     let cause = request.unwrap_or("signal channel closed");
                     self.supervisor_output.print(&format!("{cause}: stopping all nodes"));
-                    return StopReason::Requested;
+                    return Ok(());
                 }
                 Some(node) = nodes.join_next() => {
                     let reason = match node {
@@ -130,7 +106,7 @@ impl Cluster {
                         Err(error) => format!("a supervisor task failed: {error}"),
                     };
                     self.supervisor_output.print("stopping all nodes");
-                    return StopReason::Failed(reason);
+                    return Err(reason);
                 }
                 result = &mut readiness, if starting => {
                     starting = false;
@@ -138,7 +114,7 @@ impl Cluster {
                         Ok(removed) => removed,
                         Err(reason) => {
                             self.supervisor_output.print("stopping all nodes");
-                            return StopReason::Failed(format!("not ready: {reason}"));
+                            return Err(format!("not ready: {reason}"));
                         }
                     };
                     for name in &removed {

@@ -16,12 +16,17 @@ use tokio::task::JoinHandle;
 use crate::dev::node::{NodeProgram, SupervisorLimits, node_args};
 use crate::dev::options::DevOptions;
 use crate::dev::output::MergedOutput;
-use crate::dev::supervise::{Cluster, StopReason};
+use crate::dev::supervise::Cluster;
 use crate::dev::welcome::WelcomeMessage;
 use crate::dev::{data_dir, ports};
 
 /// Timeout for conditions, far longer than any should take.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Responses to `GET /readyz`.
+pub(super) const READY: &str = "HTTP/1.1 200 OK\r\n\r\n";
+pub(super) const NOT_READY: &str =
+    "HTTP/1.1 503 Service Unavailable\r\n\r\n[+]storage ok\n[-]leader failed: none\n";
 
 fn options(nodes: u16) -> DevOptions {
     DevOptions {
@@ -73,13 +78,13 @@ fn node_args_include_identity_and_peers() {
 #[tokio::test]
 async fn per_node_variables_are_not_inherited() {
     let output = MergedOutput::start(io::sink(), false);
-    let mut cluster = Cluster::new(
+    let cluster = Cluster::new(
         &options(3),
         fake_node("true"),
         SupervisorLimits::default(),
         &output,
     );
-    let command = cluster.nodes_mut()[0].command();
+    let command = cluster.nodes[0].command();
     let removed: Vec<_> = command
         .as_std()
         .get_envs()
@@ -113,8 +118,6 @@ fn rejects_inconsistent_options() {
     assert!(validate(3, 8080, 7080).unwrap().data_dir.is_absolute());
     assert!(validate(9, 65527, 65518).is_ok());
     for (nodes, base_port, peer_base_port, expected) in [
-        (0, 8080, 7080, "--nodes must be between 1 and 9"),
-        (10, 8080, 7080, "--nodes must be between 1 and 9"),
         (
             3,
             8080,
@@ -247,7 +250,7 @@ fn data_dir_is_tied_to_one_layout() {
 
 /// A cluster whose nodes are `/bin/sh -c SCRIPT`, with `$1` set to the node's name.
 struct Fixture {
-    running: JoinHandle<StopReason>,
+    running: JoinHandle<Result<(), String>>,
     stop: mpsc::Sender<&'static str>,
     pids: Vec<Arc<AtomicU32>>,
     printed: Sink,
@@ -257,14 +260,14 @@ struct Fixture {
 impl Fixture {
     /// Starts a cluster whose nodes all report ready immediately.
     async fn start(nodes: u16, script: &str) -> Self {
-        Self::start_with(nodes, script, |_| {}, || "HTTP/1.1 200 OK\r\n\r\n").await
+        Self::start_with(nodes, script, |_| {}, READY).await
     }
 
     async fn start_with(
         nodes: u16,
         script: &str,
         change: impl FnOnce(&mut SupervisorLimits),
-        readyz: impl Fn() -> &'static str + Send + Clone + 'static,
+        readyz: &'static str,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut limits = SupervisorLimits {
@@ -280,14 +283,10 @@ impl Fixture {
             ..options(nodes)
         };
         let mut cluster = Cluster::new(&options, fake_node(script), limits, &output);
-        for node in cluster.nodes_mut() {
-            node.http_address = serve(readyz.clone()).await;
+        for node in &mut cluster.nodes {
+            node.http_address = serve(move || readyz).await;
         }
-        let pids = cluster
-            .nodes_mut()
-            .iter()
-            .map(|node| node.pid.clone())
-            .collect();
+        let pids = cluster.nodes.iter().map(|node| node.pid.clone()).collect();
         let (stop, stop_requests) = mpsc::channel(2);
         let welcome = WelcomeMessage::new(&options, Path::new("/bin/hearthd"));
         let running = tokio::spawn(async move {
@@ -314,8 +313,16 @@ impl Fixture {
         self.pids[index].load(Ordering::Relaxed)
     }
 
-    /// Waits for the cluster to stop, and returns the reason and all output.
-    async fn join(self) -> (StopReason, String) {
+    /// Requests a stop, checks that it succeeds, and returns all output.
+    async fn stop(self, signal: &'static str) -> String {
+        self.stop.send(signal).await.unwrap();
+        let (outcome, printed) = self.join().await;
+        assert_eq!(outcome, Ok(()));
+        printed
+    }
+
+    /// Waits for the cluster to stop, and returns the outcome and all output.
+    async fn join(self) -> (Result<(), String>, String) {
         let outcome = tokio::time::timeout(TIMEOUT, self.running)
             .await
             .unwrap()
@@ -356,9 +363,7 @@ async fn starts_nodes_forwards_output_and_stops() {
             .await;
     }
     let data_dir = cluster.dir.path().display().to_string();
-    cluster.stop.send("Ctrl-C").await.unwrap();
-    let (outcome, printed) = cluster.join().await;
-    assert_eq!(outcome, StopReason::Requested);
+    let printed = cluster.stop("Ctrl-C").await;
     for line in [
         "dev | Ctrl-C: stopping all nodes\n",
         "n1  | bye from n1\n",
@@ -383,8 +388,7 @@ async fn restarts_killed_node() {
     assert!(eventually(|| cluster.pid(0) != 0 && cluster.pid(0) != first).await);
     assert_eq!(cluster.pid(1), other);
     assert!(eventually(|| cluster.printed.text().matches("hello from n1").count() == 2).await);
-    cluster.stop.send("SIGTERM").await.unwrap();
-    assert_eq!(cluster.join().await.0, StopReason::Requested);
+    cluster.stop("SIGTERM").await;
 }
 
 #[tokio::test]
@@ -402,8 +406,7 @@ async fn node_without_data_rejoins_if_peers_have_data() {
             cluster.printed.text().matches("--rejoin.").count(),
             usize::from(nodes) - 1
         );
-        cluster.stop.send("SIGTERM").await.unwrap();
-        assert_eq!(cluster.join().await.0, StopReason::Requested);
+        cluster.stop("SIGTERM").await;
     }
 }
 
@@ -414,7 +417,7 @@ async fn invalid_configuration_stops_cluster_immediately() {
     let (outcome, printed) = Fixture::start(3, &script).await.join().await;
     let reason =
         "n2 exited (exit status: 2) because of a configuration error. See its output above";
-    assert_eq!(outcome, StopReason::Failed(reason.to_owned()));
+    assert_eq!(outcome, Err(reason.to_owned()));
     assert_eq!(
         printed.matches("n2  | unknown flag\n").count(),
         1,
@@ -427,7 +430,7 @@ async fn crash_loop_stops_cluster() {
     let script = format!("if [ $1 = n1 ]; then echo no; exit 1; fi; {EXITS_ON_SIGTERM}");
     let (outcome, printed) = Fixture::start(2, &script).await.join().await;
     let reason = "n1 exited 5 times within 10s, most recently with exit status: 1";
-    assert_eq!(outcome, StopReason::Failed(reason.to_owned()));
+    assert_eq!(outcome, Err(reason.to_owned()));
     assert_eq!(printed.matches("n1  | no\n").count(), 5, "{printed}");
     for delay in ["1ms", "2ms", "4ms", "8ms"] {
         let line = format!("n1 exited (exit status: 1); restarting in {delay}\n");
@@ -449,21 +452,20 @@ async fn missing_executable_is_an_error() {
         .await
         .unwrap();
     let reason = "cannot start n1: No such file or directory (os error 2)";
-    assert_eq!(outcome, StopReason::Failed(reason.to_owned()));
+    assert_eq!(outcome, Err(reason.to_owned()));
 }
 
 #[tokio::test]
 async fn readiness_timeout_stops_cluster() {
-    let not_ready = || "HTTP/1.1 503 Service Unavailable\r\n\r\n[-]leader failed: none\n";
     let set_timeout =
         |limits: &mut SupervisorLimits| limits.ready_timeout = Duration::from_millis(50);
-    let (outcome, _) = Fixture::start_with(1, EXITS_ON_SIGTERM, set_timeout, not_ready)
+    let (outcome, _) = Fixture::start_with(1, EXITS_ON_SIGTERM, set_timeout, NOT_READY)
         .await
         .join()
         .await;
     assert_eq!(
         outcome,
-        StopReason::Failed("not ready: n1: leader failed: none".to_owned())
+        Err("not ready: n1: leader failed: none".to_owned())
     );
 }
 
@@ -471,12 +473,9 @@ async fn readiness_timeout_stops_cluster() {
 async fn kills_node_that_ignores_sigterm() {
     let set_timeout =
         |limits: &mut SupervisorLimits| limits.shutdown_timeout = Duration::from_millis(50);
-    let ready = || "HTTP/1.1 200 OK\r\n\r\n";
-    let cluster = Fixture::start_with(1, IGNORES_SIGTERM, set_timeout, ready).await;
+    let cluster = Fixture::start_with(1, IGNORES_SIGTERM, set_timeout, READY).await;
     cluster.wait_for_output("hello from n1").await;
-    cluster.stop.send("Ctrl-C").await.unwrap();
-    let (outcome, printed) = cluster.join().await;
-    assert_eq!(outcome, StopReason::Requested);
+    let printed = cluster.stop("Ctrl-C").await;
     assert!(
         printed.contains("dev | n1 did not stop and was killed\n"),
         "{printed}"
@@ -486,13 +485,11 @@ async fn kills_node_that_ignores_sigterm() {
 #[tokio::test]
 async fn second_signal_kills_immediately() {
     let set_timeout = |limits: &mut SupervisorLimits| limits.shutdown_timeout = 100 * TIMEOUT;
-    let ready = || "HTTP/1.1 200 OK\r\n\r\n";
-    let cluster = Fixture::start_with(2, IGNORES_SIGTERM, set_timeout, ready).await;
+    let cluster = Fixture::start_with(2, IGNORES_SIGTERM, set_timeout, READY).await;
     cluster.wait_for_output("hello from n1").await;
     cluster.wait_for_output("hello from n2").await;
     cluster.stop.send("Ctrl-C").await.unwrap();
-    cluster.stop.send("Ctrl-C").await.unwrap();
-    assert_eq!(cluster.join().await.0, StopReason::Requested);
+    cluster.stop("Ctrl-C").await;
 }
 
 /// Supervises one node, which writes its process ID to `file`, until this process is killed.

@@ -1,6 +1,5 @@
 //! The message shown when the cluster is ready.
 
-use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -40,52 +39,49 @@ impl WelcomeMessage {
 
     /// Returns the message, with the node addresses and example commands.
     pub(super) fn render(&self, elapsed: Duration, nodes: &[Node]) -> String {
-        let mut text = String::new();
         let plural = if nodes.len() == 1 {
             "node is"
         } else {
             "nodes are"
         };
-        // Writing to a String cannot fail.
-        let _ = writeln!(
-            text,
-            "{} {plural} ready after {:.2} s",
-            nodes.len(),
-            elapsed.as_secs_f64()
-        );
+        let seconds = elapsed.as_secs_f64();
+        let mut lines = vec![format!(
+            "{} {plural} ready after {seconds:.2} s",
+            nodes.len()
+        )];
         for node in nodes {
             let pid = node.pid.load(Ordering::Relaxed);
-            let _ = writeln!(
-                text,
+            lines.push(format!(
                 "  {}  http://{}  pid {pid}",
                 node.name, node.http_address
-            );
+            ));
         }
-        let address_of = |index: usize| {
-            nodes
-                .get(index)
-                .or(nodes.last())
-                .map(|node| node.http_address.to_string())
+        let [first, second, third] = [0, 1, 2].map(|index| {
+            let node = nodes.get(index).or(nodes.last());
+            node.map(|node| node.http_address.to_string())
                 .unwrap_or_default()
-        };
-        let _ = writeln!(text, "try:");
+        });
         let options = r#"-H 'Idempotency-Key: ann-1' -d '{"name":"Ann","age":41}'"#;
-        let _ = writeln!(text, "  curl -X PUT {}/age {options}", address_of(0));
-        let _ = writeln!(text, "  curl {}/age/Ann", address_of(1));
-        let _ = writeln!(text, "  curl {}/cpu", address_of(2));
-        let _ = writeln!(text, "  curl {}/local_program", address_of(0));
-        let _ = writeln!(text, "  {}", self.status_command);
+        lines.extend([
+            "try:".to_owned(),
+            format!("  curl -X PUT {first}/age {options}"),
+            format!("  curl {second}/age/Ann"),
+            format!("  curl {third}/cpu"),
+            format!("  curl {first}/local_program"),
+            format!("  {}", self.status_command),
+        ]);
         if !self.etcd_endpoints.is_empty() {
             let endpoints = self.etcd_endpoints.join(",");
-            let _ = writeln!(text, "  etcdctl --endpoints {endpoints} put greeting hello");
+            lines.push(format!(
+                "  etcdctl --endpoints {endpoints} put greeting hello"
+            ));
         }
-        let _ = writeln!(text, "  http://{}/docs in a browser", address_of(0));
-        let _ = writeln!(
-            text,
+        lines.push(format!("  http://{first}/docs in a browser"));
+        lines.push(format!(
             "data is in {}; Ctrl-C stops all nodes",
             self.data_dir.display()
-        );
-        text
+        ));
+        lines.join("\n")
     }
 }
 
