@@ -120,29 +120,22 @@ pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Re
 /// Fails without changing anything if the backup is invalid or the directory is not empty. After an
 /// interruption, the node refuses to start until a restore succeeds.
 pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
-    let RestoreOptions {
-        backup,
-        data_dir,
-        name,
-        peer_advertise,
-        keep_tokens,
-        trust_clock,
-    } = options;
+    let data_dir = &options.data_dir;
     // Open the backup before dropping privileges, because it may be readable only by root.
-    let (reader, source) = backup.open().await?;
-    if !trust_clock {
+    let (reader, source) = options.backup.open().await?;
+    if !options.trust_clock {
         check_clock(reader.header.clock_ms, "pass --trust-clock")?;
     }
-    switch_to_owner(&data_dir)?;
+    switch_to_owner(data_dir)?;
     let taken_at = format_timestamp(reader.header.clock_ms);
-    let member = Member::new(name, peer_advertise);
+    let member = Member::new(options.name, options.peer_advertise);
     let cluster =
-        hearth_raft::restore(reader, &data_dir, member, token_policy(keep_tokens)).await?;
-    print_warnings(&cluster, &data_dir)?;
+        hearth_raft::restore(reader, data_dir, member, token_policy(options.keep_tokens)).await?;
+    print_warnings(&cluster, data_dir)?;
     Ok(format!(
         "Restored {source}, taken at {taken_at}.\n{}\n{}",
         format_summary(&cluster),
-        format_next_steps(&cluster, &data_dir)
+        format_next_steps(&cluster, data_dir)
     ))
 }
 
@@ -194,15 +187,9 @@ pub(crate) async fn restore_at_startup(
 /// # Errors
 /// Fails without changing anything if recovery is not possible or the operator declines.
 pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
-    let RecoverOptions {
-        data_dir,
-        yes,
-        keep_tokens,
-        omit_damaged,
-        trust_clock,
-    } = options;
-    switch_to_owner(&data_dir)?;
-    let survivor = SurvivingNode::inspect(&data_dir).await?;
+    let data_dir = &options.data_dir;
+    switch_to_owner(data_dir)?;
+    let survivor = SurvivingNode::inspect(data_dir).await?;
     for key in &survivor.damaged_keys {
         let key = key.to_string_lossy();
         writeln!(io::stderr(), "The value of {key:?} is unreadable.").context("standard error")?;
@@ -214,7 +201,7 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     }
     let is_complete = survivor.damaged_keys.is_empty() && survivor.uncertain_keys.is_empty();
     anyhow::ensure!(
-        omit_damaged || is_complete,
+        options.omit_damaged || is_complete,
         "cannot recover {}, because values are unreadable. Recover another node, or pass \
          --omit-damaged to leave out the unreadable keys",
         data_dir.display()
@@ -236,7 +223,7 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
             data_dir.display()
         ));
     }
-    if !trust_clock {
+    if !options.trust_clock {
         check_clock(survivor.summary.clock_ms, "pass --trust-clock")?;
     }
     // Only the result goes to stdout. Other output goes to stderr.
@@ -246,15 +233,15 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         format_surviving_state(&survivor.summary)
     )
     .context("standard error")?;
-    if !yes {
+    if !options.yes {
         confirm(&survivor.summary.name)?;
     }
-    let cluster = survivor.recover(token_policy(keep_tokens)).await?;
-    print_warnings(&cluster, &data_dir)?;
+    let cluster = survivor.recover(token_policy(options.keep_tokens)).await?;
+    print_warnings(&cluster, data_dir)?;
     let mut text = format!(
         "{}\n{}",
         format_summary(&cluster),
-        format_next_steps(&cluster, &data_dir)
+        format_next_steps(&cluster, data_dir)
     );
     if let Some(previous_data) = &cluster.previous_data {
         writeln!(

@@ -105,11 +105,6 @@ impl Call {
         Some(header)
     }
 
-    /// Returns the interval of progress notifications for watches that request them.
-    pub(super) fn progress_notify_interval(&self) -> Duration {
-        self.listener.progress_notify_interval
-    }
-
     /// Fails unless the client has `role`, and `range` lies within one of its prefixes.
     pub(super) fn authorize(&self, role: Role, range: &KeyRange) -> Result<(), Error> {
         self.authorize_role(role)?;

@@ -160,16 +160,15 @@ pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmRes
             })
             .collect(),
         Ok(AlarmAction::Deactivate) => {
-            let refusal = match active.next() {
-                _ if ![0, node_id].contains(&request.member_id) => Some(format!(
+            let refuse = |message| Err(Error::new(Code::FailedPrecondition, message));
+            if ![0, node_id].contains(&request.member_id) {
+                return refuse(format!(
                     "this is member {node_id:x}. Send the call to member {:x}",
                     request.member_id
-                )),
-                Some((_, text)) => Some(format!("the alarm ends when its cause does: {text}")),
-                None => None,
-            };
-            if let Some(refusal) = refusal {
-                return Err(Error::new(Code::FailedPrecondition, refusal));
+                ));
+            }
+            if let Some((_, text)) = active.next() {
+                return refuse(format!("the alarm ends when its cause does: {text}"));
             }
             Vec::new()
         }

@@ -18,8 +18,7 @@ use crate::security::grant::Grant;
 /// # Errors
 /// Fails if the certificate cannot be parsed.
 pub(crate) fn expires_at(certificate: &CertificateDer<'_>) -> anyhow::Result<SystemTime> {
-    let (_, certificate) = parse_x509_certificate(certificate).context("not a certificate")?;
-    let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
+    let seconds = u64::try_from(parse(certificate)?.validity().not_after.timestamp()).unwrap_or(0);
     SystemTime::UNIX_EPOCH
         .checked_add(Duration::from_secs(seconds))
         .context("the expiry time is out of range")
@@ -215,6 +214,7 @@ mod tests {
 
     #[test]
     fn unusable_certificates_are_rejected() {
+        use CertificatePurpose::{Peer, Server};
         use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         use rcgen::{BasicConstraints, CertifiedIssuer, IsCa, KeyUsagePurpose, date_time_ymd};
 
@@ -238,80 +238,46 @@ mod tests {
                 .der()
                 .clone()
         };
-        let good = leaf(|_| {});
-        let check = |chain: &[CertificateDer<'_>], purpose, name: &str| {
-            validate_chain(chain, purpose, &[name.to_owned()])
+        let [ca, other, expired] = [&ca, &other, &expired].map(|issuer| issuer.der());
+        let good = &leaf(|_| {});
+        let check = |chain: &[&CertificateDer<'static>], purpose, name: &str| {
+            let chain: Vec<_> = chain.iter().copied().cloned().collect();
+            validate_chain(&chain, purpose, &[name.to_owned()])
         };
-        check(
-            &[
-                good.clone(),
-                good.clone(),
-                expired.der().clone(),
-                ca.der().clone(),
-            ],
-            CertificatePurpose::Server,
-            "n1",
-        )
-        .unwrap();
-        for (chain, purpose, name, expected) in [
+        check(&[good, good, expired, ca], Server, "n1").unwrap();
+        let check_leaf = |change| check(&[&leaf(change)], Server, "n1");
+        for (result, expected) in [
             (
-                vec![leaf(|params| params.not_after = date_time_ymd(2001, 1, 1))],
-                CertificatePurpose::Server,
-                "n1",
+                check_leaf(|params| params.not_after = date_time_ymd(2001, 1, 1)),
                 "valid only from",
             ),
             (
-                vec![leaf(|params| params.not_before = date_time_ymd(3000, 1, 1))],
-                CertificatePurpose::Server,
-                "n1",
+                check_leaf(|params| params.not_before = date_time_ymd(3000, 1, 1)),
                 "valid only from",
             ),
             (
-                vec![leaf(|params| params.extended_key_usages = vec![ClientAuth])],
-                CertificatePurpose::Server,
-                "n1",
+                check_leaf(|params| params.extended_key_usages = vec![ClientAuth]),
                 "key usage",
             ),
             (
-                vec![leaf(|params| {
-                    params.key_usages = vec![KeyUsagePurpose::CrlSign]
-                })],
-                CertificatePurpose::Server,
-                "n1",
+                check_leaf(|params| params.key_usages = vec![KeyUsagePurpose::CrlSign]),
                 "key usage",
             ),
+            (check(&[good], Peer, "n1"), "serverAuth and clientAuth"),
+            (check(&[good], Server, "n2"), "not valid for n2"),
             (
-                vec![good.clone()],
-                CertificatePurpose::Peer,
-                "n1",
-                "serverAuth and clientAuth",
-            ),
-            (
-                vec![good.clone()],
-                CertificatePurpose::Server,
-                "n2",
-                "not valid for n2",
-            ),
-            (
-                vec![good.clone(), other.der().clone()],
-                CertificatePurpose::Server,
-                "n1",
+                check(&[good, other], Server, "n1"),
                 "no valid CA certificate",
             ),
-            (
-                vec![ca.der().clone()],
-                CertificatePurpose::Server,
-                "n1",
-                "is a CA certificate",
-            ),
+            (check(&[ca], Server, "n1"), "is a CA certificate"),
         ] {
-            let error = check(&chain, purpose, name).unwrap_err().to_string();
+            let error = result.unwrap_err().to_string();
             assert!(error.contains(expected), "{expected}: {error}");
         }
-        validate_roots(&[expired.der().clone(), ca.der().clone()]).unwrap();
-        assert!(
-            validate_roots(&[expired.der().clone()]).is_err() && validate_roots(&[good]).is_err()
-        );
+        validate_roots(&[expired.clone(), ca.clone()]).unwrap();
+        for root in [expired, good] {
+            assert!(validate_roots(std::slice::from_ref(root)).is_err());
+        }
     }
 
     #[test]

@@ -80,34 +80,22 @@ impl SecurityFiles {
     }
 
     /// Returns each file's setting name and path, and whether it contains certificates.
-    fn configured_files(&self) -> Vec<(&'static str, &Path, bool)> {
+    fn configured_files(&self) -> Vec<(&'static str, &PathBuf, bool)> {
         let mut files = Vec::new();
-        if let Some(HttpsFiles {
-            cert,
-            key,
-            client_ca,
-            ..
-        }) = &self.https
-        {
-            files.extend([
-                ("security.tls_cert", cert.as_path(), true),
-                ("security.tls_key", key, false),
-            ]);
-            files.extend(
-                client_ca
-                    .iter()
-                    .map(|path| ("security.client_ca", path.as_path(), true)),
-            );
+        if let Some(https) = &self.https {
+            files.push(("security.tls_cert", &https.cert, true));
+            files.push(("security.tls_key", &https.key, false));
+            if let Some(path) = &https.client_ca {
+                files.push(("security.client_ca", path, true));
+            }
         }
-        files.extend(
-            self.tokens
-                .iter()
-                .map(|path| ("security.tokens", path.as_path(), false)),
-        );
+        if let Some(path) = &self.tokens {
+            files.push(("security.tokens", path, false));
+        }
         match &self.peers {
             Some(PeerFiles::Secret(path)) => files.push(("security.peer_secret", path, false)),
             Some(PeerFiles::Certificate { cert, key, ca, .. }) => files.extend([
-                ("security.peer_cert", cert.as_path(), true),
+                ("security.peer_cert", cert, true),
                 ("security.peer_key", key, false),
                 ("security.peer_ca", ca, true),
             ]),
@@ -131,22 +119,18 @@ impl SecurityFiles {
     /// Returns the certificate expiry times. Unreadable files are skipped, because loading them
     /// reports the error.
     pub(super) fn expiries(&self) -> Vec<CertificateExpiry> {
-        let certificate_files = self
-            .configured_files()
-            .into_iter()
-            .filter(|(_, _, has_certificates)| *has_certificates);
-        let expiry = |(key, path, _): (&'static str, &Path, bool)| {
-            let earliest = read_certificates(key, path)
-                .ok()?
-                .iter()
-                .filter_map(|certificate| certificates::expires_at(certificate).ok())
-                .min();
-            earliest.map(|at| CertificateExpiry {
-                setting: key,
-                expires_at: at,
+        let files = self.configured_files().into_iter();
+        files
+            .filter(|(.., has_certificates)| *has_certificates)
+            .filter_map(|(setting, path, _)| {
+                let found = read_certificates(setting, path).ok()?;
+                let expires_at = found.iter().flat_map(certificates::expires_at).min()?;
+                Some(CertificateExpiry {
+                    setting,
+                    expires_at,
+                })
             })
-        };
-        certificate_files.filter_map(expiry).collect()
+            .collect()
     }
 
     pub(super) fn read_tls_config(&self) -> anyhow::Result<Option<Arc<ServerConfig>>> {
@@ -227,10 +211,8 @@ impl SecurityFiles {
                 ca,
                 node_name,
             }) => {
-                let (chain, (roots, store)) = (
-                    read_certificates("security.peer_cert", cert)?,
-                    read_roots("security.peer_ca", ca)?,
-                );
+                let chain = read_certificates("security.peer_cert", cert)?;
+                let (roots, store) = read_roots("security.peer_ca", ca)?;
                 let cert_context = || format!("security.peer_cert {}", cert.display());
                 validate_chain(
                     &chain,

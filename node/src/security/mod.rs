@@ -76,16 +76,11 @@ impl SecurityMetrics {
     }
 
     fn record_expiries(&self, expiries: &[CertificateExpiry]) {
-        for CertificateExpiry {
-            setting: key,
-            expires_at: at,
-        } in expiries
-        {
-            let seconds = at
-                .duration_since(SystemTime::UNIX_EPOCH)
-                .map_or(0, |since| since.as_secs());
+        for expiry in expiries {
+            let since_epoch = expiry.expires_at.duration_since(SystemTime::UNIX_EPOCH);
+            let seconds = since_epoch.unwrap_or_default().as_secs();
             self.expires_at
-                .with_label_values(&[key])
+                .with_label_values(&[expiry.setting])
                 .set(i64::try_from(seconds).unwrap_or(i64::MAX));
         }
     }
@@ -127,38 +122,27 @@ impl Security {
     /// Reloads each kind of credential independently, so that a token can be revoked even while a
     /// certificate and its key do not match.
     fn reload(&self) -> anyhow::Result<()> {
-        let Self {
-            files,
-            https,
-            tokens,
-            peers,
-        } = self;
-        let results = [
-            files.read_tokens().map(|list| {
-                tokens
-                    .as_ref()
-                    .zip(list)
-                    .into_iter()
-                    .for_each(|(tokens, list)| tokens.store(Arc::new(list)));
-            }),
-            files.read_tls_config().map(|config| {
-                https
-                    .as_ref()
-                    .zip(config)
-                    .into_iter()
-                    .for_each(|(https, config)| https.replace(config));
-            }),
-            files
-                .read_peer_credentials()
-                .and_then(|credentials| match (peers, credentials) {
-                    (Some(peers), Some(credentials)) => peers
-                        .replace(credentials)
-                        .map_err(anyhow::Error::msg)
-                        .with_context(|| files.peer_auth_setting()),
-                    _ => Ok(()),
-                }),
-        ];
-        results.into_iter().collect()
+        let files = &self.files;
+        let tokens = files.read_tokens().map(|list| {
+            if let (Some(tokens), Some(list)) = (&self.tokens, list) {
+                tokens.store(Arc::new(list));
+            }
+        });
+        let https = files.read_tls_config().map(|config| {
+            if let (Some(https), Some(config)) = (&self.https, config) {
+                https.replace(config);
+            }
+        });
+        let peers = files.read_peer_credentials().and_then(|credentials| {
+            match (&self.peers, credentials) {
+                (Some(peers), Some(credentials)) => peers
+                    .replace(credentials)
+                    .map_err(anyhow::Error::msg)
+                    .context(files.peer_auth_setting()),
+                _ => Ok(()),
+            }
+        });
+        tokens.and(https).and(peers)
     }
 
     /// Reloads the files when they change and on each SIGHUP, and warns about expiring
@@ -187,13 +171,11 @@ impl Security {
                 () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
             let fingerprints = self.files.fingerprints();
-            if !is_signalled && fingerprints == last_fingerprints && last_reload_ok {
+            let has_changed = is_signalled || fingerprints != last_fingerprints;
+            if !has_changed && last_reload_ok {
                 continue;
             }
-            let (has_changed, this) = (
-                is_signalled || fingerprints != last_fingerprints,
-                Arc::clone(&self),
-            );
+            let this = Arc::clone(&self);
             last_fingerprints = fingerprints;
             // Reloading derives keys, which is slow enough to need a blocking thread.
             let reload_task =
@@ -226,13 +208,9 @@ impl Security {
     }
 }
 
-fn warn_if_expiring(
-    CertificateExpiry {
-        setting: key,
-        expires_at: at,
-    }: &CertificateExpiry,
-) {
-    match at.duration_since(SystemTime::now()) {
+fn warn_if_expiring(expiry: &CertificateExpiry) {
+    let key = expiry.setting;
+    match expiry.expires_at.duration_since(SystemTime::now()) {
         Err(_) => tracing::error!(key, "a certificate has expired. Renew it"),
         Ok(remaining) if remaining < EXPIRY_WARNING_THRESHOLD => {
             tracing::warn!(

@@ -8,10 +8,10 @@
 //! The fixed prefix lets secret scanners find tokens in code and logs.
 
 use std::collections::HashMap;
-use std::fmt;
+
 use std::time::SystemTime;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow, ensure};
 use rand::Rng;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
@@ -142,12 +142,6 @@ pub(crate) struct CertificateEntry {
     pub(crate) revoked: bool,
 }
 
-impl fmt::Debug for TokenList {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} tokens", self.tokens.len())
-    }
-}
-
 /// Serialized form of the token file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -184,7 +178,7 @@ impl TokenList {
                 .and_then(|span| text.get(..span.start))
                 .unwrap_or_default();
             let line = before.matches('\n').count() + 1;
-            anyhow::anyhow!("line {line}: {}", error.message())
+            anyhow!("line {line}: {}", error.message())
         })?;
         // A file that is being rewritten is empty for a moment, and must not lock everyone out.
         let entries = file.token.context(
@@ -196,7 +190,7 @@ impl TokenList {
                 .validate()
                 .with_context(|| format!("token {number}"))?;
             let is_new = list.insert(id.clone(), file_token).is_none();
-            anyhow::ensure!(is_new, "token {number}: id: {id} is a duplicate");
+            ensure!(is_new, "token {number}: id: {id} is a duplicate");
         }
         Ok(Self {
             tokens: list,
@@ -214,7 +208,7 @@ impl TokenList {
 
 impl TokenEntry {
     fn validate(self) -> anyhow::Result<(String, FileToken)> {
-        anyhow::ensure!(
+        ensure!(
             is_hex(&self.id, ID_DIGITS),
             "id: expected {ID_DIGITS} lowercase hexadecimal digits"
         );
@@ -222,7 +216,7 @@ impl TokenEntry {
             ("salt", &self.salt, 2 * SALT_BYTES),
             ("hash", &self.hash, SECRET_DIGITS),
         ] {
-            anyhow::ensure!(
+            ensure!(
                 is_hex(value, digits),
                 "{field}: expected {digits} lowercase hexadecimal digits"
             );
@@ -234,8 +228,8 @@ impl TokenEntry {
             .transpose();
         let expires_at =
             expires.context("expires: expected a timestamp such as 2027-12-21T00:00:00Z")?;
-        let name = parse_name(&self.name).map_err(|error| anyhow::anyhow!("name: {error}"))?;
-        anyhow::ensure!(
+        let name = parse_name(&self.name).map_err(|error| anyhow!("name: {error}"))?;
+        ensure!(
             self.role != Role::Admin || self.prefixes.is_empty(),
             "prefixes: an admin token cannot be restricted to prefixes"
         );
@@ -364,6 +358,7 @@ mod tests {
         assert!(file_token.record.verify(&token) && file_token.has_expired());
         assert_eq!(file_token.record.grant, grant());
         assert!(TokenList::parse("token = []").unwrap().tokens.is_empty());
+        let valid = entry(&token.id, "");
         for (text, expected) in [
             ("# truncated".to_owned(), "lists no token"),
             ("hearth_1_2".to_owned(), "line 1: "),
@@ -372,7 +367,7 @@ mod tests {
                 "token 1: id: expected 16 lowercase hexadecimal digits",
             ),
             (
-                entry(&token.id, "") + &entry(&token.id, ""),
+                valid.repeat(2),
                 "token 2: id: 0123456789abcdef is a duplicate",
             ),
             (
@@ -383,20 +378,11 @@ mod tests {
                 entry(&token.id, "expiry = 'soon'"),
                 "unknown field `expiry`",
             ),
-            (
-                entry(&token.id, "").replace("'write'", "'root'"),
-                "unknown variant `root`",
-            ),
-            (
-                entry(&token.id, "").replace("'ci'", "'a b'"),
-                "token 1: name: ",
-            ),
-            (
-                entry(&token.id, "").replace("'write'", "'admin'"),
-                "token 1: prefixes: ",
-            ),
+            (valid.replace("'write'", "'root'"), "unknown variant `root`"),
+            (valid.replace("'ci'", "'a b'"), "token 1: name: "),
+            (valid.replace("'write'", "'admin'"), "token 1: prefixes: "),
         ] {
-            let error = format!("{:#}", TokenList::parse(&text).unwrap_err());
+            let error = format!("{:#}", TokenList::parse(&text).err().unwrap());
             assert!(
                 error.contains(expected) && !error.contains("hearth_1_2"),
                 "{expected}: {error}"

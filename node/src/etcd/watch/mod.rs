@@ -214,7 +214,7 @@ impl WatchStream {
         // Progress applies to the new watch too, so the round must begin again.
         self.end_round();
         if request.progress_notify && self.timer.is_none() {
-            let interval = call.progress_notify_interval();
+            let interval = call.listener.progress_notify_interval;
             let mut timer = tokio::time::interval_at(Instant::now() + interval, interval);
             timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
             self.timer = Some((timer, self.ready.add(Input::ProgressTimer)));
