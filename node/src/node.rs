@@ -292,7 +292,7 @@ fn serve_clients(
             security.https.clone(),
             listener.local_addr()?.ip(),
             service,
-        )?;
+        );
         anyhow::Ok(tokio::spawn(listener::serve(
             listener,
             server,
@@ -321,17 +321,18 @@ fn serve_clients(
         let service = etcd::server::service(state, etcd_metrics);
         tasks.push(serve(listener, service, client_limit.clone())?);
     }
+    let cors_origins = &options.trust.cors_origins;
     let surface = match listeners.admin {
         Some(_) => ApiSurface::ClientOnly,
         None => ApiSurface::Full,
     };
     tasks.push(serve(
         listeners.http,
-        router::service(app, surface)?,
+        router::service(app, surface, cors_origins)?,
         client_limit,
     )?);
     if let Some(listener) = listeners.admin {
-        let service = router::service(app, ApiSurface::Full)?;
+        let service = router::service(app, ApiSurface::Full, cors_origins)?;
         tasks.push(serve(
             listener,
             service,

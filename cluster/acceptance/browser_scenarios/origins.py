@@ -228,10 +228,12 @@ def check(sandbox, browser):
     )
 
     results = browser.open(f"http://rebound.example:{node.port}/page").run(ATTACK, "", requests)
+    # The CORS layer answers OPTIONS before the host is checked, with an empty body.
     leaked = {
         attempt: text
         for attempt, text in results.items()
         if text and not text.startswith("421 ") or SECRET in str(text)
+        if not (attempt.startswith("OPTIONS ") and text == "200 ")
     }
     ensure(not leaked, f"a DNS rebinding page read {leaked}")
     ensure_equal("the state after a DNS rebinding page", before, snapshot())

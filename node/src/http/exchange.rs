@@ -2,7 +2,7 @@
 //! headers and metrics.
 //!
 //! This is the hot path, so it allocates little: metric handles and header values are cached, IDs
-//! come from a thread-local generator, and there are no tower layers.
+//! come from a thread-local generator, and there are no tower layers unless CORS is enabled.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::http::extract::EarliestSendTime;
 use crate::http::permissions::Permission;
 use crate::http::response::AuditObject;
 use crate::http::route::Route;
-use crate::http::{cors, problem_details, request_span, revocable};
+use crate::http::{problem_details, request_span, revocable};
 use crate::request::access::{ClientIdentity, PresentedToken};
 use crate::request::problem::{Code, Problem};
 use crate::request::record::{Completion, RequestRecord};
@@ -48,7 +48,6 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
     let _in_flight = InFlightGuard(&app.http_metrics.in_flight);
     let request_id = request_id(request.headers());
     let method = request.method().clone();
-    let origin = connection.server.cors.allowed_origin(request.headers());
     let mut record = RequestRecord::new(
         request_id.to_str().unwrap_or_default(),
         connection.client_address(request.headers()),
@@ -100,12 +99,6 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
     }
     headers.insert(HEARTH_REQUEST_ID, request_id);
     headers.insert(CACHE_CONTROL, cache_control(&method, status, headers));
-    if connection.server.cors.varies_by_origin() {
-        cors::add_vary_header(headers);
-    }
-    if let Some(origin) = origin {
-        cors::add_cors_headers(headers, origin);
-    }
     response
 }
 
@@ -120,12 +113,6 @@ async fn authorize_and_handle(
     let (method, uri, headers) = (request.method(), request.uri(), request.headers());
     if let Err(problem) = server.validate_headers(&request, is_mutating(method, uri.path())) {
         return problem.into_response();
-    }
-    if let Some(allow) = &route.allow
-        && cors::is_preflight(method, headers)
-        && server.cors.allowed_origin(headers).is_some()
-    {
-        return cors::preflight_response(allow.clone());
     }
     let Some(requirements) = &route.requirements else {
         return route.respond_without_endpoint(method, uri);

@@ -6,10 +6,10 @@
 //! the compute endpoints. [`problem_details`] renders errors. [`routes`] lists all endpoints with
 //! their required permissions, and is the source of the OpenAPI document.
 //!
-//! **Invariants.** Every response to a valid HTTP request carries `Hearth-Node` and
-//! `Hearth-Request-Id`, and every error in it is `application/problem+json` and states whether the
-//! request was applied. Limits on headers, bodies, waits and store operations are enforced before
-//! memory is allocated for them.
+//! **Invariants.** Every response to a valid HTTP request, other than a [`cors`] preflight, carries
+//! `Hearth-Node` and `Hearth-Request-Id`, and every error in it is `application/problem+json` and
+//! states whether the request was applied. Limits on headers, bodies, waits and store operations
+//! are enforced before memory is allocated for them.
 
 mod api;
 mod cors;

@@ -21,7 +21,7 @@ use crate::http::endpoint::allowed_methods;
 use crate::http::exchange::handle_request;
 use crate::http::route::{Requirements, Route};
 use crate::http::routes::WILDCARD_PATHS;
-use crate::http::{openapi, routes};
+use crate::http::{cors, openapi, routes};
 use crate::request::app::{App, LazyDocument};
 use crate::request::metrics::UNKNOWN_ROUTE;
 use crate::server;
@@ -42,11 +42,15 @@ pub(crate) enum ApiSurface {
 /// Returns the HTTP API, for a server to serve.
 ///
 /// # Errors
-/// Fails if a handler has an unsupported method.
+/// Fails if a handler has an unsupported method, or an origin is not a valid header value.
 ///
 /// # Panics
 /// Panics if two endpoints have the same method and path.
-pub(crate) fn service(app: &App, surface: ApiSurface) -> anyhow::Result<server::Service> {
+pub(crate) fn service(
+    app: &App,
+    surface: ApiSurface,
+    cors_origins: &[String],
+) -> anyhow::Result<server::Service> {
     let mut endpoints = routes::all()?;
     // Rendering would slow down every start, and most nodes are never asked for the document.
     let requires_auth = app.access.is_some();
@@ -85,6 +89,9 @@ pub(crate) fn service(app: &App, surface: ApiSurface) -> anyhow::Result<server::
         }
         // Unlike a fallback, `any_service` stops axum from adding an `Allow` that omits OPTIONS.
         router = router.route(&template, methods.merge(any_service(route(None))));
+    }
+    if !cors_origins.is_empty() {
+        router = router.layer(cors::layer(cors_origins)?);
     }
     Ok(server::Service {
         router,

@@ -18,7 +18,6 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use axum::http::{HeaderMap, HeaderName, header};
 
 use crate::request::problem::{Code, Problem};
-use crate::server::cors::Cors;
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
@@ -68,8 +67,13 @@ impl AllowedHosts {
 ///
 /// # Errors
 /// Returns a 403 problem that names the header and the setting.
-pub(super) fn check_origin(headers: &HeaderMap, host: &str, cors: &Cors) -> Result<(), Problem> {
-    let is_same_origin = match (headers.get(SEC_FETCH_SITE), headers.get(header::ORIGIN)) {
+pub(super) fn check_origin(
+    headers: &HeaderMap,
+    host: &str,
+    cors_origins: &[String],
+) -> Result<(), Problem> {
+    let origin = headers.get(header::ORIGIN);
+    let is_same_origin = match (headers.get(SEC_FETCH_SITE), origin) {
         (None, None) => return Ok(()),
         // `none` means that the user entered the URL.
         (Some(site), _) => site == "same-origin" || site == "none",
@@ -81,10 +85,11 @@ pub(super) fn check_origin(headers: &HeaderMap, host: &str, cors: &Cors) -> Resu
             origin.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host))
         }
     };
-    if is_same_origin || cors.allowed_origin(headers).is_some() {
+    let is_listed = |origin| cors_origins.iter().any(|it| it == "*" || it == origin);
+    if is_same_origin || origin.is_some_and(is_listed) {
         return Ok(());
     }
-    let detail = match headers.get(header::ORIGIN) {
+    let detail = match origin {
         Some(origin) => {
             format!(
                 "Origin: {} is not allowed to write to this node. Add it to http.cors_origins to \
@@ -176,13 +181,18 @@ mod tests {
 
     #[test]
     fn allows_writes_only_from_same_or_listed_origins() {
-        let cors = Cors::new(&["https://app.example".to_owned()]).unwrap();
+        let allows = |headers: &HeaderMap, listed: &str| {
+            check_origin(headers, "127.0.0.1:8080", &[listed.to_owned()]).is_ok()
+        };
         let cases = [
             (None, None, true),
             (None, Some("http://127.0.0.1:8080"), true),
             (None, Some("http://127.0.0.1:3000"), false),
             (None, Some("https://evil.example"), false),
             (None, Some("null"), false),
+            (None, Some("http://app.example"), false),
+            (None, Some("https://app.example:8443"), false),
+            (None, Some("https://app.example.evil"), false),
             (None, Some("https://app.example"), true),
             (Some("none"), None, true),
             (Some("same-origin"), Some("https://behind.example"), true),
@@ -195,10 +205,11 @@ mod tests {
             site.map(|site| headers.insert(SEC_FETCH_SITE, HeaderValue::from_static(site)));
             origin.map(|origin| headers.insert(header::ORIGIN, HeaderValue::from_static(origin)));
             assert_eq!(
-                check_origin(&headers, "127.0.0.1:8080", &cors).is_ok(),
+                allows(&headers, "https://app.example"),
                 is_allowed,
                 "{headers:?}"
             );
+            assert_eq!(allows(&headers, "*"), is_allowed || origin.is_some());
         }
     }
 }

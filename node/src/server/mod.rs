@@ -11,7 +11,6 @@ mod authority_repair;
 pub(crate) mod bind;
 pub(crate) mod body;
 pub(crate) mod connection;
-pub(crate) mod cors;
 pub(crate) mod guarded_body;
 mod hosts;
 mod http1;
@@ -42,7 +41,6 @@ use crate::request::problem::{Code, Problem};
 use crate::request::record::ACCESS_LOG_TARGET;
 use crate::request::rejections::Limit;
 use crate::security::https::HttpsAcceptor;
-use crate::server::cors::Cors;
 use crate::server::hosts::AllowedHosts;
 use crate::server::proxies::TrustedProxies;
 use crate::server::request_id::new_request_id;
@@ -54,7 +52,8 @@ pub(crate) struct Server {
     service: Service,
     /// Metrics for requests that are rejected before hyper has parsed them.
     unknown_route_metrics: RouteMetrics,
-    pub(crate) cors: Cors,
+    /// Origins whose pages may write.
+    cors_origins: Vec<String>,
     hosts: AllowedHosts,
     proxies: TrustedProxies,
     /// TLS configuration, or `None` for plaintext.
@@ -79,9 +78,6 @@ pub(crate) struct Service {
 
 impl Server {
     /// Creates the server for a listener on `address`.
-    ///
-    /// # Errors
-    /// Fails if an origin is not a valid header value.
     pub(crate) fn new(
         app: Arc<App>,
         limits: RequestLimits,
@@ -89,19 +85,19 @@ impl Server {
         https: Option<Arc<HttpsAcceptor>>,
         address: IpAddr,
         service: Service,
-    ) -> anyhow::Result<Arc<Self>> {
+    ) -> Arc<Self> {
         let checks_host = trust.always_check_host || address.to_canonical().is_loopback();
-        Ok(Arc::new(Self {
+        Arc::new(Self {
             unknown_route_metrics: app.http_metrics.for_route(UNKNOWN_ROUTE),
             app,
             limits,
             service,
-            cors: Cors::new(&trust.cors_origins)?,
+            cors_origins: trust.cors_origins,
             hosts: AllowedHosts::new(checks_host.then_some(trust.hosts)),
             proxies: TrustedProxies::new(trust.proxies),
             https,
             peer_warning: Once::new(),
-        }))
+        })
     }
 
     /// Returns the maximum time to receive the body of a request for `uri`.
@@ -155,7 +151,7 @@ impl Server {
         let host = protocol::request_host(uri, headers);
         self.hosts.check(host)?;
         if is_mutating {
-            hosts::check_origin(headers, host, &self.cors)?;
+            hosts::check_origin(headers, host, &self.cors_origins)?;
         }
         Ok(())
     }
