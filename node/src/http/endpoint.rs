@@ -11,6 +11,7 @@ use utoipa::openapi::path::Operation;
 use utoipa::openapi::{RefOr, Schema};
 use utoipa_axum::router::UtoipaMethodRouter;
 
+use crate::http::extract::Input;
 use crate::http::permissions::Permission;
 use crate::request::app::App;
 
@@ -33,6 +34,7 @@ pub(crate) struct Endpoint {
     /// Schemas that the operation references, by name.
     pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
     pub(crate) permission: Permission,
+    pub(crate) inputs: &'static [Input],
     pub(crate) handler: HandlerFn,
 }
 
@@ -42,6 +44,7 @@ impl Endpoint {
         (schemas, mut paths, _): UtoipaMethodRouter<Arc<App>>,
         handler: HandlerFn,
         permission: Permission,
+        inputs: &'static [Input],
     ) -> anyhow::Result<Self> {
         let (path, item) = paths.paths.pop_first().context("a handler has no path")?;
         let operations = [
@@ -60,6 +63,7 @@ impl Endpoint {
             operation,
             schemas,
             permission,
+            inputs,
             handler,
         })
     }

@@ -19,7 +19,7 @@
 //! pub(crate) async fn put(…) -> Result<Response, Problem> { … }
 //! ```
 //!
-//! Then add the handler and its required permission to the list in
+//! Then add the handler, its required permission and its inputs to the list in
 //! [`routes`](crate::http::routes). The path, method and `body` schemas are taken from the
 //! annotation. If the last path parameter may contain slashes, also add the path to
 //! `WILDCARD_PATHS` there. This module adds the parts common to all routes: the `Hearth-` headers,

@@ -7,12 +7,12 @@ use axum::extract::Request;
 use axum::http::header::{ALLOW, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use utoipa::openapi::RefOr;
 
 use crate::http::endpoint::{Endpoint, HandlerFn};
+use crate::http::extract::Input;
 use crate::http::extract::body::{check_json_type, reject_body};
-use crate::http::extract::preconditions::SupportedPreconditions;
-use crate::http::format::{CBOR, Format};
+use crate::http::extract::preconditions::reject_unsupported;
+use crate::http::format::Format;
 use crate::http::permissions::Permission;
 use crate::request::app::App;
 use crate::request::metrics::RouteMetrics;
@@ -58,48 +58,34 @@ impl Route {
 pub(super) struct Requirements {
     handler: HandlerFn,
     pub(super) permission: Permission,
-    preconditions: SupportedPreconditions,
-    takes_body: bool,
-    takes_json: bool,
-    takes_cbor: bool,
+    inputs: &'static [Input],
 }
 
 impl Requirements {
     pub(super) fn new(endpoint: &Endpoint) -> Self {
-        let operation = &endpoint.operation;
-        let takes = |media_type| match &operation.request_body {
-            Some(RefOr::T(body)) => body.content.contains_key(media_type),
-            _ => false,
-        };
         Self {
             handler: endpoint.handler,
             permission: endpoint.permission,
-            preconditions: SupportedPreconditions::from_declared(|name| {
-                let mut parameters = operation.parameters.iter().flatten();
-                parameters.any(|found| matches!(found, RefOr::T(found) if found.name == name))
-            }),
-            takes_body: operation.request_body.is_some(),
-            takes_json: takes("application/json"),
-            takes_cbor: takes(CBOR),
+            inputs: endpoint.inputs,
         }
     }
 
     /// Checks the body and the preconditions of an authorized request, then runs the handler.
     pub(super) async fn check_and_run(&self, mut request: Request, app: &Arc<App>) -> Response {
-        if !self.takes_body
+        let takes = |input| self.inputs.contains(&input);
+        if !takes(Input::RawBody)
+            && !takes(Input::JsonBody)
             && !request.body().is_end_stream()
             && let Err(problem) = Box::pin(reject_body(std::mem::take(request.body_mut()))).await
         {
             return problem.into_response();
         }
-        let checked = self
-            .preconditions
-            .check(request.method(), request.headers());
-        let checked = checked.and_then(|()| {
-            let is_cbor = self.takes_cbor
-                && Format::from_header(request.headers(), &CONTENT_TYPE) == Format::Cbor;
-            if self.takes_json && !is_cbor {
-                check_json_type(request.headers())
+        let headers = request.headers();
+        let checked = reject_unsupported(self.inputs, request.method(), headers).and_then(|()| {
+            let is_cbor = takes(Input::CborBody)
+                && Format::from_header(headers, &CONTENT_TYPE) == Format::Cbor;
+            if takes(Input::JsonBody) && !is_cbor {
+                check_json_type(headers)
             } else {
                 Ok(())
             }

@@ -13,6 +13,7 @@ use crate::http::api::{
     locks, logs, metrics, sessions, tokens, txn, watch,
 };
 use crate::http::endpoint::Endpoint;
+use crate::http::extract::Input;
 use crate::http::permissions::KeySource::{Body, Key, Lock, Name, Prefix, Range};
 use crate::http::permissions::Permission::{Keys, Operator, Public, Role};
 use crate::request::app::{App, ETCD_URL_TOPIC};
@@ -28,54 +29,66 @@ pub(crate) const WILDCARD_PATHS: [&str; 4] = [
 
 /// Describes the endpoint of an annotated handler.
 macro_rules! endpoint {
-    ($handler:path, $permission:expr) => {
+    ($handler:path, $permission:expr $(, $input:ident)*) => {
         Endpoint::new(
             routes!($handler),
             |request, app| Handler::call($handler, request, app),
             $permission,
+            &[$(Input::$input),*],
         )
     };
 }
 
-/// Returns all endpoints with their required permissions. Paths and methods come from the handlers'
-/// annotations. See [`openapi`](crate::http::openapi) for how to add an endpoint.
+/// Returns all endpoints with their required permissions and accepted inputs. Paths and methods
+/// come from the handlers' annotations. See [`openapi`](crate::http::openapi) for how to add one.
 pub(crate) fn all() -> anyhow::Result<Vec<Endpoint>> {
     [
         endpoint!(compute::cpu, Role(Read)),
         endpoint!(compute::local_program, Role(Write)),
-        endpoint!(age::append, Keys(Write, Body)),
-        endpoint!(age::list, Keys(Read, Name)),
-        endpoint!(age::delete, Keys(Write, Name)),
+        endpoint!(age::append, Keys(Write, Body), JsonBody, WriteHeaders),
+        endpoint!(age::list, Keys(Read, Name), EntityTags),
+        endpoint!(age::delete, Keys(Write, Name), EntityTags, WriteHeaders),
         endpoint!(list::list, Keys(Read, Range)),
-        endpoint!(list::delete, Keys(Write, Prefix)),
-        endpoint!(txn::apply, Keys(Write, Body)),
-        endpoint!(batch::apply, Keys(Write, Body)),
-        endpoint!(kv::get, Keys(Read, Key)),
-        endpoint!(kv::put, Keys(Write, Key)),
-        endpoint!(kv::delete, Keys(Write, Key)),
+        endpoint!(list::delete, Keys(Write, Prefix), WriteHeaders),
+        endpoint!(txn::apply, Keys(Write, Body), JsonBody, WriteHeaders),
+        endpoint!(
+            batch::apply,
+            Keys(Write, Body),
+            JsonBody,
+            CborBody,
+            WriteHeaders
+        ),
+        endpoint!(kv::get, Keys(Read, Key), EntityTags),
+        endpoint!(kv::put, Keys(Write, Key), RawBody, EntityTags, WriteHeaders),
+        endpoint!(kv::delete, Keys(Write, Key), EntityTags, WriteHeaders),
         endpoint!(watch::watch, Keys(Read, Range)),
-        endpoint!(compact::compact, Operator(Admin)),
-        endpoint!(sessions::open, Role(Write)),
+        endpoint!(compact::compact, Operator(Admin), JsonBody, WriteHeaders),
+        endpoint!(sessions::open, Role(Write), WriteHeaders),
         endpoint!(sessions::list, Role(Read)),
         endpoint!(sessions::get, Role(Read)),
-        endpoint!(sessions::end, Role(Write)),
+        endpoint!(sessions::end, Role(Write), WriteHeaders),
         endpoint!(sessions::keepalive, Role(Write)),
         endpoint!(locks::list, Keys(Read, Prefix)),
         endpoint!(locks::get, Keys(Read, Lock)),
-        endpoint!(locks::put, Keys(Write, Lock)),
-        endpoint!(locks::delete, Keys(Write, Lock)),
+        endpoint!(locks::put, Keys(Write, Lock), WriteHeaders),
+        endpoint!(locks::delete, Keys(Write, Lock), WriteHeaders),
         endpoint!(locks::elections::get, Keys(Read, Lock)),
-        endpoint!(locks::elections::put, Keys(Write, Lock)),
-        endpoint!(locks::elections::delete, Keys(Write, Lock)),
+        endpoint!(
+            locks::elections::put,
+            Keys(Write, Lock),
+            RawBody,
+            WriteHeaders
+        ),
+        endpoint!(locks::elections::delete, Keys(Write, Lock), WriteHeaders),
         endpoint!(cluster::status, Role(Read)),
-        endpoint!(cluster::members::add, Operator(Admin)),
+        endpoint!(cluster::members::add, Operator(Admin), JsonBody),
         endpoint!(cluster::members::remove, Operator(Admin)),
         endpoint!(cluster::members::promote, Operator(Admin)),
         endpoint!(cluster::members::demote, Operator(Admin)),
-        endpoint!(cluster::members::update_address, Operator(Admin)),
-        endpoint!(cluster::leader::transfer, Operator(Admin)),
+        endpoint!(cluster::members::update_address, Operator(Admin), JsonBody),
+        endpoint!(cluster::leader::transfer, Operator(Admin), JsonBody),
         endpoint!(cluster::upgrade::upgrade, Operator(Admin)),
-        endpoint!(tokens::create, Operator(Admin)),
+        endpoint!(tokens::create, Operator(Admin), JsonBody),
         endpoint!(tokens::list, Operator(Admin)),
         endpoint!(tokens::revoke, Operator(Admin)),
         endpoint!(logs::logs, Operator(Admin)),

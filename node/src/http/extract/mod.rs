@@ -23,6 +23,19 @@ use crate::request::app::App;
 use crate::request::caller::{Caller, not_authenticated};
 use crate::request::problem::Problem;
 
+/// Input that is rejected unless the endpoint declares it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Input {
+    /// A body of any media type.
+    RawBody,
+    JsonBody,
+    CborBody,
+    /// `If-Match` and `If-None-Match`.
+    EntityTags,
+    /// `If-Fence` and the idempotency key.
+    WriteHeaders,
+}
+
 /// URI and headers of a request. They are moved out of the request, whereas axum's own extractors
 /// clone them.
 pub(crate) struct RequestHead {

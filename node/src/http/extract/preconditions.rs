@@ -13,6 +13,7 @@ use hearth_api::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE, etag_r
 use hearth_raft::{FENCES_MAX, Fence, Precondition};
 use utoipa::IntoParams;
 
+use crate::http::extract::Input;
 use crate::http::extract::path::validate_lock_name;
 use crate::request::problem::{Code, Problem};
 use crate::server::parameters::percent_decode;
@@ -73,65 +74,45 @@ pub(crate) struct WriteConditions {
     if_none_match: Option<String>,
 }
 
-/// Precondition headers that an operation supports. A request with any other is rejected, because
+/// Fails with 400 if the request has a precondition header that is not among `inputs`, because
 /// ignoring it could overwrite data that the client meant to protect.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SupportedPreconditions {
-    if_match: bool,
-    if_none_match: bool,
-    if_fence: bool,
-    idempotency_key: bool,
-}
-
-impl SupportedPreconditions {
-    /// Builds the set from a predicate that reports whether the operation declares a header.
-    pub(crate) fn from_declared(is_declared: impl Fn(&str) -> bool) -> Self {
-        Self {
-            if_match: is_declared("If-Match"),
-            if_none_match: is_declared("If-None-Match"),
-            if_fence: is_declared("If-Fence"),
-            idempotency_key: is_declared("Idempotency-Key"),
-        }
+pub(crate) fn reject_unsupported(
+    inputs: &[Input],
+    method: &Method,
+    headers: &HeaderMap,
+) -> Result<(), Problem> {
+    let takes_tags = inputs.contains(&Input::EntityTags);
+    let is_write = inputs.contains(&Input::WriteHeaders);
+    let reject = |detail: &'static str| Err(Problem::new(Code::InvalidHeader, detail));
+    if !takes_tags && headers.contains_key(IF_MATCH) {
+        return reject("If-Match: not supported by this route. The request was not applied");
     }
-
-    /// Rejects a request that has an unsupported precondition header.
-    ///
-    /// # Errors
-    /// Returns a 400 problem that names the header.
-    pub(crate) fn check(self, method: &Method, headers: &HeaderMap) -> Result<(), Problem> {
-        let reject = |detail: &'static str| Err(Problem::new(Code::InvalidHeader, detail));
-        if !self.if_match && headers.contains_key(IF_MATCH) {
-            return reject("If-Match: not supported by this route. The request was not applied");
-        }
-        if !self.if_fence && headers.contains_key(IF_FENCE) {
-            return reject("If-Fence: not supported by this route. The request was not applied");
-        }
-        // A read can ignore `If-None-Match`: a resource without an ETag matches none of the
-        // client's tags.
-        if method.is_safe() {
-            return Ok(());
-        }
-        if !self.if_none_match && headers.contains_key(IF_NONE_MATCH) {
-            return reject(
-                "If-None-Match: not supported by this route. The request was not applied",
-            );
-        }
-        if !self.idempotency_key
-            && (headers.contains_key(IDEMPOTENCY_KEY) || headers.contains_key(IDEMPOTENCY_KEY_AGE))
-        {
-            return reject(
-                "Idempotency-Key: this route does not deduplicate requests. Remove the header",
-            );
-        }
-        // RFC 9110, section 13.1.4: If-Match is more precise and takes precedence.
-        if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
-            return reject(
-                "If-Unmodified-Since: modification times are not stored. Use If-Match with an \
+    if !is_write && headers.contains_key(IF_FENCE) {
+        return reject("If-Fence: not supported by this route. The request was not applied");
+    }
+    // A read can ignore `If-None-Match`: a resource without an ETag matches none of the
+    // client's tags.
+    if method.is_safe() {
+        return Ok(());
+    }
+    if !takes_tags && headers.contains_key(IF_NONE_MATCH) {
+        return reject("If-None-Match: not supported by this route. The request was not applied");
+    }
+    if !is_write
+        && (headers.contains_key(IDEMPOTENCY_KEY) || headers.contains_key(IDEMPOTENCY_KEY_AGE))
+    {
+        return reject(
+            "Idempotency-Key: this route does not deduplicate requests. Remove the header",
+        );
+    }
+    // RFC 9110, section 13.1.4: If-Match is more precise and takes precedence.
+    if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
+        return reject(
+            "If-Unmodified-Since: modification times are not stored. Use If-Match with an \
                  ETag instead",
-            );
-        }
-        Ok(())
+        );
     }
+    Ok(())
 }
 
 /// Result of evaluating the preconditions of a read.
@@ -495,10 +476,7 @@ mod tests {
 
     #[test]
     fn rejects_unsupported_preconditions() {
-        let (none, all) = (
-            SupportedPreconditions::from_declared(|_| false),
-            SupportedPreconditions::from_declared(|_| true),
-        );
+        let (none, all) = (&[], &[Input::EntityTags, Input::WriteHeaders]);
         for (method, name, is_rejected) in [
             (Method::GET, IF_MATCH, true),
             (Method::GET, IF_NONE_MATCH, false),
@@ -508,16 +486,16 @@ mod tests {
         ] {
             let input = headers(&[(name.clone(), "\"5\"")]);
             assert_eq!(
-                none.check(&method, &input).is_err(),
+                reject_unsupported(none, &method, &input).is_err(),
                 is_rejected,
                 "{method} {name}"
             );
-            all.check(&method, &input).unwrap();
+            reject_unsupported(all, &method, &input).unwrap();
         }
         let date = headers(&[(IF_UNMODIFIED_SINCE, "x")]);
-        assert!(all.check(&Method::PUT, &date).is_err());
+        assert!(reject_unsupported(all, &Method::PUT, &date).is_err());
         let with_tag = headers(&[(IF_UNMODIFIED_SINCE, "x"), (IF_MATCH, "\"5\"")]);
-        all.check(&Method::PUT, &with_tag).unwrap();
-        assert!(none.check(&Method::PUT, &with_tag).is_err());
+        reject_unsupported(all, &Method::PUT, &with_tag).unwrap();
+        assert!(reject_unsupported(none, &Method::PUT, &with_tag).is_err());
     }
 }
