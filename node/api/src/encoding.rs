@@ -13,13 +13,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Base64<T>(pub T);
 
-impl<T: AsRef<[u8]>> Base64<T> {
-    /// Returns the length of the JSON encoding.
-    pub fn json_len(&self) -> usize {
-        self.0.as_ref().len().div_ceil(3) * 4 + 2
-    }
-}
-
 impl<T: AsRef<[u8]>> Serialize for Base64<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if !serializer.is_human_readable() {
@@ -87,12 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_len_matches_encoded_length() {
-        for bytes in 0..10_000 {
-            let value = Base64(vec![0xfb; bytes]);
-            let json = serde_json::to_string(&value).unwrap();
-            assert_eq!(json.len(), value.json_len());
-        }
+    fn encodes_standard_base64() {
         assert_eq!(
             serde_json::to_string(&Base64(b"\xfb\xf0")).unwrap(),
             "\"+/A=\""

@@ -2,6 +2,7 @@
 //! rejected.
 
 use std::borrow::Cow;
+use std::str::FromStr;
 use std::time::Duration;
 
 use axum::http::Uri;
@@ -55,10 +56,7 @@ impl Parameters {
 
     /// Returns the value of `name`.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0
-            .iter()
-            .find(|(key, _)| *key == name)
-            .map(|(_, value)| value.as_str())
+        self.get_all(name).next()
     }
 
     /// Returns all values of `name`.
@@ -85,17 +83,18 @@ impl Parameters {
         let Some(text) = self.get(name) else {
             return Ok(None);
         };
-        // `parse` would also accept a leading plus sign.
-        let digits = Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
-        match digits
-            .and_then(|text| text.parse().ok())
-            .filter(|number| (min..=max).contains(number))
-        {
+        match parse_digits(text).filter(|number| (min..=max).contains(number)) {
             Some(number) => Ok(Some(number)),
             None => Err(invalid_parameter(format!(
                 "{name}: {text:?} is not an integer from {min} to {max}"
             ))),
         }
+    }
+
+    /// Parses `limit`, the number of items to return.
+    pub(crate) fn limit(&self, default: u64, max: u64) -> Result<usize, Problem> {
+        let limit = self.number("limit", 1, max)?.unwrap_or(default);
+        Ok(usize::try_from(limit).unwrap_or(1))
     }
 
     /// Parses `name` as a duration, such as `500ms`.
@@ -137,10 +136,9 @@ fn decode_value(name: &str, raw: &str) -> Result<String, Problem> {
 pub(crate) fn reject_query(uri: &Uri) -> Result<(), Problem> {
     match uri.query() {
         None | Some("") => Ok(()),
-        Some(query) => Err(Problem::new(
-            Code::InvalidParameter,
-            format!("{query}: this route takes no query parameters"),
-        )),
+        Some(query) => Err(invalid_parameter(format!(
+            "{query}: this route takes no query parameters"
+        ))),
     }
 }
 
@@ -173,8 +171,14 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses a decimal integer. Unlike `str::parse`, it rejects a leading plus sign.
+pub(crate) fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
+    let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse().ok().filter(|_| is_digits)
+}
+
 /// Returns an `invalid_parameter` problem.
-pub(crate) fn invalid_parameter(detail: String) -> Problem {
+pub(crate) fn invalid_parameter(detail: impl Into<Cow<'static, str>>) -> Problem {
     Problem::new(Code::InvalidParameter, detail)
 }
 

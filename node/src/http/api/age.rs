@@ -20,7 +20,9 @@ use utoipa::ToSchema;
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Schema, Type};
 
-use crate::http::extract::body::{JSON_BYTES_MAX, JsonInteger, ReceivedBody, receive, strip_bom};
+use crate::http::extract::body::{
+    JSON_BYTES_MAX, JsonInteger, ReceivedBody, invalid_body, receive, strip_bom,
+};
 use crate::http::extract::consistency::{ReadQuery, read_view};
 use crate::http::extract::preconditions::{
     PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
@@ -30,7 +32,7 @@ use crate::http::extract::{RequestHead, path, preconditions};
 use crate::http::openapi::errors;
 use crate::request::caller::{Caller, Consistency};
 use crate::request::problem::{Code, Problem};
-use crate::server::parameters::reject_query;
+use crate::server::parameters::{parse_digits, reject_query};
 
 errors!(AppendErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidName, InvalidAge,
     LockLost, BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader,
@@ -123,23 +125,19 @@ impl AgeRows {
 )]
 pub(crate) async fn append(
     caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
+    head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    reject_query(&uri)?;
+    reject_query(&head.uri)?;
     let ReceivedBody { bytes, reservation } =
-        receive(&caller, "body", &headers, body, JSON_BYTES_MAX).await?;
+        receive(&caller, "body", &head.headers, body, JSON_BYTES_MAX).await?;
     let (name, age) = parse_append_body(&bytes)?;
     caller.authorize_keys([("name", name.as_str())])?;
     let op = Op::AgeAppend {
         name: name.clone(),
         age,
     };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+    let (written, headers) = WriteOptions::new(&caller, &head)?
         .write(&caller, &op)
         .await?;
     drop(reservation);
@@ -253,22 +251,15 @@ pub(crate) async fn list(
     ),
     responses((status = 204, description = "The list was deleted or did not exist"), DeleteErrors),
 )]
-pub(crate) async fn delete(
-    caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
-) -> Result<Response, Problem> {
-    let name = path::name(&uri)?;
-    reject_query(&uri)?;
-    let only_if = preconditions::write_preconditions(&headers)?;
+pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    let name = path::name(&head.uri)?;
+    reject_query(&head.uri)?;
+    let only_if = preconditions::write_preconditions(&head.headers)?;
     let op = Op::AgeDelete {
         name: name.clone(),
         only_if,
     };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+    let (written, headers) = WriteOptions::new(&caller, &head)?
         .write(&caller, &op)
         .await?;
     match written.reply {
@@ -319,7 +310,6 @@ impl<'de> Visitor<'de> for UniqueFields {
 /// Parses the name and age from a request body. For backward compatibility, the age may be a string
 /// of digits.
 fn parse_append_body(body: &[u8]) -> Result<(String, u8), Problem> {
-    let invalid_body = |detail: String| Problem::new(Code::InvalidBody, detail);
     let UniqueFields(mut fields) = serde_json::from_slice(strip_bom(body)?).map_err(|error| {
         invalid_body(if error.is_data() {
             format!("body: {error}")
@@ -333,19 +323,12 @@ fn parse_append_body(body: &[u8]) -> Result<(String, u8), Problem> {
         None => return Err(Problem::new(Code::InvalidName, "name: missing")),
     };
     let age = match fields.remove("age") {
-        Some(Value::Number(number)) => JsonInteger::<u64>::try_from(number)
-            .ok()
-            .map(|integer| integer.0),
-        Some(Value::String(digits)) if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
-            digits.parse().ok()
-        }
+        Some(Value::Number(number)) => JsonInteger::try_from(number).ok().map(|integer| integer.0),
+        Some(Value::String(digits)) => parse_digits(&digits),
         Some(_) => None,
         None => return Err(Problem::new(Code::InvalidAge, "age: missing")),
     };
-    match age
-        .and_then(|age| u8::try_from(age).ok())
-        .filter(|age| *age <= AGE_YEARS_MAX)
-    {
+    match age.filter(|age| *age <= AGE_YEARS_MAX) {
         Some(age) => Ok((name, age)),
         None => Err(Problem::new(
             Code::InvalidAge,

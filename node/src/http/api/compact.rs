@@ -7,11 +7,11 @@ use hearth_api::kv::{CompactRequest, CompactResponse};
 use hearth_raft::{Op, ReadError, Reply};
 
 use crate::http::extract::RequestHead;
-use crate::http::extract::body::receive_json;
+use crate::http::extract::body::{invalid_body, receive_json};
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::openapi::errors;
 use crate::request::caller::Caller;
-use crate::request::problem::{Code, Problem};
+use crate::request::problem::Problem;
 use crate::server::parameters::reject_query;
 
 errors!(CompactErrors: InvalidParameter, InvalidHeader, InvalidBody, FutureRevision, LockLost,
@@ -37,13 +37,10 @@ pub(crate) async fn compact(
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
-    let mut options = WriteOptions::new(&caller, &head.headers, head.sent_at)?;
+    let mut options = WriteOptions::new(&caller, &head)?;
     let CompactRequest { revision } = receive_json(&caller, &head, body).await?;
     if revision == 0 {
-        return Err(Problem::new(
-            Code::InvalidBody,
-            "revision: must be at least 1",
-        ));
+        return Err(invalid_body("revision: must be at least 1"));
     }
     // The state machine also rejects a future revision, but does not report the oldest one.
     let view = caller.linearizable_view().await?;

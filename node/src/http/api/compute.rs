@@ -14,8 +14,8 @@ use utoipa::{IntoParams, PartialSchema, ToSchema};
 use crate::compute::pool::ComputeResult;
 use crate::http::openapi::errors;
 use crate::request::app::App;
-use crate::request::problem::{Code, Problem};
-use crate::server::parameters::reject_query;
+use crate::request::problem::Problem;
+use crate::server::parameters::{invalid_parameter, parse_digits, reject_query};
 
 /// The source of the result: `pool` or `live`.
 const HEARTH_SOURCE: HeaderName = HeaderName::from_static("hearth-source");
@@ -83,14 +83,11 @@ impl ToSchema for Sums {}
     ),
 )]
 pub(crate) async fn cpu(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
-    match parse_count(&uri)? {
-        None => Ok(json_response(
-            app.compute.cpu.sum(app.cpu_priority()).await?,
-        )),
-        Some(count) => Ok(json_response(
-            app.compute.cpu.sums(count, app.cpu_priority()).await?,
-        )),
-    }
+    let (count, cpu) = (parse_count(&uri)?, &app.compute.cpu);
+    Ok(match count {
+        None => json_response(cpu.sum(app.cpu_priority()).await?),
+        Some(count) => json_response(cpu.sums(count, app.cpu_priority()).await?),
+    })
 }
 
 /// Run the configured program
@@ -128,7 +125,7 @@ fn json_response<T: Serialize>(result: ComputeResult<T>) -> Response {
 
 /// Parses the optional `count` parameter, and rejects duplicate and unknown parameters.
 fn parse_count(uri: &Uri) -> Result<Option<usize>, Problem> {
-    let reject = |detail: String| Err(Problem::new(Code::InvalidParameter, detail));
+    let reject = |detail: String| Err(invalid_parameter(detail));
     let mut count = None;
     for pair in uri
         .query()
@@ -141,10 +138,7 @@ fn parse_count(uri: &Uri) -> Result<Option<usize>, Problem> {
                 "{pair}: unknown parameter; only count is supported"
             ));
         };
-        let digits = Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
-        let number = digits
-            .and_then(|text| text.parse().ok())
-            .filter(|number| (1..=COUNT_MAX).contains(number));
+        let number = parse_digits(text).filter(|number| (1..=COUNT_MAX).contains(number));
         let Some(number) = number else {
             return reject(format!(
                 "count: {text:?} is not a number from 1 to {COUNT_MAX}"

@@ -249,26 +249,18 @@ async fn past_record(
 )]
 pub(crate) async fn put(
     caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
+    head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    let key = path::key(&uri)?;
-    let (session_id, ttl_ms, keeps_expiry) = parse_put_query(&uri)?;
-    let only_if = preconditions::write_preconditions(&headers)?;
-    let content_type = parse_content_type(&headers)?;
+    let key = path::key(&head.uri)?;
+    let expiry = parse_put_query(&head.uri)?;
+    let only_if = preconditions::write_preconditions(&head.headers)?;
+    let content_type = parse_content_type(&head.headers)?;
     let ReceivedBody {
         bytes: value,
         reservation,
-    } = receive(&caller, "value", &headers, body, VALUE_BYTES_MAX).await?;
-    let expiry = if keeps_expiry {
-        Expiry::Keep
-    } else {
-        Expiry::new(session_id, ttl_ms)
-    };
+    } = receive(&caller, "value", &head.headers, body, VALUE_BYTES_MAX).await?;
+
     let op = Op::Put {
         key: Key::from(&*key),
         value,
@@ -276,7 +268,7 @@ pub(crate) async fn put(
         expiry,
         only_if,
     };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+    let (written, headers) = WriteOptions::new(&caller, &head)?
         .write(&caller, &op)
         .await?;
     drop(reservation);
@@ -286,15 +278,19 @@ pub(crate) async fn put(
         }
         Reply::PreconditionFailed { current } => Err(precondition_failed(&key, current, headers)),
         Reply::SessionFailed(rejection) => {
-            let problem = session::rejection_problem(session_id.unwrap_or_default(), rejection);
-            Err(problem.with_headers(headers))
+            let id = if let Expiry::Session(id) = expiry {
+                id
+            } else {
+                0
+            };
+            Err(session::rejection_problem(id, rejection).with_headers(headers))
         }
         _ => Err(Problem::unexpected_response()),
     }
 }
 
-/// Parses [`PutQuery`] into `session`, `ttl` in milliseconds and `keep_expiry`. At most one is set.
-fn parse_put_query(uri: &Uri) -> Result<(Option<u64>, Option<NonZeroU64>, bool), Problem> {
+/// Parses [`PutQuery`], of which at most one parameter may be set.
+fn parse_put_query(uri: &Uri) -> Result<Expiry, Problem> {
     let params = Parameters::parse(uri, &["ttl", "session", "keep_expiry"])?;
     let ttl_ms = params.duration("ttl")?.map(validate_ttl).transpose()?;
     let session_id = params
@@ -303,17 +299,20 @@ fn parse_put_query(uri: &Uri) -> Result<(Option<u64>, Option<NonZeroU64>, bool),
         .transpose()?;
     if session_id.is_some() && ttl_ms.is_some() {
         return Err(invalid_parameter(
-            "session: cannot be combined with ttl, because the key expires with its session"
-                .to_owned(),
+            "session: cannot be combined with ttl, because the key expires with its session",
         ));
     }
     let keeps_expiry = params.flag("keep_expiry")?;
     if keeps_expiry && (session_id.is_some() || ttl_ms.is_some()) {
         return Err(invalid_parameter(
-            "keep_expiry: cannot be combined with ttl or session. Remove one".to_owned(),
+            "keep_expiry: cannot be combined with ttl or session. Remove one",
         ));
     }
-    Ok((session_id, ttl_ms, keeps_expiry))
+    Ok(if keeps_expiry {
+        Expiry::Keep
+    } else {
+        Expiry::new(session_id, ttl_ms)
+    })
 }
 
 fn put_response(
@@ -351,22 +350,15 @@ fn put_response(
     ),
     responses((status = 204, description = "The key was deleted"), DeleteErrors),
 )]
-pub(crate) async fn delete(
-    caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
-) -> Result<Response, Problem> {
-    let key = path::key(&uri)?;
-    reject_query(&uri)?;
-    let only_if = preconditions::write_preconditions(&headers)?;
+pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    let key = path::key(&head.uri)?;
+    reject_query(&head.uri)?;
+    let only_if = preconditions::write_preconditions(&head.headers)?;
     let op = Op::Delete {
         key: Key::from(&*key),
         only_if,
     };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+    let (written, headers) = WriteOptions::new(&caller, &head)?
         .write(&caller, &op)
         .await?;
     match written.reply {
@@ -395,7 +387,7 @@ pub(crate) fn validate_ttl(ttl: Duration) -> Result<NonZeroU64, Problem> {
         .ok()
         .filter(|_| ttl <= TTL_MAX);
     ms.and_then(NonZeroU64::new)
-        .ok_or_else(|| invalid_parameter("ttl: must be between 1ms and 100 years".to_owned()))
+        .ok_or_else(|| invalid_parameter("ttl: must be between 1ms and 100 years"))
 }
 
 fn not_found(key: &str, headers: HeaderMap) -> Problem {

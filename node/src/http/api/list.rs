@@ -129,14 +129,14 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     ];
     let known = [&LIST_PARAMETERS[..], &Consistency::PARAMETERS].concat();
     let params = Parameters::parse(&uri, &known)?;
-    let limit = params.number("limit", 1, PAGE_KEYS_MAX.into())?;
+    let limit = params.limit(LIMIT_DEFAULT, PAGE_KEYS_MAX.into())?;
     let values = params.flag("values")?;
     let request = &RangeRequest {
         range: Selection::from_query(&uri)?.range,
         rollup: parse_rollup(&params)?,
         after: params.get("after").map(parse_cursor).transpose()?,
         revision: params.number("revision", 1, u64::MAX)?,
-        limit: usize::try_from(limit.unwrap_or(LIMIT_DEFAULT)).unwrap_or(1),
+        limit,
         bytes_max: PAGE_BYTES_MAX,
         count_values: values,
         reverse: params.flag("reverse")?,
@@ -184,7 +184,7 @@ fn parse_rollup(params: &Parameters) -> Result<Option<Rollup>, Problem> {
     };
     if params.get("start").or(params.get("end")).is_some() {
         return Err(invalid_parameter(
-            "delimiter: cannot be combined with start or end. Use prefix and after".to_owned(),
+            "delimiter: cannot be combined with start or end. Use prefix and after",
         ));
     }
     let prefix = params.get("prefix").unwrap_or_default();
@@ -331,19 +331,12 @@ fn to_key_page<'a>(
         DeleteErrors
     ),
 )]
-pub(crate) async fn delete(
-    caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
-) -> Result<Response, Problem> {
-    let params = Parameters::parse(&uri, &["prefix"])?;
+pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    let params = Parameters::parse(&head.uri, &["prefix"])?;
     let prefix = match params.get("prefix") {
         None | Some("") => {
             return Err(invalid_parameter(
-                "prefix: missing or empty. Specify the prefix of the keys to delete".to_owned(),
+                "prefix: missing or empty. Specify the prefix of the keys to delete",
             ));
         }
         Some(prefix) => path::validate_key("prefix", prefix.to_owned())?,
@@ -355,7 +348,7 @@ pub(crate) async fn delete(
         );
         Problem::new(Code::PrefixTooLarge, detail)
     };
-    let mut options = WriteOptions::new(&caller, &headers, sent)?;
+    let mut options = WriteOptions::new(&caller, &head)?;
     let keys = caller
         .linearizable_view()
         .await?

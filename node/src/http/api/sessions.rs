@@ -148,21 +148,13 @@ fn find_session<'a>(
         OpenErrors,
     ),
 )]
-pub(crate) async fn open(
-    caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
-) -> Result<Response, Problem> {
-    let query = Parameters::parse(&uri, &["ttl", "name"])?;
+pub(crate) async fn open(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    let query = Parameters::parse(&head.uri, &["ttl", "name"])?;
     let ttl = query.duration("ttl")?.unwrap_or(TTL_DEFAULT);
     let ttl_ms = u64::try_from(ttl.as_millis())
         .ok()
         .filter(|ms| SESSION_TTL_MS.contains(ms));
-    let ttl_ms =
-        ttl_ms.ok_or_else(|| invalid_parameter("ttl: must be between 1s and 1d".to_owned()))?;
+    let ttl_ms = ttl_ms.ok_or_else(|| invalid_parameter("ttl: must be between 1s and 1d"))?;
     let name = query.get("name").unwrap_or_default().to_owned();
     if name.len() > SESSION_NAME_BYTES_MAX {
         return Err(invalid_parameter(format!(
@@ -175,7 +167,7 @@ pub(crate) async fn open(
         ttl_ms,
         metadata: name.into(),
     };
-    let (written, mut headers) = WriteOptions::new(&caller, &headers, sent)?
+    let (written, mut headers) = WriteOptions::new(&caller, &head)?
         .write(&caller, &op)
         .await?;
     let id = written.revision;
@@ -208,12 +200,7 @@ pub(crate) async fn open(
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["after", "limit"])?;
     let after = query.number("after", 0, u64::MAX)?.unwrap_or(0);
-    let limit = usize::try_from(
-        query
-            .number("limit", 1, LIMIT_MAX)?
-            .unwrap_or(LIMIT_DEFAULT),
-    )
-    .unwrap_or(1);
+    let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;
     let store = caller.store().await?;
     if caller
         .principal()
@@ -307,21 +294,14 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
     params(("id" = u64, Path, description = "The session ID"), WriteHeaders),
     responses((status = 204, description = "The session was closed"), CloseErrors),
 )]
-pub(crate) async fn end(
-    caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
-) -> Result<Response, Problem> {
-    reject_query(&uri)?;
-    let id = path_session_id(&uri)?;
+pub(crate) async fn end(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    reject_query(&head.uri)?;
+    let id = path_session_id(&head.uri)?;
     let store = caller.store().await?;
     let keys = store.unchecked_view().attached_key_count(id);
     caller.pace(Cost(keys)).await?;
     let op = Op::end_session(id);
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+    let (written, headers) = WriteOptions::new(&caller, &head)?
         .write(&caller, &op)
         .await?;
     match written.reply {

@@ -1,7 +1,6 @@
 //! `/v1/tokens`: API tokens, which are valid on all nodes.
 
 use std::num::NonZeroU64;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{StatusCode, Uri};
@@ -13,7 +12,7 @@ use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, Op, Rejection, Reply};
 use crate::addresses;
 use crate::http::api::kv::validate_ttl;
 use crate::http::extract::RequestHead;
-use crate::http::extract::body::receive_json;
+use crate::http::extract::body::{invalid_body, receive_json};
 use crate::http::extract::write::WriteOptions;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
@@ -73,7 +72,7 @@ pub(crate) async fn create(
         ttl_ms,
         data: stored.into(),
     };
-    WriteOptions::new(&caller, &head.headers, head.sent_at)?
+    WriteOptions::new(&caller, &head)?
         .write(&caller, &op)
         .await?;
     let object = Extension(AuditObject(format!(
@@ -152,22 +151,19 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     params(("token" = String, Path, description = "The token's name or ID", min_length = 1)),
     responses((status = 204, description = "The token was revoked"), RevokeErrors),
 )]
-pub(crate) async fn revoke(
-    caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
-) -> Result<StatusCode, Problem> {
-    reject_query(&uri)?;
-    let raw = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
+pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<StatusCode, Problem> {
+    reject_query(&head.uri)?;
+    let raw = head
+        .uri
+        .path()
+        .strip_prefix("/v1/tokens/")
+        .unwrap_or_default();
     let name_or_id = percent_decode("token", Code::InvalidName, raw)?;
     if (1..=NAME_BYTES_MAX).contains(&name_or_id.len()) {
         let op = Op::RevokeToken {
             name_or_id: name_or_id.to_string(),
         };
-        let (written, _) = WriteOptions::new(&caller, &headers, sent)?
+        let (written, _) = WriteOptions::new(&caller, &head)?
             .write(&caller, &op)
             .await?;
         if written.reply == (Reply::Deleted { existed: true }) {
@@ -239,16 +235,15 @@ fn token_info(
 }
 
 fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64>), Problem> {
-    let invalid = |detail: String| Problem::new(Code::InvalidBody, detail);
-    let name =
-        addresses::parse_name(&request.name).map_err(|error| invalid(format!("name: {error}")))?;
+    let name = addresses::parse_name(&request.name)
+        .map_err(|error| invalid_body(format!("name: {error}")))?;
     if request.role == Role::Admin && !request.prefixes.is_empty() {
-        return Err(invalid(
-            "prefixes: not allowed for the admin role, which has access to everything".to_owned(),
+        return Err(invalid_body(
+            "prefixes: not allowed for the admin role, which has access to everything",
         ));
     }
     if request.prefixes.len() > PREFIXES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_body(format!(
             "prefixes: {} prefixes; the limit is {PREFIXES_MAX}",
             request.prefixes.len()
         )));
@@ -258,17 +253,17 @@ fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64
         .iter()
         .find(|prefix| !(1..=KEY_BYTES_MAX).contains(&prefix.len()))
     {
-        return Err(invalid(format!(
+        return Err(invalid_body(format!(
             "prefixes: a prefix has {} bytes; each must have 1 to {KEY_BYTES_MAX}",
             bad.len()
         )));
     }
-    let ttl: Option<Duration> = request
+    let ttl = request
         .ttl
         .as_deref()
         .map(parse_duration)
         .transpose()
-        .map_err(|error| invalid(format!("ttl: {error}")))?;
+        .map_err(|error| invalid_body(format!("ttl: {error}")))?;
     let grant = Grant {
         name,
         role: request.role,

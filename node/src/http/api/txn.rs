@@ -15,7 +15,7 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::http::api::kv::{validate_content_type, validate_ttl};
-use crate::http::extract::body::{JsonInteger, ReceivedBody, receive, strip_bom};
+use crate::http::extract::body::{JsonInteger, ReceivedBody, invalid_body, receive, strip_bom};
 use crate::http::extract::operation::{Binary, BoundedList, OperationFields};
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path, session};
@@ -182,19 +182,15 @@ pub(crate) fn read_memory_bytes(value_bytes: u64) -> usize {
 )]
 pub(crate) async fn apply(
     caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
+    head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    reject_query(&uri)?;
+    reject_query(&head.uri)?;
     let store = caller.store().await?;
     let ReceivedBody {
         bytes,
         mut reservation,
-    } = receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
+    } = receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
     let (txn, keys) = parse(&bytes)?;
     // A condition reveals information about its key, so it needs authorization too.
     let accessed = [
@@ -223,7 +219,7 @@ pub(crate) async fn apply(
     // An applied write can no longer be rejected, so memory for its response is reserved first. The
     // state machine enforces the reserved size. If the local estimate was too low, the transaction
     // is retried with the maximum.
-    let mut options = WriteOptions::new(&caller, &headers, sent)?;
+    let mut options = WriteOptions::new(&caller, &head)?;
     let read_bytes_max = if options.idempotency_key.is_some() {
         CACHED_READ_BYTES_MAX
     } else {
@@ -254,9 +250,9 @@ pub(crate) async fn apply(
                 }
             )
         {
-            read_reservation
-                .into_iter()
-                .for_each(|read_reservation| reservation.merge(read_reservation));
+            if let Some(more) = read_reservation {
+                reservation.merge(more);
+            }
             break (written, headers);
         }
         options.context.read_bytes_max = read_bytes_max;
@@ -286,7 +282,13 @@ pub(crate) async fn apply(
             succeeded,
             operation,
             reason,
-        } => Err(operation_problem(succeeded, operation, reason).with_headers(headers)),
+        } => {
+            let branch = if succeeded { "then" } else { "else" };
+            Err(
+                rejection_problem(&format!("{branch}[{operation}]: "), reason)
+                    .with_headers(headers),
+            )
+        }
         _ => Err(Problem::unexpected_response()),
     }
 }
@@ -315,40 +317,29 @@ struct BranchKeys {
     or_else: Vec<String>,
 }
 
-fn operation_problem(succeeded: bool, operation: u32, reason: TxnError) -> Problem {
-    rejection_problem(
-        &format!("{}[{operation}]: ", if succeeded { "then" } else { "else" }),
-        reason,
-    )
-}
-
 /// Converts a rejected operation to a problem. `location` is prepended to the detail.
 pub(crate) fn rejection_problem(location: &str, reason: TxnError) -> Problem {
-    match reason {
-        TxnError::Session(id, rejection) => {
-            let (code, detail) = session::rejection_problem(id, rejection).into_parts();
-            Problem::new(code, format!("{location}{detail}"))
-        }
-        TxnError::NotAnInteger => {
-            let detail = format!("{location}add: the value is not a decimal 64-bit integer");
-            Problem::new(Code::NotAnInteger, detail)
-        }
-        TxnError::Overflow => {
-            let detail = format!("{location}add: the sum overflows a 64-bit integer");
-            Problem::new(Code::IntegerOverflow, detail)
-        }
-        TxnError::ResultTooLarge { bytes_max } => {
-            let detail = format!(
-                "{location}get: the values read exceed the total limit of {bytes_max} bytes"
-            );
-            Problem::new(Code::ResultTooLarge, detail)
-        }
+    let (code, detail) = match reason {
+        TxnError::Session(id, rejection) => session::rejection_problem(id, rejection).into_parts(),
+        TxnError::NotAnInteger => (
+            Code::NotAnInteger,
+            "add: the value is not a decimal 64-bit integer".into(),
+        ),
+        TxnError::Overflow => (
+            Code::IntegerOverflow,
+            "add: the sum overflows a 64-bit integer".into(),
+        ),
+        TxnError::ResultTooLarge { bytes_max } => (
+            Code::ResultTooLarge,
+            format!("get: the values read exceed the total limit of {bytes_max} bytes"),
+        ),
         // The HTTP API has no operations that fail in these ways.
         TxnError::KeyNotFound
         | TxnError::Compacted
         | TxnError::FutureRevision
-        | TxnError::TooManyKeys { .. } => Problem::unexpected_response(),
-    }
+        | TxnError::TooManyKeys { .. } => return Problem::unexpected_response(),
+    };
+    Problem::new(code, format!("{location}{detail}"))
 }
 
 fn op_result(key: String, result: TxnResult) -> Result<TxnOpResult, Problem> {
@@ -359,13 +350,10 @@ fn op_result(key: String, result: TxnResult) -> Result<TxnOpResult, Problem> {
             deleted: existed,
         },
         TxnResult::Added(sum) => TxnOpResult::Add { key, result: sum },
-        TxnResult::Get(None) => TxnOpResult::Get {
+        TxnResult::Get(stored) => TxnOpResult::Get {
             key,
-            found: false,
-            record: None,
-        },
-        TxnResult::Get(Some(stored)) => {
-            let record = KeyValue {
+            found: stored.is_some(),
+            record: stored.map(|stored| KeyValue {
                 revision: stored.revision,
                 created_revision: stored.created_revision,
                 version: stored.version,
@@ -373,13 +361,8 @@ fn op_result(key: String, result: TxnResult) -> Result<TxnOpResult, Problem> {
                     .filter(|media_type| !media_type.is_empty()),
                 expires_in_ms: stored.expires_in_ms,
                 value: stored.value,
-            };
-            TxnOpResult::Get {
-                key,
-                found: true,
-                record: Some(record),
-            }
-        }
+            }),
+        },
         _ => return Err(Problem::unexpected_response()),
     })
 }
@@ -560,10 +543,6 @@ fn parse_ttl_ms(location: &str, text: &str) -> Result<std::num::NonZeroU64, Prob
             "{location}: ttl: expected a duration such as 30s, up to 100 years, got {text:?}"
         ))
     })
-}
-
-fn invalid_body(detail: String) -> Problem {
-    Problem::new(Code::InvalidBody, detail)
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Receives request bodies within their limits, and parses JSON bodies.
 
+use std::borrow::Cow;
+
 use axum::body::{Body, Bytes};
 use axum::http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue};
@@ -64,7 +66,7 @@ pub(crate) async fn receive(
             error if is_caused_by::<CredentialError>(&*error) => {
                 Problem::new(Code::Unauthenticated, error.to_string())
             }
-            error => Problem::new(Code::InvalidBody, format!("{field}: {error}")),
+            error => invalid_body(format!("{field}: {error}")),
         })?;
         // Ignore trailers.
         let Ok(data) = frame.into_data() else {
@@ -81,6 +83,11 @@ pub(crate) async fn receive(
     Ok(ReceivedBody { bytes, reservation })
 }
 
+/// Returns an `invalid_body` problem.
+pub(crate) fn invalid_body(detail: impl Into<Cow<'static, str>>) -> Problem {
+    Problem::new(Code::InvalidBody, detail)
+}
+
 /// Fails with 400 if a route that takes no body has one. `{}` is accepted, because some clients
 /// always send it.
 pub(crate) async fn reject_body(body: Body) -> Result<(), Problem> {
@@ -90,8 +97,7 @@ pub(crate) async fn reject_body(body: Body) -> Result<(), Problem> {
         .map(|body| body.to_bytes())
     {
         Ok(bytes) if matches!(bytes.trim_ascii(), b"" | b"{}") => Ok(()),
-        _ => Err(Problem::new(
-            Code::InvalidBody,
+        _ => Err(invalid_body(
             "body: this route takes no body. Pass its options as query parameters",
         )),
     }
@@ -110,8 +116,7 @@ pub(crate) async fn receive_json<T: for<'a> Deserialize<'a>>(
 /// Parses a body that has already been received, in the same way as [`receive_json`].
 pub(crate) fn parse_json<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, Problem> {
     let body = if body.is_empty() { b"{}" } else { body };
-    serde_json::from_slice(body)
-        .map_err(|error| Problem::new(Code::InvalidBody, format!("body: {error}")))
+    serde_json::from_slice(body).map_err(|error| invalid_body(format!("body: {error}")))
 }
 
 /// Rejects a body whose `Content-Type` is not JSON. A missing type is accepted, and so is
@@ -155,10 +160,7 @@ pub(crate) fn check_json_type(headers: &HeaderMap) -> Result<(), Problem> {
 /// Returns 400 for UTF-16, which older versions of PowerShell write by default.
 pub(crate) fn strip_bom(body: &[u8]) -> Result<&[u8], Problem> {
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
-        return Err(Problem::new(
-            Code::InvalidBody,
-            "body: UTF-16 is not supported. Use UTF-8",
-        ));
+        return Err(invalid_body("body: UTF-16 is not supported. Use UTF-8"));
     }
     Ok(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body))
 }

@@ -63,7 +63,7 @@ impl Consistency {
             (None, Some(staleness_max)) => Ok(Self::BoundedStaleness(staleness_max)),
             (Some("local"), None) => Ok(Self::Local),
             (Some(_), Some(_)) => Err(invalid_parameter(
-                "consistency and max_staleness are mutually exclusive".to_owned(),
+                "consistency and max_staleness are mutually exclusive",
             )),
             (Some(other), None) => Err(invalid_parameter(format!(
                 "consistency: expected linearizable or local, got {other:?}"

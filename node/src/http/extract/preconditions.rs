@@ -16,7 +16,7 @@ use utoipa::IntoParams;
 use crate::http::extract::Input;
 use crate::http::extract::path::validate_lock_name;
 use crate::request::problem::{Code, Problem};
-use crate::server::parameters::percent_decode;
+use crate::server::parameters::{parse_digits, percent_decode};
 
 /// Maximum length of a quoted revision.
 const ETAG_BYTES_MAX: usize = 22;
@@ -206,10 +206,7 @@ fn parse_fence(fence: &HeaderValue) -> Result<Fence, Problem> {
         .ok()
         .and_then(|fence| fence.rsplit_once('/'))
         .ok_or_else(malformed)?;
-    let digits = Some(token).filter(|token| token.bytes().all(|byte| byte.is_ascii_digit()));
-    let token = digits
-        .and_then(|token| token.parse().ok())
-        .ok_or_else(malformed)?;
+    let token = parse_digits(token).ok_or_else(malformed)?;
     let name = percent_decode("If-Fence", Code::InvalidHeader, name)?.into_owned();
     Ok(Fence {
         lock: validate_lock_name("If-Fence", name)?,

@@ -68,12 +68,12 @@ impl Selection {
             }
             (_, Some(_), ..) => {
                 return Err(invalid_parameter(
-                    "key: cannot be combined with prefix, start or end".to_owned(),
+                    "key: cannot be combined with prefix, start or end",
                 ));
             }
             (Some(_), None, ..) => {
                 return Err(invalid_parameter(
-                    "prefix: cannot be combined with start or end".to_owned(),
+                    "prefix: cannot be combined with start or end",
                 ));
             }
         };

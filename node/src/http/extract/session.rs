@@ -3,14 +3,11 @@
 use hearth_raft::{SessionError, is_valid_session_id};
 
 use crate::request::problem::{Code, Problem};
-use crate::server::parameters::invalid_parameter;
+use crate::server::parameters::{invalid_parameter, parse_digits};
 
 /// Parses a session ID. `field` names its source in the error.
 pub(crate) fn parse_id(field: &str, text: &str) -> Result<u64, Problem> {
-    let digits = Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
-    let id = digits
-        .and_then(|text| text.parse().ok())
-        .filter(|id| is_valid_session_id(*id));
+    let id = parse_digits(text).filter(|id| is_valid_session_id(*id));
     id.ok_or_else(|| invalid_parameter(format!("{field}: {text:?} is not a valid session ID")))
 }
 

@@ -7,11 +7,13 @@ use hearth_api::headers::{HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY
 use hearth_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
 use utoipa::IntoParams;
 
+use crate::http::extract::RequestHead;
 use crate::http::extract::preconditions::parse_fences;
 use crate::http::extract::session::lock_not_held;
 use crate::http::response::data_headers;
 use crate::request::caller::{Caller, Idempotency};
 use crate::request::problem::{Code, Problem};
+use crate::server::parameters::parse_digits;
 
 /// OpenAPI description of the headers that [`WriteOptions`] parses.
 #[derive(IntoParams)]
@@ -61,11 +63,8 @@ pub(crate) struct WriteOptions {
 
 impl WriteOptions {
     /// Parses [`WriteHeaders`], or fails with 400.
-    pub(crate) fn new(
-        caller: &Caller,
-        headers: &HeaderMap,
-        sent_at: Instant,
-    ) -> Result<Self, Problem> {
+    pub(crate) fn new(caller: &Caller, head: &RequestHead) -> Result<Self, Problem> {
+        let headers = &head.headers;
         let context = WriteContext {
             fences: parse_fences(headers)?,
             ..caller.write_context()
@@ -74,7 +73,7 @@ impl WriteOptions {
             context,
             idempotency_key: parse_idempotency_key(headers)?,
             idempotency_key_age: parse_key_age(headers)?,
-            sent_at,
+            sent_at: head.sent_at,
         })
     }
 
@@ -163,11 +162,7 @@ fn parse_key_age(headers: &HeaderMap) -> Result<Duration, Problem> {
     let Some(age) = values.next() else {
         return Ok(Duration::ZERO);
     };
-    let digits = age
-        .to_str()
-        .ok()
-        .filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
-    let seconds: Option<u32> = digits.and_then(|text| text.parse().ok());
+    let seconds: Option<u32> = age.to_str().ok().and_then(parse_digits);
     match (seconds, values.next()) {
         (Some(seconds), None) => Ok(Duration::from_secs(seconds.into())),
         _ => Err(Problem::new(

@@ -27,7 +27,7 @@ use utoipa::ToSchema;
 
 use crate::http::api::batch::executor::{BatchExecutor, OpTarget, ValidatedOp};
 use crate::http::api::txn::{self, Base64Text};
-use crate::http::extract::body::{JsonInteger, ReceivedBody, receive, strip_bom};
+use crate::http::extract::body::{JsonInteger, ReceivedBody, invalid_body, receive, strip_bom};
 use crate::http::extract::operation::{Binary, BoundedList, OperationFields};
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path};
@@ -193,22 +193,18 @@ impl TryFrom<OperationFields> for BatchOperation {
 )]
 pub(crate) async fn apply(
     caller: Caller,
-    RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    }: RequestHead,
+    head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    reject_query(&uri)?;
-    let mut options = WriteOptions::new(&caller, &headers, sent)?;
+    reject_query(&head.uri)?;
+    let mut options = WriteOptions::new(&caller, &head)?;
     let store = caller.store().await?;
     let ReceivedBody {
         bytes,
         mut reservation,
-    } = receive(&caller, "body", &headers, body, BODY_BYTES_MAX).await?;
+    } = receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
     let tasks = parse_batch(
-        Format::from_header(&headers, &CONTENT_TYPE),
+        Format::from_header(&head.headers, &CONTENT_TYPE),
         &bytes,
         options.idempotency_key.as_ref(),
     )?;
@@ -257,7 +253,7 @@ pub(crate) async fn apply(
     };
     let response = executor
         .into_reservation()
-        .into_response(&results, Format::from_header(&headers, &ACCEPT))?;
+        .into_response(&results, Format::from_header(&head.headers, &ACCEPT))?;
     Ok((data_headers(store, store.revision()), response).into_response())
 }
 
@@ -273,7 +269,7 @@ fn parse_batch(
     };
     let request = request.map_err(|error| invalid_body(format!("body: invalid batch: {error}")))?;
     match request.operations.count {
-        0 => return Err(invalid_body("operations: must not be empty".to_owned())),
+        0 => return Err(invalid_body("operations: must not be empty")),
         1..=OPERATIONS_MAX => {}
         count => {
             let detail = format!(
@@ -294,26 +290,18 @@ fn parse_batch(
                 write: None,
             });
         };
-        let key = match (own_key, key) {
-            (Some(own_key), _) => Some(own_key),
-            (None, Some(key)) => Some(derive_idempotency_key(key, index)),
-            (None, None) => None,
+        let invalid = |reason| invalid_body(format!("{field}: idempotency_key: {reason}"));
+        let key = match own_key.or_else(|| key.map(|key| derive_idempotency_key(key, index))) {
+            Some(key) if !idempotency_keys.insert(key.clone()) => {
+                return Err(invalid(format!(
+                    "{key:?} is used by more than one operation"
+                )));
+            }
+            key => key.map(|key| key.parse()).transpose().map_err(invalid)?,
         };
-        if let Some(key) = key
-            .as_ref()
-            .filter(|key| !idempotency_keys.insert((*key).clone()))
-        {
-            return Err(invalid_body(format!(
-                "{field}: idempotency_key: {key:?} is used by more than one operation"
-            )));
-        }
-        let key = key.map(|key| {
-            key.parse()
-                .map_err(|error| invalid_body(format!("{field}: idempotency_key: {error}")))
-        });
         Ok(ValidatedOp {
             target,
-            write: Some((op, key.transpose()?)),
+            write: Some((op, key)),
         })
     });
     tasks.collect()
@@ -335,7 +323,6 @@ type WriteWithIdempotencyKey = (Op, Option<String>);
 
 impl BatchOperation {
     fn validate(self, field: &str) -> Result<(OpTarget, Option<WriteWithIdempotencyKey>), Problem> {
-        let as_txn = |op: txn::TxnOperation| op.validate(field);
         Ok(match self {
             Self::Put {
                 key,
@@ -348,15 +335,16 @@ impl BatchOperation {
                 revision,
                 idempotency_key,
             } => {
-                let condition = parse_precondition(field, exists, revision)?;
-                let put = as_txn(txn::TxnOperation::Put {
+                let only_if = parse_precondition(field, exists, revision)?;
+                let put = txn::TxnOperation::Put {
                     key,
                     value,
                     text,
                     content_type,
                     ttl,
                     session,
-                })?;
+                }
+                .validate(field)?;
                 let TxnOp::Put {
                     key,
                     value,
@@ -373,7 +361,7 @@ impl BatchOperation {
                     value,
                     content_type,
                     expiry: Expiry::new(session, ttl_ms),
-                    only_if: condition.into_iter().collect(),
+                    only_if,
                 };
                 (target, Some((op, idempotency_key)))
             }
@@ -387,7 +375,7 @@ impl BatchOperation {
                 let target = OpTarget::Key(key.clone());
                 let op = Op::Delete {
                     key: key.into(),
-                    only_if: Vec::from_iter(parse_precondition(field, exists, revision)?),
+                    only_if: parse_precondition(field, exists, revision)?,
                 };
                 (target, Some((op, idempotency_key)))
             }
@@ -400,20 +388,12 @@ impl BatchOperation {
             } => {
                 let key = txn::validate_key(field, key)?;
                 let target = OpTarget::Key(key.clone());
-                let only_if = parse_precondition(field, exists, revision)?
-                    .into_iter()
-                    .collect();
-                (
-                    target,
-                    Some((
-                        Op::Add {
-                            key: key.into(),
-                            by: by.0,
-                            only_if,
-                        },
-                        idempotency_key,
-                    )),
-                )
+                let op = Op::Add {
+                    key: key.into(),
+                    by: by.0,
+                    only_if: parse_precondition(field, exists, revision)?,
+                };
+                (target, Some((op, idempotency_key)))
             }
             Self::Age {
                 name,
@@ -421,7 +401,7 @@ impl BatchOperation {
                 idempotency_key,
             } => {
                 let name = path::validate_name(&format!("{field}: name"), name)?;
-                if u64::from(age) > u64::from(hearth_raft::AGE_YEARS_MAX) {
+                if age > hearth_raft::AGE_YEARS_MAX {
                     return Err(Problem::new(
                         Code::InvalidAge,
                         format!("{field}: age: {age} exceeds the maximum of 150"),
@@ -441,22 +421,18 @@ fn parse_precondition(
     field: &str,
     exists: Option<bool>,
     revision: Option<JsonInteger<u64>>,
-) -> Result<Option<Precondition>, Problem> {
+) -> Result<Vec<Precondition>, Problem> {
     Ok(match (exists, revision) {
-        (None, None) => None,
-        (Some(true), None) => Some(Precondition::Exists),
-        (Some(false), None) | (None, Some(JsonInteger(0))) => Some(Precondition::Absent),
-        (None, Some(JsonInteger(revision))) => Some(Precondition::Revisions(vec![revision])),
+        (None, None) => Vec::new(),
+        (Some(true), None) => vec![Precondition::Exists],
+        (Some(false), None) | (None, Some(JsonInteger(0))) => vec![Precondition::Absent],
+        (None, Some(JsonInteger(revision))) => vec![Precondition::Revisions(vec![revision])],
         (Some(_), Some(_)) => {
             return Err(invalid_body(format!(
                 "{field}: exists and revision cannot both be set"
             )));
         }
     })
-}
-
-fn invalid_body(detail: String) -> Problem {
-    Problem::new(Code::InvalidBody, detail)
 }
 
 #[cfg(test)]

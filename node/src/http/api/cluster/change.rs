@@ -56,11 +56,7 @@ fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> 
     } else {
         ChangeMode::Apply
     };
-    let accepted_risk = match query.get("accept") {
-        None => None,
-        Some(name) => Some(parse_risk(name)?),
-    };
-    Ok((mode, accepted_risk))
+    Ok((mode, query.get("accept").map(parse_risk).transpose()?))
 }
 
 fn parse_risk(name: &str) -> Result<Risk, Problem> {

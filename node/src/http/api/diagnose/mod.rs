@@ -75,17 +75,11 @@ pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Probl
         serde_json::from_slice(&response)
             .map_err(|error| format!("the member sent an invalid response: {error}"))
     });
-    let diagnosis = match files {
-        Ok(files) => Diagnosis {
-            node,
-            files,
-            error: None,
-        },
-        Err(error) => Diagnosis {
-            node,
-            files: BTreeMap::new(),
-            error: Some(error),
-        },
+    let error = files.as_ref().err().cloned();
+    let diagnosis = Diagnosis {
+        node,
+        files: files.unwrap_or_default(),
+        error,
     };
     reservation.into_response(&diagnosis, Format::Json)
 }

@@ -190,9 +190,7 @@ async fn request_lock(
 ) -> Result<Response, Problem> {
     let wait = query.duration("wait")?;
     if wait.is_some_and(|wait| wait.is_zero() || wait > WAIT_MAX) {
-        return Err(invalid_parameter(
-            "wait: must be between 1ms and 1h".to_owned(),
-        ));
+        return Err(invalid_parameter("wait: must be between 1ms and 1h"));
     }
     let (name, session, keep) = (
         path::lock(&head.uri)?,
@@ -201,10 +199,10 @@ async fn request_lock(
     );
     if keep && wait.is_none() {
         return Err(invalid_parameter(
-            "keep: requires wait. Add wait=30s, or remove keep".to_owned(),
+            "keep: requires wait. Add wait=30s, or remove keep",
         ));
     }
-    let options = WriteOptions::new(&caller, &head.headers, head.sent_at)?;
+    let options = WriteOptions::new(&caller, head)?;
     let request = AcquireRequest {
         lock: name.clone(),
         session,
@@ -235,7 +233,7 @@ fn parse_session_parameter(query: &Parameters) -> Result<u64, Problem> {
     match query.get("session") {
         Some(id) => parse_id("session", id),
         None => Err(invalid_parameter(
-            "session: this parameter is required. Open a session with POST /v1/sessions".to_owned(),
+            "session: this parameter is required. Open a session with POST /v1/sessions",
         )),
     }
 }
@@ -292,15 +290,10 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     ),
 )]
 pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
-    let RequestHead {
-        uri,
-        headers,
-        sent_at: sent,
-    } = head;
-    let query = Parameters::parse(&uri, &["session"])?;
-    let (lock, session) = (path::lock(&uri)?, parse_session_parameter(&query)?);
+    let query = Parameters::parse(&head.uri, &["session"])?;
+    let (lock, session) = (path::lock(&head.uri)?, parse_session_parameter(&query)?);
     let op = Op::ReleaseLock { lock, session };
-    let (written, headers) = WriteOptions::new(&caller, &headers, sent)?
+    let (written, headers) = WriteOptions::new(&caller, &head)?
         .write(&caller, &op)
         .await?;
     match written.reply {
@@ -327,12 +320,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
             prefix.len()
         )));
     }
-    let limit = usize::try_from(
-        query
-            .number("limit", 1, LIMIT_MAX)?
-            .unwrap_or(LIMIT_DEFAULT),
-    )
-    .unwrap_or(1);
+    let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let after = query.get("after");

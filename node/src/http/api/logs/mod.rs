@@ -108,7 +108,7 @@ pub(crate) async fn logs(
         (Some("node"), None) => Some(app.name.clone()),
         (Some("node"), Some(_)) => {
             return Err(invalid_parameter(
-                "scope and node cannot be combined. Remove one".to_owned(),
+                "scope and node cannot be combined. Remove one",
             ));
         }
         (Some(other), _) => {
@@ -130,12 +130,7 @@ pub(crate) async fn logs(
         since: query.get("since").map(parse_since).transpose()?,
         request_id: query.get("request_id").map(str::to_owned),
     };
-    let limit = usize::try_from(
-        query
-            .number("limit", 1, LIMIT_MAX)?
-            .unwrap_or(LIMIT_DEFAULT),
-    )
-    .unwrap_or(1);
+    let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;
     let mode = if query.flag("follow")? {
         StreamMode::Follow
     } else {

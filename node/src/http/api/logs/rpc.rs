@@ -79,12 +79,7 @@ pub(super) fn encode_request(
     after: Option<LogPosition>,
     lines_max: usize,
 ) -> Result<Bytes, String> {
-    let after = after.map(
-        |LogPosition {
-             process_started_us: process,
-             next_line: next,
-         }| (process, next),
-    );
+    let after = after.map(|it| (it.process_started_us, it.next_line));
     let request = LogRequest {
         filter: filter.clone(),
         after,
