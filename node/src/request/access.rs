@@ -12,11 +12,12 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
 use hearth_raft::{KeyRange, Principal, Rejection};
+use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use tokio::time::Instant;
 
@@ -195,13 +196,14 @@ impl AccessControl {
             TokenLookup::WrongSecret | TokenLookup::UnknownId => {}
         }
         if let Some(wait) = self.failures.retry_after(client, Instant::now()) {
-            self.denials[AuthFailure::RateLimited as usize].inc();
             let detail = format!(
                 "{} sent more than {FAILURES_MAX} invalid tokens within a minute. Retry later \
                  with a valid token",
                 rate_limit_key(client)
             );
-            return Err(Problem::new(Code::TooManyAttempts, detail).with_retry_after(wait));
+            return Err(self
+                .deny(AuthFailure::RateLimited, detail)
+                .with_retry_after(wait));
         }
         // The token may have just been created on another node.
         if let (TokenLookup::UnknownId, Some(token)) = (&lookup, token) {
@@ -268,18 +270,12 @@ impl AccessControl {
         let Grant {
             name, role: actual, ..
         } = &*identity.grant;
-        match *actual >= role {
-            true => Ok(()),
-            false => {
-                self.denials[AuthFailure::Forbidden as usize].inc();
-                Err(Problem::new(
-                    Code::Forbidden,
-                    format!(
-                        "this request requires the role {role}, but {name} has the role {actual}"
-                    ),
-                ))
-            }
+        if *actual >= role {
+            return Ok(());
         }
+        let detail =
+            format!("this request requires the role {role}, but {name} has the role {actual}");
+        Err(self.deny(AuthFailure::Forbidden, detail))
     }
 
     /// Checks that `identity` may access every key that starts with `prefix`. `field` names the
@@ -318,13 +314,12 @@ impl AccessControl {
     }
 
     fn deny_keys(&self, grant: &Grant, field: &str) -> Problem {
-        self.denials[AuthFailure::Forbidden as usize].inc();
         let prefixes = grant.prefixes.join(", ");
         let detail = format!(
             "{field}: access for {} is restricted to these prefixes: {prefixes}",
             grant.name
         );
-        Problem::new(Code::Forbidden, detail)
+        self.deny(AuthFailure::Forbidden, detail)
     }
 
     /// Returns the ID, grant and remaining lifetime of each configured token.
@@ -428,7 +423,12 @@ impl AccessControl {
         detail: impl Into<std::borrow::Cow<'static, str>>,
     ) -> Problem {
         self.denials[failure as usize].inc();
-        Problem::new(Code::Unauthenticated, detail)
+        let code = match failure {
+            AuthFailure::Missing | AuthFailure::Invalid => Code::Unauthenticated,
+            AuthFailure::RateLimited => Code::TooManyAttempts,
+            AuthFailure::Forbidden => Code::Forbidden,
+        };
+        Problem::new(code, detail)
     }
 }
 
@@ -496,6 +496,7 @@ struct FailureLimiter {
     last_warning: Mutex<Option<Instant>>,
 }
 
+#[derive(Clone, Copy)]
 struct FailureWindow {
     started: Instant,
     count: u32,
@@ -504,61 +505,41 @@ struct FailureWindow {
 impl FailureLimiter {
     /// Returns how long `client` must wait, if it is rate limited.
     fn retry_after(&self, client: IpAddr, now: Instant) -> Option<Duration> {
-        self.with_windows(|windows| {
-            let FailureWindow {
-                started: since,
-                count,
-            } = windows.get(&rate_limit_key(client))?;
-            let remaining = FAILURES_PERIOD
-                .checked_sub(now - *since)
-                .filter(|remaining| !remaining.is_zero())?;
-            (*count >= FAILURES_MAX).then_some(remaining)
-        })
+        let windows = self.by_network.lock();
+        let window = windows.get(&rate_limit_key(client))?;
+        let remaining = FAILURES_PERIOD.saturating_sub(now - window.started);
+        (window.count >= FAILURES_MAX && !remaining.is_zero()).then_some(remaining)
     }
 
     fn record(&self, client: IpAddr, now: Instant) {
         let client = rate_limit_key(client);
-        self.with_windows(|windows| {
-            if windows.len() >= ADDRESSES_MAX {
-                windows.retain(|_, window| now - window.started < FAILURES_PERIOD);
-            }
-            if windows.len() >= ADDRESSES_MAX && !windows.contains_key(&client) {
-                // The table is full. Even this many addresses cannot realistically guess a token.
-                return;
-            }
-            let entry = windows.entry(client).or_insert(FailureWindow {
-                started: now,
-                count: 0,
-            });
-            if now - entry.started >= FAILURES_PERIOD {
-                *entry = FailureWindow {
-                    started: now,
-                    count: 0,
-                };
-            }
-            entry.count += 1;
-        });
+        let mut windows = self.by_network.lock();
+        if windows.len() >= ADDRESSES_MAX {
+            windows.retain(|_, window| now - window.started < FAILURES_PERIOD);
+        }
+        if windows.len() >= ADDRESSES_MAX && !windows.contains_key(&client) {
+            // The table is full. Even this many addresses cannot realistically guess a token.
+            return;
+        }
+        let new = FailureWindow {
+            started: now,
+            count: 0,
+        };
+        let window = windows.entry(client).or_insert(new);
+        if now - window.started >= FAILURES_PERIOD {
+            *window = new;
+        }
+        window.count += 1;
     }
 
     /// Returns whether a warning is due, and if so records that it is being logged.
     fn should_warn(&self) -> bool {
-        let mut last_warning = self
-            .last_warning
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last_warning = self.last_warning.lock();
         let is_due = last_warning.is_none_or(|at| at.elapsed() >= FAILURES_PERIOD);
         if is_due {
             *last_warning = Some(Instant::now());
         }
         is_due
-    }
-
-    fn with_windows<T>(&self, f: impl FnOnce(&mut HashMap<IpAddr, FailureWindow>) -> T) -> T {
-        // Map operations do not panic half-way.
-        f(&mut self
-            .by_network
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -617,6 +598,6 @@ mod tests {
         for number in (0..u32::MAX).take(2 * ADDRESSES_MAX) {
             failures.record(std::net::Ipv4Addr::from(number).into(), Instant::now());
         }
-        assert_eq!(failures.with_windows(|failed| failed.len()), ADDRESSES_MAX);
+        assert_eq!(failures.by_network.lock().len(), ADDRESSES_MAX);
     }
 }

@@ -4,9 +4,10 @@
 //! therefore does not delay other principals. Without authentication, only the total applies.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use hearth_raft::principal_share;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// A fixed number of units, granted in FIFO order.
@@ -89,7 +90,7 @@ impl Budget {
     }
 
     fn principal_semaphore(&self, name: &str) -> Arc<Semaphore> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.shares.lock();
         if let Some(share) = shares.get(name) {
             return Arc::clone(share);
         }
@@ -149,7 +150,7 @@ mod tests {
         let budget = Budget::new(2);
         let _held = budget.try_acquire(Some("active"), 1).unwrap();
         (0..1000).for_each(|name| drop(budget.try_acquire(Some(&name.to_string()), 1).unwrap()));
-        assert!(budget.shares.lock().unwrap().len() < 10);
+        assert!(budget.shares.lock().len() < 10);
         assert!(budget.try_acquire(Some("active"), 1).is_none());
     }
 }

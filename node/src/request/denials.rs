@@ -1,7 +1,8 @@
 //! The rate limit on audit lines for denied requests.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Maximum number of denied requests logged per [`DENIALS_PERIOD`], so that unauthenticated clients
 /// cannot flood the log.
@@ -23,7 +24,7 @@ impl DenialLimiter {
     /// Returns `None` to suppress a line, or else the number of lines suppressed since the last
     /// one.
     pub(super) fn admit(&self, now: Instant) -> Option<u64> {
-        let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.0.lock();
         if window
             .start
             .is_none_or(|start| now - start >= DENIALS_PERIOD)

@@ -2,11 +2,12 @@
 //! the access log.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use hearth_raft::Principal;
+use parking_lot::Mutex;
 
 use crate::audit;
 use crate::request::app::App;
@@ -69,7 +70,7 @@ impl<'a> RequestRecord<'a> {
     /// earlier description.
     pub(crate) fn audit(&self, object: String) {
         let slot = self.audit_object.get_or_init(Mutex::default);
-        *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(object);
+        *slot.lock() = Some(object);
     }
 
     /// Logs and counts the outcome, and delays an overload rejection that closely follows another.
@@ -138,7 +139,7 @@ impl<'a> RequestRecord<'a> {
 
     fn take_audit_object(&self) -> Option<String> {
         let slot = self.audit_object.get()?;
-        slot.lock().unwrap_or_else(PoisonError::into_inner).take()
+        slot.lock().take()
     }
 
     fn log_audit(

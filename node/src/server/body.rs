@@ -1,13 +1,14 @@
 //! Request bodies: the read timeout, and draining of data that the handler did not read.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::Sleep;
 
 /// Maximum time and bytes spent draining a request after an early rejection, so that the client
@@ -36,12 +37,12 @@ pub(super) struct UnreadBodySlot(Mutex<Option<UnreadBody>>);
 
 impl UnreadBodySlot {
     fn put(&self, rest: UnreadBody) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(rest);
+        *self.0.lock() = Some(rest);
     }
 
     /// Takes the remainder of the body, if it was not fully read.
     pub(super) fn take(&self) -> Option<UnreadBody> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -12,6 +12,7 @@ use axum::http::header::CONTENT_LENGTH;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::routing::future::RouteFuture;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tower::Service;
@@ -113,10 +114,7 @@ impl Connection {
     /// Routes a request. The returned future handles it.
     fn route(&self, request: Request) -> RouteFuture<Infallible> {
         // A router is always ready.
-        self.router
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .call(request)
+        self.router.lock().call(request)
     }
 
     /// Takes the connection that the server attaches to every request that it passes to a service.

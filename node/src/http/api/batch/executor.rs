@@ -6,7 +6,6 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use axum::http::StatusCode;
 use futures_util::future::{join, join_all};
@@ -15,6 +14,7 @@ use hearth_raft::{
     CommittedWrite, Expiry, IdempotencyKey, Op, Reply, SessionError, TXN_OPS_MAX, Txn, TxnOp,
     TxnResult,
 };
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::http::api::batch::results::{
@@ -115,9 +115,7 @@ impl<'a> BatchExecutor<'a> {
     }
 
     pub(super) fn into_reservation(self) -> Reservation {
-        self.reservation
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.reservation.into_inner()
     }
 
     /// Runs all `tasks` and returns their results in request order.
@@ -320,10 +318,7 @@ impl<'a> BatchExecutor<'a> {
                 .caller
                 .reserve(txn::read_memory_bytes(value_bytes as u64))
                 .await?;
-            self.reservation
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .merge(memory);
+            self.reservation.lock().merge(memory);
         }
         Ok(BatchOpResult::Read {
             status: StatusCode::OK.as_u16(),
