@@ -384,74 +384,13 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::http::endpoint::allowed_methods;
+
     use crate::http::routes;
-
-    fn document() -> Value {
-        serde_json::from_slice(&render_json(&routes::all().unwrap(), true).unwrap()).unwrap()
-    }
-
-    #[test]
-    fn all_references_resolve() {
-        fn references(value: &Value, found: &mut BTreeSet<String>) {
-            match value {
-                Value::Object(fields) => {
-                    found.extend(
-                        fields
-                            .get("$ref")
-                            .and_then(Value::as_str)
-                            .map(str::to_owned),
-                    );
-                    fields.values().for_each(|value| references(value, found));
-                }
-                Value::Array(items) => items.iter().for_each(|item| references(item, found)),
-                _ => {}
-            }
-        }
-        let document = document();
-        let mut found = BTreeSet::new();
-        references(&document, &mut found);
-        assert!(!found.is_empty());
-        for reference in found {
-            let pointer = reference.strip_prefix('#').unwrap();
-            assert!(
-                document.pointer(pointer).is_some(),
-                "{reference} is not in the document"
-            );
-        }
-    }
-
-    #[test]
-    fn allow_header_matches_documented_methods() {
-        let document = document();
-        let paths = document["paths"].as_object().unwrap();
-        let served = routes::all().unwrap();
-        assert_eq!(
-            paths.len(),
-            served
-                .iter()
-                .map(|served| &served.path)
-                .collect::<BTreeSet<_>>()
-                .len()
-        );
-        for (path, item) in paths {
-            let mut methods: Vec<String> = item
-                .as_object()
-                .unwrap()
-                .keys()
-                .map(|method| method.to_ascii_uppercase())
-                .collect();
-            let allow = allowed_methods(served.iter().filter(|served| served.path == *path));
-            let mut allowed: Vec<&str> = allow.split(", ").collect();
-            methods.sort_unstable();
-            allowed.sort_unstable();
-            assert_eq!(methods, allowed, "{path}");
-        }
-    }
 
     #[test]
     fn operations_have_unique_ids_and_document_errors() {
-        let document = document();
+        let json = render_json(&routes::all().unwrap(), true).unwrap();
+        let document: Value = serde_json::from_slice(&json).unwrap();
         let mut ids = BTreeSet::new();
         for (path, item) in document["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap() {

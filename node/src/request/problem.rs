@@ -259,6 +259,14 @@ impl From<ChangeError> for Problem {
     }
 }
 
+/// Asserts that `result` is a problem whose detail contains `text`.
+#[cfg(test)]
+#[track_caller]
+pub(crate) fn assert_fails<T: std::fmt::Debug>(result: Result<T, Problem>, text: &str) {
+    let is_match = matches!(&result, Err(problem) if problem.detail.contains(text));
+    assert!(is_match, "expected {text:?}, got {result:?}");
+}
+
 #[cfg(test)]
 mod tests {
     use hearth_raft::Divergence;

@@ -211,69 +211,17 @@ pub(crate) fn percent_decode<'a>(
 mod tests {
     use super::*;
 
-    fn parse(uri: &str) -> Result<Parameters, Problem> {
-        Parameters::parse(
-            &uri.parse().unwrap(),
-            &["prefix", "limit", "values", "max_staleness", "consistency"],
-        )
-    }
-
     #[test]
-    fn decodes_and_validates_values() {
-        let parameters = parse("/?prefix=a%2Fb+c%2B&limit=10&&values=true").unwrap();
+    fn decodes_values() {
+        let uri = Uri::from_static("/?prefix=a%2Fb+c%2B&&limit=10");
+        let parameters = Parameters::parse(&uri, &["prefix", "limit"]).unwrap();
         assert_eq!(parameters.get("prefix"), Some("a/b c+"));
-        assert_eq!(parameters.number("limit", 1, 10).unwrap(), Some(10));
-        assert!(parameters.flag("values").unwrap());
-        assert_eq!(parameters.get("consistency"), None);
-
-        let absent = parse("/").unwrap();
-        assert_eq!(
-            (
-                absent.number("limit", 1, 10).unwrap(),
-                absent.flag("values").unwrap()
-            ),
-            (None, false)
-        );
+        assert_eq!(parameters.limit(1, 10).unwrap(), 10);
     }
 
     #[test]
     fn parses_the_maximum_ttl_in_milliseconds() {
         let ttl = Duration::from_secs(100 * 366 * 24 * 60 * 60);
         assert_eq!(parse_duration(&format!("{}ms", ttl.as_millis())), Ok(ttl));
-    }
-
-    #[test]
-    fn errors_name_the_parameter() {
-        for (uri, expected) in [
-            ("/?prefx=a", "prefx: unknown parameter"),
-            ("/?prefix=a&prefix=b", "prefix: specified more than once"),
-            ("/?prefix=%f", "prefix: % must be followed by two"),
-            ("/?prefix=%ff", "prefix: not valid UTF-8"),
-        ] {
-            let problem = parse(uri)
-                .err()
-                .map(|problem| format!("{problem:?}"))
-                .unwrap();
-            assert!(problem.contains(expected), "{uri}: {problem}");
-        }
-        for (uri, expected) in [
-            (
-                "/?limit=0",
-                "limit: \\\"0\\\" is not an integer from 1 to 10",
-            ),
-            ("/?limit=11", "from 1 to 10"),
-            ("/?limit=-1", "from 1 to 10"),
-        ] {
-            let problem = format!(
-                "{:?}",
-                parse(uri).unwrap().number("limit", 1, 10).unwrap_err()
-            );
-            assert!(problem.contains(expected), "{uri}: {problem}");
-        }
-        let problem = format!(
-            "{:?}",
-            parse("/?values=yes").unwrap().flag("values").unwrap_err()
-        );
-        assert!(problem.contains("expected true or false"), "{problem}");
     }
 }

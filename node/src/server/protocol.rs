@@ -131,69 +131,66 @@ mod tests {
 
     use super::*;
 
-    type Case = (Vec<(HeaderName, &'static str)>, Option<Code>);
-
     #[test]
     fn enforces_protocol_rules() {
-        let host = (HOST, "a:1");
-        let coding = |text| vec![host.clone(), (TRANSFER_ENCODING, text)];
-        let content = |name: HeaderName, text| vec![host.clone(), (name, text)];
-        let cases: Vec<Case> = vec![
-            (vec![host.clone()], None),
-            (vec![(HOST, "[::1]:80")], None),
-            (vec![(HOST, "")], None),
-            (vec![], Some(Code::InvalidHeader)),
-            (vec![host.clone(), host.clone()], Some(Code::InvalidHeader)),
-            (vec![(HOST, "a b")], Some(Code::InvalidHeader)),
-            (vec![(HOST, "user@a")], Some(Code::InvalidHeader)),
-            (vec![(HOST, "a/b")], Some(Code::InvalidHeader)),
-            (coding("Chunked"), None),
-            (coding("gzip, chunked"), Some(Code::UnknownTransferCoding)),
-            (coding("chunked, chunked"), Some(Code::InvalidHeader)),
-            (
-                content(CONTENT_RANGE, "bytes 5-9/10"),
-                Some(Code::InvalidHeader),
-            ),
-            (content(CONTENT_ENCODING, "identity"), None),
-            (
-                content(CONTENT_ENCODING, "gzip"),
-                Some(Code::UnsupportedEncoding),
-            ),
-        ];
-        for (headers, expected) in cases {
-            let mut map = HeaderMap::new();
-            for (name, value) in &headers {
-                map.append(name, HeaderValue::from_static(value));
-            }
-            let actual = validate_request(&Method::PUT, Version::HTTP_11, &Uri::default(), &map)
-                .err()
-                .map(|problem| problem.code());
-            assert_eq!(actual, expected, "{headers:?}");
-        }
-        validate_request(
-            &Method::GET,
-            Version::HTTP_10,
-            &Uri::default(),
-            &HeaderMap::new(),
-        )
-        .unwrap();
-        // HTTP/2 carries the host in the target.
-        let target = Uri::from_static("http://a:1/");
-        for (hosts, is_valid) in [
-            (&[][..], true),
-            (&["A:1"], true),
-            (&["b"], false),
-            (&["a:1", "a:1"], false),
+        let error =
+            |version, uri, hosts: &[&'static str], extra: Option<(HeaderName, &'static str)>| {
+                let pairs = hosts.iter().map(|host| (HOST, *host)).chain(extra);
+                let headers = pairs.map(|(name, value)| (name, HeaderValue::from_static(value)));
+                let result = validate_request(
+                    &Method::PUT,
+                    version,
+                    &Uri::from_static(uri),
+                    &headers.collect(),
+                );
+                result.err().map(|problem| problem.code())
+            };
+        let invalid = Some(Code::InvalidHeader);
+        for (hosts, expected) in [
+            (&["[::1]:80"][..], None),
+            (&[""], None),
+            (&[], invalid),
+            (&["a:1", "a:1"], invalid),
+            (&["a b"], invalid),
+            (&["user@a"], invalid),
+            (&["a/b"], invalid),
         ] {
-            let hosts = hosts
-                .iter()
-                .map(|host| (HOST, HeaderValue::from_static(host)));
-            let mut map = HeaderMap::new();
-            hosts.for_each(|(name, host)| _ = map.append(name, host));
             assert_eq!(
-                validate_request(&Method::GET, Version::HTTP_2, &target, &map).is_ok(),
-                is_valid,
-                "{map:?}"
+                error(Version::HTTP_11, "/", hosts, None),
+                expected,
+                "{hosts:?}"
+            );
+        }
+        for (name, value, expected) in [
+            (TRANSFER_ENCODING, "Chunked", None),
+            (
+                TRANSFER_ENCODING,
+                "gzip, chunked",
+                Some(Code::UnknownTransferCoding),
+            ),
+            (TRANSFER_ENCODING, "chunked, chunked", invalid),
+            (CONTENT_RANGE, "bytes 5-9/10", invalid),
+            (CONTENT_ENCODING, "identity", None),
+            (CONTENT_ENCODING, "gzip", Some(Code::UnsupportedEncoding)),
+        ] {
+            assert_eq!(
+                error(Version::HTTP_11, "/", &["a:1"], Some((name, value))),
+                expected,
+                "{value}"
+            );
+        }
+        assert_eq!(error(Version::HTTP_10, "/", &[], None), None);
+        // HTTP/2 carries the host in the target.
+        for (hosts, expected) in [
+            (&[][..], None),
+            (&["A:1"], None),
+            (&["b"], invalid),
+            (&["a:1", "a:1"], invalid),
+        ] {
+            assert_eq!(
+                error(Version::HTTP_2, "http://a:1/", hosts, None),
+                expected,
+                "{hosts:?}"
             );
         }
     }

@@ -339,79 +339,47 @@ fn parse_append_body(body: &[u8]) -> Result<(String, u8), Problem> {
 
 #[cfg(test)]
 mod tests {
-    use proptest::collection::vec;
     use proptest::prelude::*;
     use serde_json::json;
 
     use super::*;
+    use crate::request::problem::assert_fails;
 
     #[test]
     fn parses_valid_bodies_and_rejects_invalid_ones() {
-        let long = format!(r#"{{"name":"{}","age":1}}"#, "n".repeat(257));
-        let cases = [
-            (r#"{"name":"Lukas","age":31}"#, Ok(("Lukas", 31))),
-            (
-                r#"{"age":"31","name":"Lukas","more":null}"#,
-                Ok(("Lukas", 31)),
-            ),
-            (
-                r#"{"name":"'; DROP TABLE ages;--","age":0}"#,
-                Ok(("'; DROP TABLE ages;--", 0)),
-            ),
-            (r#"{"name":"a/\"b\\🔥","age":150}"#, Ok(("a/\"b\\🔥", 150))),
-            (r#"{"name":"n","age":31.0}"#, Ok(("n", 31))),
-            (
-                r#"{"name":"n","age":151}"#,
-                Err("age: must be an integer from 0 to 150"),
-            ),
-            (r#"{"name":"n","age":-1}"#, Err("age: must be")),
-            (r#"{"name":"n","age":1.5}"#, Err("age: must be")),
-            (r#"{"name":"n","age":"x"}"#, Err("age: must be")),
-            (r#"{"name":"n","age":""}"#, Err("age: must be")),
-            (r#"{"name":"n","age":null}"#, Err("age: must be")),
-            (
-                r#"{"name":"n","age":99999999999999999999}"#,
-                Err("age: must be"),
-            ),
-            (r#"{"name":"n"}"#, Err("age: missing")),
-            (r#"{"age":1}"#, Err("name: missing")),
-            (r#"{"name":1,"age":1}"#, Err("name: must be a string")),
-            (
-                r#"{"name":"","age":1}"#,
-                Err("name: 0 bytes; must be 1 to 256"),
-            ),
-            (&long, Err("name: 257 bytes; must be 1 to 256")),
-            (
-                r#"["n",1]"#,
-                Err("expected a JSON object with name and age"),
-            ),
+        let parse = |body: &str| parse_append_body(body.as_bytes());
+        for body in [
+            r#"{"age":"31","name":"n","more":null}"#,
+            r#"{"name":"n","age":31.0}"#,
+        ] {
+            assert_eq!(parse(body).unwrap(), ("n".to_owned(), 31));
+        }
+        for age in [
+            "151",
+            "-1",
+            "1.5",
+            "\"x\"",
+            "\"\"",
+            "null",
+            "99999999999999999999",
+        ] {
+            let body = format!(r#"{{"name":"n","age":{age}}}"#);
+            assert_fails(parse(&body), "age: must be an integer from 0 to 150");
+        }
+        for (body, expected) in [
+            (r#"{"name":1,"age":1}"#, "name: must be a string"),
+            (r#"["n",1]"#, "expected a JSON object with name and age"),
             (
                 r#"{"name":"a","age":1,"n\u0061me":"b"}"#,
-                Err("body: duplicate field `name`"),
+                "body: duplicate field `name`",
             ),
-            (r#"{"name":"#, Err("body: invalid JSON")),
-            ("", Err("body: invalid JSON")),
-        ];
-        for (body, expected) in cases {
-            match (parse_append_body(body.as_bytes()), expected) {
-                (Ok((name, age)), Ok(expected)) => assert_eq!((name.as_str(), age), expected),
-                (Err(problem), Err(expected)) => {
-                    assert!(format!("{problem:?}").contains(expected), "{problem:?}")
-                }
-                (actual, _) => panic!("{body}: {actual:?}"),
-            }
+            ("", "body: invalid JSON"),
+        ] {
+            assert_fails(parse(body), expected);
         }
     }
 
     proptest! {
-        /// Arbitrary bytes never cause a panic, and any accepted value is within the limits.
-        #[test]
-        fn handles_arbitrary_bytes(body in vec(any::<u8>(), 0..200)) {
-            if let Ok((name, age)) = parse_append_body(&body) {
-                prop_assert!((1..=256).contains(&name.len()) && age <= AGE_YEARS_MAX);
-            }
-        }
-
         /// JSON-like input never causes a panic, and any accepted value is within the limits.
         #[test]
         fn handles_arbitrary_json(

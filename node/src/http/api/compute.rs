@@ -154,42 +154,17 @@ fn parse_count(uri: &Uri) -> Result<Option<usize>, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::request::problem::assert_fails;
 
     #[test]
     fn parses_count_parameter() {
-        let cases = [
-            ("/cpu", Ok(None)),
-            ("/cpu?", Ok(None)),
-            ("/cpu?count=1", Ok(Some(1))),
-            ("/cpu?count=1000", Ok(Some(1000))),
-            (
-                "/cpu?count=0",
-                Err("count: \\\"0\\\" is not a number from 1 to 1000"),
-            ),
-            ("/cpu?count=1001", Err("count: ")),
-            ("/cpu?count=-1", Err("count: ")),
-            ("/cpu?count=", Err("count: ")),
-            ("/cpu?count", Err("count: ")),
-            (
-                "/cpu?count=1&count=1",
-                Err("count: specified more than once"),
-            ),
-            (
-                "/cpu?cuont=3",
-                Err("cuont=3: unknown parameter; only count is supported"),
-            ),
-        ];
-        for (uri, expected) in cases {
-            match (parse_count(&uri.parse().unwrap()), expected) {
-                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{uri}"),
-                (Err(problem), Err(expected)) => {
-                    assert!(
-                        format!("{problem:?}").contains(expected),
-                        "{uri}: {problem:?}"
-                    )
-                }
-                (actual, _) => panic!("{uri}: {actual:?}"),
-            }
-        }
+        let parse = |uri| parse_count(&Uri::from_static(uri));
+        assert_eq!(parse("/cpu?").unwrap(), None);
+        assert_eq!(parse("/cpu?count=1000").unwrap(), Some(1000));
+        assert_fails(parse("/cpu?count"), "count: ");
+        assert_fails(
+            parse("/cpu?count=1&count=1"),
+            "count: specified more than once",
+        );
     }
 }

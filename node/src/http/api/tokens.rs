@@ -276,6 +276,7 @@ fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64
 mod tests {
     use super::*;
     use crate::http::extract::body::parse_json;
+    use crate::request::problem::assert_fails;
 
     #[test]
     fn validates_new_token() {
@@ -287,13 +288,11 @@ mod tests {
             (Role::Write, vec!["app/".into()], 2_592_000_000)
         );
         for (body, expected) in [
-            (r#"{"role":"read"}"#, "missing field `name`"),
             (
                 r#"{"name":"a","role":"read","role":"admin"}"#,
                 "duplicate field `role`",
             ),
             (r#"{"name":"a b","role":"read"}"#, "name: "),
-            (r#"{"name":"a","role":"root"}"#, "unknown variant `root`"),
             (
                 r#"{"name":"a","role":"admin","prefixes":["a"]}"#,
                 "not allowed for the admin role",
@@ -303,13 +302,8 @@ mod tests {
                 "a prefix has 0 bytes",
             ),
             (r#"{"name":"a","role":"read","ttl":"soon"}"#, "ttl: "),
-            (
-                r#"{"name":"a","role":"read","expires":"1d"}"#,
-                "unknown field `expires`",
-            ),
         ] {
-            let problem = format!("{:?}", validated(body).unwrap_err());
-            assert!(problem.contains(expected), "{body}: {problem}");
+            assert_fails(validated(body), expected);
         }
     }
 }

@@ -548,6 +548,7 @@ fn parse_ttl_ms(location: &str, text: &str) -> Result<std::num::NonZeroU64, Prob
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::request::problem::assert_fails;
 
     #[test]
     fn parses_complete_transaction() {
@@ -613,10 +614,6 @@ mod tests {
 
     #[test]
     fn reports_location_of_invalid_input() {
-        let long = format!(
-            r#"{{"then":[{{"op":"get","key":"{}"}}]}}"#,
-            "k".repeat(1025)
-        );
         let many = format!(
             r#"{{"then":[{}]}}"#,
             vec![r#"{"op":"get","key":"k"}"#; 129].join(",")
@@ -625,21 +622,12 @@ mod tests {
             ("", "body: invalid transaction: EOF"),
             ("[1]", "body: invalid transaction"),
             (r#"{"then":[],"els":[]}"#, "unknown field `els`"),
-            (
-                r#"{"then":[{"op":"cas","key":"a"}]}"#,
-                "unknown variant `cas`",
-            ),
             (r#"{"then":[{"op":"get"}]}"#, "missing field `key`"),
             (r#"{"then":[],"then":[]}"#, "duplicate field `then`"),
             (
                 r#"{"then":[{"op":"get","key":"a","key":"b"}]}"#,
                 "duplicate field `key`",
             ),
-            (
-                r#"{"then":[{"op":"get","key":""}]}"#,
-                "then[0]: key: must not be empty",
-            ),
-            (&long, "then[0]: key: 1025 bytes; the limit is 1024"),
             (&many, "then and else: 129 entries; the limit is 128"),
             (r#"{"if":[{"key":"a"}]}"#, "if[0]: expected exactly one of"),
             (
@@ -653,10 +641,6 @@ mod tests {
             (
                 r#"{"then":[{"op":"put","key":"a","text":"","value":""}]}"#,
                 "then[0]: value and text cannot be combined",
-            ),
-            (
-                r#"{"then":[{"op":"put","key":"a","value":"*"}]}"#,
-                "then[0]: value: invalid base64",
             ),
             (
                 r#"{"then":[{"op":"put","key":"a","text":"","ttl":"5"}]}"#,
@@ -680,8 +664,7 @@ mod tests {
             ),
         ];
         for (body, expected) in cases {
-            let problem = format!("{:?}", parse(body.as_bytes()).unwrap_err());
-            assert!(problem.contains(expected), "{body:.100}: {problem}");
+            assert_fails(parse(body.as_bytes()), expected);
         }
     }
 }

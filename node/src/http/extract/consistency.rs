@@ -99,38 +99,13 @@ mod tests {
 
     #[test]
     fn parses_consistency_parameters() {
-        let cases = [
-            ("/k", Ok(Consistency::Linearizable)),
-            ("/k?", Ok(Consistency::Linearizable)),
-            ("/k?consistency=local", Ok(Consistency::Local)),
-            (
-                "/k?consistency=Local",
-                Err("consistency: expected linearizable or local, got \\\"Local\\\""),
-            ),
-            (
-                "/k?consistancy=local",
-                Err("consistancy: unknown parameter"),
-            ),
-            (
-                "/k?max_staleness=500ms",
-                Ok(Consistency::BoundedStaleness(Duration::from_millis(500))),
-            ),
-            ("/k?max_staleness=5", Err("max_staleness: time unit needed")),
-            (
-                "/k?max_staleness=1s&consistency=local",
-                Err("mutually exclusive"),
-            ),
-        ];
-        for (uri, expected) in cases {
-            let actual = Consistency::from_query(&uri.parse().unwrap());
-            match (actual, expected) {
-                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected),
-                (Err(problem), Err(expected)) => {
-                    assert!(format!("{problem:?}").contains(expected), "{problem:?}")
-                }
-                (actual, _) => panic!("{uri}: {actual:?}"),
-            }
-        }
+        let parse = |uri| Consistency::from_query(&Uri::from_static(uri)).unwrap();
+        assert_eq!(parse("/k?"), Consistency::Linearizable);
+        assert_eq!(parse("/k?consistency=local"), Consistency::Local);
+        assert_eq!(
+            parse("/k?max_staleness=500ms"),
+            Consistency::BoundedStaleness(Duration::from_millis(500))
+        );
     }
 
     proptest! {

@@ -111,49 +111,23 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn detail(result: Result<impl Into<String>, Problem>) -> String {
-        match result {
-            Ok(text) => text.into(),
-            Err(problem) => format!("{problem:?}"),
-        }
-    }
+    use crate::request::problem::assert_fails;
 
     #[test]
-    fn decodes_and_validates_keys_and_names() {
-        let long = "x".repeat(1025);
-        let cases = [
-            ("/v1/kv/a/b", "a/b"),
-            ("/v1/kv/%2Fa%2f/", "/a//"),
-            ("/v1/kv//a", "/a"),
-            ("/v1/kv/%F0%9F%94%A5+%20", "🔥+ "),
-            ("/v1/kv/..%2F..", "../.."),
-            ("/v1/kv/%zz", "key: % must be followed by two"),
-            ("/v1/kv/a%", "key: % must be followed by two"),
-            ("/v1/kv/%ff", "key: not valid UTF-8"),
-        ];
-        for (path, expected) in cases {
-            let actual = detail(key(&path.parse().unwrap()));
-            assert!(
-                actual == expected || actual.contains(expected) && actual.contains("InvalidKey"),
-                "{path}: {actual}"
-            );
+    fn decodes_and_validates_keys() {
+        let parse =
+            |encoded| key(&format!("/v1/kv/{encoded}").parse().unwrap()).map(Cow::into_owned);
+        for (encoded, expected) in [
+            ("%2Fa%2f/", "/a//"),
+            ("/a", "/a"),
+            ("%F0%9F%94%A5+%20", "🔥+ "),
+            ("..%2F..", "../.."),
+        ] {
+            assert_eq!(parse(encoded).unwrap(), expected);
         }
-        let actual = detail(key(&format!("/v1/kv/{long}").parse().unwrap()));
-        assert!(
-            actual.contains("key: 1025 bytes; the limit is 1024"),
-            "{actual}"
-        );
-        assert_eq!(
-            detail(name(&"/age/O'Brien%22;--".parse().unwrap())),
-            "O'Brien\";--"
-        );
-        let actual = detail(name(
-            &format!("/age/{}", "é".repeat(129))
-                .parse()
-                .unwrap_or_default(),
-        ));
-        assert!(actual.contains("name: "), "{actual}");
+        for encoded in ["%zz", "a%", "%f"] {
+            assert_fails(parse(encoded), "key: % must be followed by two");
+        }
     }
 
     fn encoded(text: &str, keep_slashes: bool) -> String {

@@ -318,157 +318,100 @@ fn parse_entity_tag(text: &[u8]) -> Option<(&[u8], &[u8])> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::request::problem::assert_fails;
 
-    fn headers(pairs: &[(HeaderName, &'static str)]) -> HeaderMap {
-        let pairs = pairs
+    fn headers(pairs: &[(HeaderName, &str)]) -> HeaderMap {
+        pairs
             .iter()
-            .map(|(name, value)| (name.clone(), HeaderValue::from_static(value)));
-        let mut headers = HeaderMap::new();
-        for (name, value) in pairs {
-            headers.append(name, value);
-        }
-        headers
+            .map(|(name, value)| (name.clone(), value.parse().unwrap()))
+            .collect()
     }
 
     #[test]
     fn parses_write_preconditions() {
-        let cases = [
-            (vec![], Ok(vec![])),
+        use Precondition::{Absent, Exists, NotRevisions, Revisions};
+
+        let parse = |pairs: &[_]| write_preconditions(&headers(pairs)).unwrap();
+        assert_eq!(parse(&[]), []);
+        for (name, tags, expected) in [
+            (IF_MATCH, r#""5", ,"7" ,"#, Revisions(vec![5, 7])),
             (
-                vec![(IF_MATCH, "\"5\"")],
-                Ok(vec![Precondition::Revisions(vec![5])]),
+                IF_MATCH,
+                r#"W/"1", "2-gzip", W/"3-zstd-br", "4--gzip""#,
+                Revisions(vec![1, 2, 3, 4]),
             ),
             (
-                vec![(IF_MATCH, "\"5\", ,\"7\" ,")],
-                Ok(vec![Precondition::Revisions(vec![5, 7])]),
+                IF_NONE_MATCH,
+                r#""5-deflate", W/"6""#,
+                NotRevisions(vec![5, 6]),
             ),
-            (
-                vec![(IF_MATCH, "\"5\""), (IF_MATCH, "\"6\"")],
-                Ok(vec![Precondition::Revisions(vec![5, 6])]),
-            ),
-            (
-                vec![(IF_MATCH, r#"W/"1", "2-gzip", W/"3-zstd-br", "4--gzip""#)],
-                Ok(vec![Precondition::Revisions(vec![1, 2, 3, 4])]),
-            ),
-            (
-                vec![(IF_NONE_MATCH, "\"5-deflate\"")],
-                Ok(vec![Precondition::NotRevisions(vec![5])]),
-            ),
-            (vec![(IF_MATCH, "\"05\"")], Err("does not name a revision")),
-            (vec![(IF_MATCH, "\"+5\"")], Err("does not name a revision")),
-            (
-                vec![(IF_NONE_MATCH, "W/\"5-1a2b\"")],
-                Err("does not name a revision"),
-            ),
-            (
-                vec![(IF_MATCH, "\"a,5\", ,\"6\"")],
-                Err("does not name a revision"),
-            ),
-            (
-                vec![(IF_MATCH, "\"a, \"5\"")],
-                Err("is not a quoted entity tag"),
-            ),
-            (
-                vec![(IF_MATCH, "\"5\"\"6\"")],
-                Err("is not a quoted entity tag"),
-            ),
-            (vec![(IF_MATCH, "*")], Ok(vec![Precondition::Exists])),
-            (vec![(IF_NONE_MATCH, "*")], Ok(vec![Precondition::Absent])),
-            (
-                vec![(IF_NONE_MATCH, "W/\"5\"")],
-                Ok(vec![Precondition::NotRevisions(vec![5])]),
-            ),
-            (
-                vec![(IF_MATCH, "*"), (IF_NONE_MATCH, "\"5\"")],
-                Ok(vec![
-                    Precondition::Exists,
-                    Precondition::NotRevisions(vec![5]),
-                ]),
-            ),
-            (
-                vec![(IF_MATCH, "5")],
-                Err("if-match: 5 is not a quoted entity tag, such as"),
-            ),
-            (vec![(IF_MATCH, "")], Err("if-match: must not be empty")),
-            (
-                vec![(IF_NONE_MATCH, "\"")],
-                Err("is not a quoted entity tag, such as"),
-            ),
-        ];
-        for (input, expected) in cases {
-            match (write_preconditions(&headers(&input)), expected) {
-                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{input:?}"),
-                (Err(problem), Err(expected)) => {
-                    assert!(
-                        format!("{problem:?}").contains(expected),
-                        "{input:?}: {problem:?}"
-                    );
-                }
-                (actual, _) => panic!("{input:?}: {actual:?}"),
-            }
+            (IF_NONE_MATCH, "*", Absent),
+        ] {
+            assert_eq!(parse(&[(name, tags)]), [expected], "{tags}");
         }
-        let many = HeaderValue::try_from(vec!["\"1\""; 65].join(",")).unwrap();
-        let headers = HeaderMap::from_iter([(IF_MATCH, many)]);
-        assert!(
-            format!("{:?}", write_preconditions(&headers).unwrap_err())
-                .contains("too many entity tags; the limit is 64")
+        assert_eq!(
+            parse(&[(IF_MATCH, "\"5\""), (IF_MATCH, "\"6\"")]),
+            [Revisions(vec![5, 6])]
+        );
+        assert_eq!(
+            parse(&[(IF_MATCH, "*"), (IF_NONE_MATCH, "\"5\"")]),
+            [Exists, NotRevisions(vec![5])]
         );
     }
 
     #[test]
-    fn evaluates_read_preconditions() {
-        for (input, expected) in [
-            (vec![], PreconditionResult::Passed),
+    fn rejects_invalid_write_preconditions() {
+        let many = vec!["\"1\""; 65].join(",");
+        for (reason, invalid) in [
             (
-                vec![(IF_NONE_MATCH, "\"5\"")],
-                PreconditionResult::NotModified,
+                "does not name a revision",
+                &[r#""05""#, r#""+5""#, r#"W/"5-1a2b""#, r#""a,5", ,"6""#][..],
             ),
             (
-                vec![(IF_NONE_MATCH, "\"4\", W/\"5\"")],
-                PreconditionResult::NotModified,
+                "is not a quoted entity tag",
+                &[r#""a, "5""#, r#""5""6""#, "5", "\""],
             ),
-            (vec![(IF_NONE_MATCH, "*")], PreconditionResult::NotModified),
-            (vec![(IF_NONE_MATCH, "\"4\"")], PreconditionResult::Passed),
-            (vec![(IF_NONE_MATCH, "\"abc\"")], PreconditionResult::Passed),
-            (vec![(IF_MATCH, "\"4\", \"5\"")], PreconditionResult::Passed),
-            (vec![(IF_MATCH, "*")], PreconditionResult::Passed),
-            (vec![(IF_MATCH, "\"4\"")], PreconditionResult::Failed),
-            (vec![(IF_MATCH, "W/\"5\"")], PreconditionResult::Passed),
-            (vec![(IF_MATCH, "\"4-gzip\"")], PreconditionResult::Failed),
-            (
-                vec![(IF_NONE_MATCH, "\"5-zstd\"")],
-                PreconditionResult::NotModified,
-            ),
-            // RFC 9110, section 13.2.2: If-Match comes first.
-            (
-                vec![(IF_MATCH, "\"4\""), (IF_NONE_MATCH, "\"5\"")],
-                PreconditionResult::Failed,
-            ),
-            (
-                vec![(IF_MATCH, "\"5\""), (IF_NONE_MATCH, "\"5\"")],
-                PreconditionResult::NotModified,
-            ),
+            ("must not be empty", &[""]),
+            ("too many entity tags; the limit is 64", &[many.as_str()]),
         ] {
+            for tags in invalid {
+                for name in [IF_MATCH, IF_NONE_MATCH] {
+                    assert_fails(write_preconditions(&headers(&[(name, tags)])), reason);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn evaluates_read_preconditions() {
+        use PreconditionResult::{Failed, NotModified, Passed};
+
+        let evaluate = |pairs: &[_], revision| {
+            ReadPreconditions::new(&headers(pairs))
+                .unwrap()
+                .evaluate(revision)
+        };
+        assert_eq!(evaluate(&[], Some(5)), Passed);
+        for (name, tags, expected) in [
+            (IF_NONE_MATCH, r#""4", W/"5""#, NotModified),
+            (IF_NONE_MATCH, "\"5-zstd\"", NotModified),
+            (IF_NONE_MATCH, "*", NotModified),
+            (IF_NONE_MATCH, r#""4", "abc""#, Passed),
+            (IF_MATCH, r#""4", W/"5""#, Passed),
+            (IF_MATCH, "*", Passed),
+            (IF_MATCH, r#""4", "4-gzip""#, Failed),
+        ] {
+            assert_eq!(evaluate(&[(name, tags)], Some(5)), expected, "{tags}");
+        }
+        // RFC 9110, section 13.2.2: If-Match comes first.
+        for (tag, expected) in [("\"4\"", Failed), ("\"5\"", NotModified)] {
             assert_eq!(
-                ReadPreconditions::new(&headers(&input))
-                    .unwrap()
-                    .evaluate(Some(5)),
-                expected,
-                "{input:?}"
+                evaluate(&[(IF_MATCH, tag), (IF_NONE_MATCH, "\"5\"")], Some(5)),
+                expected
             );
         }
-        assert_eq!(
-            ReadPreconditions::new(&headers(&[(IF_MATCH, "*")]))
-                .unwrap()
-                .evaluate(None),
-            PreconditionResult::Failed
-        );
-        assert_eq!(
-            ReadPreconditions::new(&headers(&[(IF_NONE_MATCH, "*")]))
-                .unwrap()
-                .evaluate(None),
-            PreconditionResult::Passed
-        );
+        assert_eq!(evaluate(&[(IF_MATCH, "*")], None), Failed);
+        assert_eq!(evaluate(&[(IF_NONE_MATCH, "*")], None), Passed);
     }
 
     #[test]

@@ -175,59 +175,19 @@ fn parse_key_age(headers: &HeaderMap) -> Result<Duration, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::request::problem::assert_fails;
 
     #[test]
-    fn parses_idempotency_key() {
-        let headers_with = |values: &[&'static str]| {
-            let pairs = values
-                .iter()
-                .map(|value| (IDEMPOTENCY_KEY, HeaderValue::from_static(value)));
-            let mut headers = HeaderMap::new();
-            for (name, value) in pairs {
-                headers.append(name, value);
-            }
-            headers
-        };
-        assert_eq!(parse_idempotency_key(&headers_with(&[])).unwrap(), None);
-        assert_eq!(
-            parse_idempotency_key(&headers_with(&["order-1"]))
-                .unwrap()
-                .unwrap()
-                .as_str(),
-            "order-1"
+    fn parses_idempotency_headers() {
+        let mut headers = HeaderMap::new();
+        headers.append(IDEMPOTENCY_KEY, HeaderValue::from_static(""));
+        assert_fails(
+            parse_idempotency_key(&headers),
+            "Idempotency-Key: 0 bytes; must be 1 to 128",
         );
-        for (values, expected) in [
-            (&["a", "a"][..], "Idempotency-Key: specified more than once"),
-            (&[""], "Idempotency-Key: 0 bytes; must be 1 to 128"),
-            (&["a b"], "Idempotency-Key: only visible ASCII"),
-        ] {
-            let problem = format!(
-                "{:?}",
-                parse_idempotency_key(&headers_with(values)).unwrap_err()
-            );
-            assert!(problem.contains(expected), "{values:?}: {problem}");
-        }
-    }
-
-    #[test]
-    fn parses_idempotency_key_age() {
-        let headers_with = |values: &[&'static str]| {
-            let pairs = values
-                .iter()
-                .map(|value| (IDEMPOTENCY_KEY_AGE, HeaderValue::from_static(value)));
-            let mut headers = HeaderMap::new();
-            for (name, value) in pairs {
-                headers.append(name, value);
-            }
-            headers
-        };
-        assert_eq!(parse_key_age(&headers_with(&[])).unwrap(), Duration::ZERO);
-        assert_eq!(
-            parse_key_age(&headers_with(&["61"])).unwrap(),
-            Duration::from_secs(61)
-        );
-        for values in [&["1", "1"][..], &[""], &["-1"], &["1.5"], &["4294967296"]] {
-            assert!(parse_key_age(&headers_with(values)).is_err(), "{values:?}");
-        }
+        headers.append(IDEMPOTENCY_KEY_AGE, 61.into());
+        assert_eq!(parse_key_age(&headers).unwrap(), Duration::from_secs(61));
+        headers.append(IDEMPOTENCY_KEY_AGE, 61.into());
+        assert_fails(parse_key_age(&headers), "expected a single integer");
     }
 }

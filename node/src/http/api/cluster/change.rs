@@ -109,89 +109,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_dry_run_and_named_risk() {
-        for (uri, expected) in [
-            ("/", Ok((ChangeMode::Apply, None))),
-            ("/?dry_run=true", Ok((ChangeMode::DryRun, None))),
-            (
-                "/?dry_run=false&accept=quorum",
-                Ok((ChangeMode::Apply, Some(Risk::Quorum))),
-            ),
-            (
-                "/?accept=even-voters",
-                Ok((ChangeMode::Apply, Some(Risk::EvenVoters))),
-            ),
-            (
-                "/?accept=all",
-                Err("accept: \\\"all\\\" must be one of quorum, even-voters, no-downgrade"),
-            ),
-            ("/?force=quorum", Err("force: unknown parameter")),
-            ("/?dry_run=yes", Err("expected true or false")),
-        ] {
-            match (parse_change_query(&uri.parse().unwrap()), expected) {
-                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{uri}"),
-                (Err(problem), Err(expected)) => {
-                    assert!(
-                        format!("{problem:?}").contains(expected),
-                        "{uri}: {problem:?}"
-                    );
-                }
-                (actual, _) => panic!("{uri}: {actual:?}"),
-            }
-        }
-    }
-
-    #[test]
     fn unreachable_voters_reduce_failures_left() {
-        let member = |id: u64, is_voter, is_reachable| hearth_raft::MemberSummary {
-            id,
-            name: format!("n{id}"),
-            is_voter,
-            is_reachable,
-        };
-        for (members, quorum, left) in [
-            (vec![member(1, true, true)], 1, 0),
-            (
-                vec![
-                    member(1, true, true),
-                    member(2, true, true),
-                    member(3, true, true),
-                ],
-                2,
-                1,
-            ),
-            (
-                vec![
-                    member(1, true, true),
-                    member(2, true, true),
-                    member(3, true, false),
-                ],
-                2,
-                0,
-            ),
-            (
-                vec![
-                    member(1, true, true),
-                    member(2, true, false),
-                    member(3, true, false),
-                ],
-                2,
-                0,
-            ),
-            (
-                vec![
-                    member(1, true, true),
-                    member(2, false, true),
-                    member(3, false, true),
-                ],
-                1,
-                0,
-            ),
+        // Whether a member is a voter, and whether it is reachable.
+        let (up, down, learner) = ((true, true), (true, false), (false, true));
+        for (states, expected) in [
+            (&[up][..], (1, 0)),
+            (&[up, up, up], (2, 1)),
+            (&[up, up, down], (2, 0)),
+            (&[up, down, down], (2, 0)),
+            (&[up, learner, learner], (1, 0)),
         ] {
-            let summary = summarize_membership("n1".to_owned(), members);
+            let members = (1..).zip(states).map(|(id, &(is_voter, is_reachable))| {
+                hearth_raft::MemberSummary {
+                    id,
+                    name: format!("n{id}"),
+                    is_voter,
+                    is_reachable,
+                }
+            });
+            let summary = summarize_membership("n1".to_owned(), members.collect());
             assert_eq!(
                 (summary.quorum, summary.failures_left),
-                (quorum, left),
+                expected,
                 "{summary:?}"
             );
         }

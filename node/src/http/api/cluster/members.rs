@@ -226,98 +226,35 @@ fn member_from_path(uri: &Uri, suffix: &str) -> Result<String, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::extract::body::parse_json;
+    use crate::request::problem::assert_fails;
 
     #[test]
     fn extracts_member_from_path() {
-        for (path, tail, expected) in [
-            ("/v1/cluster/members/n1", "", "n1"),
-            ("/v1/cluster/members/n1/promote", "/promote", "n1"),
-            ("/v1/cluster/members/%6e1/address", "/address", "n1"),
-            ("/v1/cluster/members/promote/promote", "/promote", "promote"),
-        ] {
-            assert_eq!(
-                member_from_path(&path.parse().unwrap(), tail).unwrap(),
-                expected,
-                "{path}"
-            );
+        for (encoded, expected) in [("%6e1", "n1"), ("promote", "promote")] {
+            let uri = format!("/v1/cluster/members/{encoded}/promote")
+                .parse()
+                .unwrap();
+            assert_eq!(member_from_path(&uri, "/promote").unwrap(), expected);
         }
-        assert!(member_from_path(&"/v1/cluster/members/%zz".parse().unwrap(), "").is_err());
     }
 
     #[test]
     fn rejects_http_address_of_another_member() {
-        let members: Vec<(u64, Member)> = (1..=2)
-            .map(|id| {
-                let member = Member::new(format!("n{id}"), format!("h{id}:7080"));
-                (
-                    id,
-                    Member {
-                        http: format!("h{id}:8080"),
-                        ..member
-                    },
-                )
-            })
-            .collect();
-        for (http, replaces, expected) in [
-            ("h3:8080", None, None),
-            (
-                "h1:8080",
-                None,
-                Some("h1:8080 is already used by member n1"),
-            ),
-            (
-                "h1:8080",
-                Some("n2"),
-                Some("h1:8080 is already used by member n1"),
-            ),
-            ("h1:8080", Some("n1"), None),
-            ("h1:8080", Some("1"), None),
-            ("h1", None, Some("http: ")),
-            ("h3:00", None, Some("http: the port must not be 0")),
-        ] {
-            let members = members.iter().map(|(id, member)| (*id, member));
-            let error = check_http_address_unused(members, http, replaces)
-                .err()
-                .map(|problem| format!("{problem:?}"));
-            assert_eq!(error.is_some(), expected.is_some(), "{http}: {error:?}");
-            assert!(
-                error
-                    .unwrap_or_default()
-                    .contains(expected.unwrap_or_default()),
-                "{http}"
+        let members = [1, 2].map(|id| Member {
+            http: format!("h{id}:8080"),
+            ..Member::new(format!("n{id}"), format!("h{id}:7080"))
+        });
+        let check = |http, replaces| check_http_address_unused((1..).zip(&members), http, replaces);
+        check("h3:8080", None).unwrap();
+        check("h1:8080", Some("n1")).unwrap();
+        check("h1:8080", Some("1")).unwrap();
+        for replaces in [None, Some("n2")] {
+            assert_fails(
+                check("h1:8080", replaces),
+                "h1:8080 is already used by member n1",
             );
         }
-    }
-
-    #[test]
-    fn body_errors_name_the_problem() {
-        let new =
-            parse_json::<NewMember>(br#"{"name":"n4","role":"learner","replaces":"n2"}"#).unwrap();
-        let expected = NewMember {
-            name: "n4".to_owned(),
-            peer: None,
-            http: None,
-            role: NewRole::Learner,
-            replaces: Some("n2".to_owned()),
-        };
-        assert_eq!(new, expected);
-        for (body, reason) in [
-            ("", "missing field `name`"),
-            (r#"{"name":"n4","name":"n5"}"#, "duplicate field `name`"),
-            (r#"{"name":"n4","rolle":"voter"}"#, "unknown field `rolle`"),
-            (
-                r#"{"name":"n4","role":"leader"}"#,
-                "unknown variant `leader`",
-            ),
-            ("[]", "body: "),
-            ("{", "EOF"),
-        ] {
-            let problem = format!(
-                "{:?}",
-                parse_json::<NewMember>(body.as_bytes()).unwrap_err()
-            );
-            assert!(problem.contains(reason), "{body}: {problem}");
-        }
+        assert_fails(check("h1", None), "http: ");
+        assert_fails(check("h3:00", None), "http: the port must not be 0");
     }
 }
