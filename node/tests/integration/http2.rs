@@ -13,7 +13,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::test_node::{TIMEOUT, TestNode, start_with_blocked_program};
+use crate::test_node::{
+    TIMEOUT, TestNode, assert_response, assert_status, start_with_blocked_program,
+};
 
 /// An HTTP/2 client connection.
 struct Client {
@@ -124,10 +126,7 @@ fn header_timeout_applies_to_preface() {
     let node = TestNode::start_ready(&["--http-header-timeout", "1s"]);
     for mut stream in ["P", "PRI * HTTP/2.0\r\n"].map(|start| node.send(start)) {
         let response = raw::read_to_end(&mut stream).unwrap();
-        assert!(
-            response.starts_with("HTTP/1.1 408") && response.contains("client_timeout"),
-            "{response:?}"
-        );
+        assert_response(&response, 408, "client_timeout");
     }
     // A fragmented HTTP/1 request that initially looks like the preface. This node has a longer
     // header timeout than the one above.
@@ -143,7 +142,7 @@ fn header_timeout_applies_to_preface() {
         std::thread::sleep(Duration::from_millis(20));
     }
     let response = raw::read_to_end(&mut stream).unwrap();
-    assert!(response.starts_with("HTTP/1.1 201"), "{response}");
+    assert_status(&response, 201);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -228,7 +227,7 @@ async fn disconnects_client_on_rapid_reset() {
     }
     // The server tolerates this many reset streams that it has not yet accepted.
     assert!(resets > 20, "disconnected after only {resets} resets");
-    assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
+    assert_status(&node.get("/livez"), 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

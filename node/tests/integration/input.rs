@@ -13,6 +13,11 @@ fn call(node: &TestNode, line: &str, headers: &[&str], body: &str) -> (u16, Valu
     )
 }
 
+/// Returns the body of the response to a request without headers or a body.
+fn json_of(node: &TestNode, line: &str) -> Value {
+    call(node, line, &[], "").1
+}
+
 fn open_session(node: &TestNode) -> Value {
     call(node, "POST /v1/sessions?ttl=1h", &[], "{}").1["session"].take()
 }
@@ -21,7 +26,7 @@ fn open_session(node: &TestNode) -> Value {
 #[test]
 fn every_route_rejects_input_that_it_does_not_declare() {
     let node = TestNode::start_ready(&[]);
-    let document = call(&node, "GET /openapi.json", &[], "").1;
+    let document = json_of(&node, "GET /openapi.json");
     let parameter = regex::Regex::new(r"\{\w+}").unwrap();
     let mut routes = 0;
     for (template, item) in document["paths"].as_object().unwrap() {
@@ -75,21 +80,14 @@ fn every_route_rejects_input_that_it_does_not_declare() {
 fn every_write_honours_its_fence() {
     let node = TestNode::start_ready(&[]);
     let (session, other) = (open_session(&node), open_session(&node));
-    let token = call(
-        &node,
-        &format!("PUT /v1/locks/job?session={session}"),
-        &[],
-        "",
-    )
-    .1["token"]
-        .take();
+    let token = json_of(&node, &format!("PUT /v1/locks/job?session={session}"))["token"].take();
     let batch = json!({"operations": [
         {"op": "put", "key": "b", "text": ""}, {"op": "put", "key": "c", "text": ""},
         {"op": "add", "key": "n"}, {"op": "age", "name": "Ada", "age": 1},
     ]});
     let state = || {
         ["/v1/kv", "/age/Ada", "/v1/sessions"].map(|path| {
-            let body = call(&node, &format!("GET {path}"), &[], "").1;
+            let body = json_of(&node, &format!("GET {path}"));
             body.get("items").unwrap_or(&body).clone()
         })
     };
@@ -139,12 +137,12 @@ fn transactions_and_batches_attach_keys_to_sessions() {
         };
         assert_eq!((put(Some("1h")).0, put(None).0), (400, 200));
         assert_eq!(
-            call(&node, &format!("GET /v1/sessions/{session}"), &[], "").1["keys"],
+            json_of(&node, &format!("GET /v1/sessions/{session}"))["keys"],
             2
         );
-        call(&node, &format!("DELETE /v1/sessions/{session}"), &[], "");
+        json_of(&node, &format!("DELETE /v1/sessions/{session}"));
         assert!(put(None).1.to_string().contains("session_not_found"));
-        assert_eq!(call(&node, "GET /v1/kv", &[], "").1["items"], json!([]));
+        assert_eq!(json_of(&node, "GET /v1/kv")["items"], json!([]));
     }
 }
 
@@ -152,12 +150,7 @@ fn transactions_and_batches_attach_keys_to_sessions() {
 fn delayed_idempotent_duplicate_does_not_revive_cancelled_wait() {
     let node = TestNode::start_ready(&[]);
     let (holder, waiter) = (open_session(&node), open_session(&node));
-    call(
-        &node,
-        &format!("PUT /v1/locks/job?session={holder}"),
-        &[],
-        "",
-    );
+    json_of(&node, &format!("PUT /v1/locks/job?session={holder}"));
     let wait = || {
         call(
             &node,
@@ -168,30 +161,17 @@ fn delayed_idempotent_duplicate_does_not_revive_cancelled_wait() {
         .1
     };
     assert_eq!(wait()["code"], "lock_taken");
-    call(
-        &node,
-        &format!("DELETE /v1/locks/job?session={holder}"),
-        &[],
-        "",
-    );
+    json_of(&node, &format!("DELETE /v1/locks/job?session={holder}"));
     assert_eq!(wait()["code"], "lock_lost");
-    assert_eq!(
-        call(&node, "GET /v1/locks/job", &[], "").1["holders"],
-        json!([])
-    );
+    assert_eq!(json_of(&node, "GET /v1/locks/job")["holders"], json!([]));
 }
 
 #[test]
 fn closing_the_connection_cancels_a_wait() {
     let node = TestNode::start_ready(&[]);
     let (holder, waiter) = (open_session(&node), open_session(&node));
-    call(
-        &node,
-        &format!("PUT /v1/locks/job?session={holder}"),
-        &[],
-        "",
-    );
-    let is_queued = || call(&node, "GET /v1/locks/job", &[], "").1["waiting"] != json!([]);
+    json_of(&node, &format!("PUT /v1/locks/job?session={holder}"));
+    let is_queued = || json_of(&node, "GET /v1/locks/job")["waiting"] != json!([]);
     let connection = node.send(raw::format_request(
         &format!("PUT /v1/elections/job?session={waiter}&wait=1h"),
         &[],
@@ -249,7 +229,7 @@ fn lists_skip_internal_keys_in_both_directions() {
         ("reverse=true&after=%00z", "\0a"),
         ("reverse=true&prefix=%00a", "\0a"),
     ] {
-        let page = call(&node, &format!("GET /v1/kv?{query}"), &[], "").1;
+        let page = json_of(&node, &format!("GET /v1/kv?{query}"));
         let keys: Vec<_> = page["items"]
             .as_array()
             .unwrap()

@@ -1,7 +1,7 @@
 //! Process-level behaviour of `hearthd`: startup conflicts, file permissions, signals and output.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -145,10 +145,7 @@ fn survives_non_terminating_signals() {
 fn second_interrupt_exits_immediately() {
     let mut node = TestNode::start_ready(&["--shutdown-timeout=1h"]);
     // The node waits for this request, which never completes.
-    let mut client = node.connect();
-    client
-        .write_all(b"PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\nhalf")
-        .unwrap();
+    let _client = node.send("PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\nhalf");
     node.await_metric("hearth_http_in_flight 2");
     node.signal(Signal::INT);
     node.await_log("stopping");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use hearth_testing::http::raw;
 
-use crate::test_node::{TIMEOUT, TestNode};
+use crate::test_node::{TIMEOUT, TestNode, assert_response, assert_status};
 
 /// Flag that logs one line per request.
 const LOG_ALL_REQUESTS_FLAG: &str = "--log-level=info,hearth_node::http=debug";
@@ -24,7 +24,7 @@ fn follow_logs(node: &TestNode, query: &str, text: &str) -> (TcpStream, String) 
 /// Sends a request that is logged with `id`.
 fn send_request(node: &TestNode, id: &str) {
     let response = node.request("GET /livez", &[&format!("x-request-id: {id}")], "");
-    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert_status(&response, 200);
 }
 
 #[test]
@@ -91,10 +91,7 @@ fn stalled_reader_is_disconnected_and_releases_its_permit() {
     ]);
     let (_blocked, _) = follow_logs(&node, "", "\r\n\r\n");
     let rejected = node.get("/v1/logs");
-    assert!(
-        rejected.starts_with("HTTP/1.1 429") && rejected.contains("log.readers_max"),
-        "{rejected}"
-    );
+    assert_response(&rejected, 429, "log.readers_max");
     // The method is logged in full, so few requests fill the socket buffers.
     let long_request_line = format!("{} /livez", "X".repeat(8000));
     node.wait_until("the blocked reader is disconnected", || {

@@ -11,7 +11,7 @@ use hearth_testing::golden;
 use hearth_testing::http::raw;
 use regex::Regex;
 
-use crate::test_node::{TestNode, strip_node_label};
+use crate::test_node::{TestNode, assert_status, strip_node_label};
 
 const REFERENCE_HEADER: &str = "\
 # Metrics reference
@@ -120,7 +120,7 @@ fn metrics_reference_is_current() {
             |line, body| raw::exchange(node, raw::format_request(line, &[], body)).unwrap();
         // Some series appear only after their first observation.
         assert!(request("PUT /v1/kv/a", "x").starts_with("HTTP/1.1 20"));
-        assert!(request("GET /v1/kv/a", "").starts_with("HTTP/1.1 200"));
+        assert_status(&request("GET /v1/kv/a", ""), 200);
         served.extend(parse_families(&scrape(node, &[])));
     }
     let (node, _files) = secured_node();
@@ -160,10 +160,7 @@ fn metrics_reference_is_current() {
 fn rejection_is_counted_per_limit_and_includes_throttling_delay() {
     const REJECTIONS_MAX: u32 = 20;
     let node = TestNode::start_ready(&["--watch-streams-max", "1"]);
-    let mut stream = node.connect();
-    stream
-        .write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n")
-        .unwrap();
+    let mut stream = node.send("GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n");
     raw::read_until(&mut stream, ": watching\n").unwrap();
 
     let rejected_series = "hearth_http_rejected_total{key=\"watch.streams_max\"}";
@@ -185,7 +182,7 @@ fn rejection_is_counted_per_limit_and_includes_throttling_delay() {
                 .unwrap();
             // Read to the end of the body.
             let response = raw::read_until(&mut client, "\"}").unwrap();
-            assert!(response.starts_with("HTTP/1.1 429"));
+            assert_status(&response, 429);
             rejections += 1;
         }
     }

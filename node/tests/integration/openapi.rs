@@ -280,10 +280,10 @@ fn parameter_validation_matches_schema() {
                         continue;
                     }
                     let (query, header) = match is_header {
-                        true => (String::new(), format!("{name}: {text}\r\n")),
+                        true => (String::new(), Some(format!("{name}: {text}"))),
                         false => (
                             format!("?{name}={}", utf8_percent_encode(&text, NON_ALPHANUMERIC)),
-                            String::new(),
+                            None,
                         ),
                     };
                     // Add the other required parameters.
@@ -312,16 +312,8 @@ fn parameter_validation_matches_schema() {
                         "cluster_transfer" => r#"{"to":"n1"}"#,
                         _ => "",
                     };
-                    let request = format!(
-                        "{} {path}{query} HTTP/1.1\r\n\
-                         Host: x\r\n\
-                         Connection: close\r\n\
-                         {header}Content-Length: {}\r\n\
-                         \r\n\
-                         {body}",
-                        method.to_uppercase(),
-                        body.len()
-                    );
+                    let line = format!("{} {path}{query}", method.to_uppercase());
+                    let request = raw::format_request(&line, header.as_deref().as_slice(), body);
                     let allowed = document
                         .parse_parameter(schema, &text)
                         .is_some_and(|value| document.allows(schema, &value));
@@ -362,150 +354,80 @@ fn every_readiness_check_can_be_excluded() {
     }
 }
 
-#[test]
-fn body_validation_matches_schema() {
-    let tokens = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tokens.toml");
-    let node = TestNode::start_ready(&["--security-tokens", tokens]);
-    let admin = format!("Authorization: Bearer {}\r\n", crate::test_node::token('3'));
-    let document = fetch_document(&node);
-    let txn_body = |field: &str, item: Value| json!({ field: [item] });
-    let batch_case = |operation: Value| {
+/// Returns valid requests with their schema names. Each field of a body is mutated in turn.
+fn valid_bodies() -> Vec<(&'static str, &'static str, Value)> {
+    let batches = [
+        json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b",
+               "exists": true}),
+        json!({"op": "put", "key": "k", "value": "AP8="}),
+        json!({"op": "delete", "key": "k", "revision": 1}),
+        json!({"op": "add", "key": "n", "by": 1}),
+        json!({"op": "age", "name": "n", "age": 1, "idempotency_key": "i"}),
+        json!({"op": "get", "key": "k"}),
+    ]
+    .map(|op| {
         (
-            "POST",
-            "/v1/batch",
+            "POST /v1/batch",
             "BatchRequest",
-            json!({ "operations": [operation] }),
+            json!({"operations": [op]}),
         )
-    };
-    let base_cases = [
-        batch_case(
-            json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b",
-                   "exists": true}),
-        ),
-        batch_case(json!({"op": "put", "key": "k", "value": "AP8="})),
-        batch_case(json!({"op": "delete", "key": "k", "revision": 1})),
-        batch_case(json!({"op": "add", "key": "n", "by": 1})),
-        batch_case(json!({"op": "age", "name": "n", "age": 1, "idempotency_key": "i"})),
-        batch_case(json!({"op": "get", "key": "k"})),
+    });
+    let transactions = [
+        json!({"if": [], "then": [], "else": []}),
+        json!({"if": [{"key": "k", "exists": true}]}),
+        json!({"if": [{"key": "k", "revision": 1}]}),
+        json!({"if": [{"key": "k", "version": 1}]}),
+        json!({"if": [{"key": "k", "text": "t"}]}),
+        json!({"if": [{"key": "k", "value": "AP8="}]}),
+        json!({"then": [{"op": "put", "key": "k", "text": "t", "ttl": "1s",
+                         "content_type": "a/b"}]}),
+        json!({"then": [{"op": "put", "key": "k", "value": "AP8="}]}),
+        json!({"else": [{"op": "add", "key": "n", "by": 1}]}),
+        json!({"then": [{"op": "get", "key": "k"}]}),
+        json!({"then": [{"op": "delete", "key": "k"}]}),
+    ]
+    .map(|txn| ("POST /v1/txn", "TxnRequest", txn));
+    let others = [
+        ("PUT /age", "AppendRequest", json!({"name": "n", "age": 1})),
         (
-            "PUT",
-            "/age",
-            "AppendRequest",
-            json!({"name": "n", "age": 1}),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            json!({"if": [], "then": [], "else": []}),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body("if", json!({"key": "k", "exists": true})),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body("if", json!({"key": "k", "revision": 1})),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body("if", json!({"key": "k", "version": 1})),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body("if", json!({"key": "k", "text": "t"})),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body("if", json!({"key": "k", "value": "AP8="})),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body(
-                "then",
-                json!({"op": "put", "key": "k", "text": "t", "ttl": "1s", "content_type": "a/b"}),
-            ),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body("then", json!({"op": "put", "key": "k", "value": "AP8="})),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body("else", json!({"op": "add", "key": "n", "by": 1})),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body("then", json!({"op": "get", "key": "k"})),
-        ),
-        (
-            "POST",
-            "/v1/txn",
-            "TxnRequest",
-            txn_body("then", json!({"op": "delete", "key": "k"})),
-        ),
-        (
-            "POST",
-            "/v1/tokens",
+            "POST /v1/tokens",
             "NewToken",
             json!({"name": "t", "role": "read", "prefixes": ["app/"], "ttl": "30d"}),
         ),
         // Use a dry run, because a real change would wait for the other nodes.
         (
-            "POST",
-            "/v1/cluster/members?dry_run=true",
+            "POST /v1/cluster/members?dry_run=true",
             "NewMember",
             json!({"name": "n9", "peer": "n9:7080", "http": "n9:8080", "role": "voter",
                    "replaces": "n1"}),
         ),
         (
-            "PUT",
-            "/v1/cluster/members/n1/address?dry_run=true",
+            "PUT /v1/cluster/members/n1/address?dry_run=true",
             "NewAddress",
             json!({"peer": "n9:7080", "http": "n9:8080"}),
         ),
         (
-            "POST",
-            "/v1/cluster/leader?dry_run=true",
+            "POST /v1/cluster/leader?dry_run=true",
             "NewLeader",
             json!({"to": "n1"}),
         ),
     ];
+    [&batches[..], &transactions, &others].concat()
+}
+
+#[test]
+fn body_validation_matches_schema() {
+    let tokens = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tokens.toml");
+    let node = TestNode::start_ready(&["--security-tokens", tokens]);
+    let admin = format!("Authorization: Bearer {}", crate::test_node::token('3'));
+    let document = fetch_document(&node);
     let long = |length: usize| Value::from("x".repeat(length));
     let mut values: Vec<Value> = SAMPLE_INPUTS.map(Value::from).to_vec();
-    values.extend([
-        json!(null),
-        json!(true),
-        json!([]),
-        json!({}),
-        json!(0),
-        json!(-1),
-        json!(1.0),
-        json!(1.5),
-        json!(150),
-        json!(151),
-    ]);
+    let others = json!([null, true, [], {}, 0, -1, 1.0, 1.5, 150, 151]);
+    values.extend_from_slice(others.as_array().unwrap());
     values.extend([256, 257, 1024, 1025].map(long));
     let (mut failures, mut cases) = (String::new(), 0);
-    for (method, path, schema, base) in base_cases {
+    for (line, schema, base) in valid_bodies() {
         let schema = json!({"$ref": format!("#/components/schemas/{schema}")});
         let mut bodies = Vec::new();
         for pointer in json_pointers(&base, String::new()) {
@@ -537,21 +459,12 @@ fn body_validation_matches_schema() {
         }
         for body in bodies {
             let text = body.to_string();
-            let head = format!(
-                "{method} {path} HTTP/1.1\r\n\
-                 Host: x\r\n\
-                 Connection: close\r\n\
-                 {admin}Content-Length: {}",
-                text.len()
-            );
-            let (allowed, status) = (
-                document.allows(&schema, &body),
-                status(&node, &format!("{head}\r\n\r\n{text}")),
-            );
+            let allowed = document.allows(&schema, &body);
+            let status = status(&node, &raw::format_request(line, &[&admin], &text));
             if is_rejected(status) == allowed {
                 let _ = writeln!(
                     failures,
-                    "{method} {path} {text:.200}: allowed {allowed}, status {status}"
+                    "{line} {text:.200}: allowed {allowed}, status {status}"
                 );
             }
             cases += 1;

@@ -5,7 +5,7 @@ use std::net::Shutdown;
 
 use hearth_testing::http::raw;
 
-use crate::test_node::{TestNode, start_with_blocked_program};
+use crate::test_node::TestNode;
 
 /// Connections that arrive faster than they are accepted wait in the listen backlog. If it is full,
 /// the client gets no response and retries after a second. Here that retry would fail too, because
@@ -129,39 +129,5 @@ fn logs_forwarded_client_only_from_trusted_proxy() {
     assert!(
         line.contains(r#""client":"127."#) && !line.contains("198.51"),
         "{line}"
-    );
-}
-
-/// The request duration metric includes the time for which a rejection is throttled.
-#[test]
-fn request_duration_includes_throttling_delay() {
-    let limits = [
-        "--compute-local-program-running-max",
-        "1",
-        "--compute-local-program-queue-max",
-        "0",
-    ];
-    let (node, _blocker) = start_with_blocked_program(&limits);
-    let mut busy = node.connect();
-    let request = b"GET /local_program HTTP/1.1\r\nhost: x\r\n\r\n";
-    busy.write_all(request).unwrap();
-    node.await_metric("hearth_local_program_running 1");
-    let mut stream = node.connect();
-    for _ in 0..3 {
-        stream.write_all(request).unwrap();
-        let response = raw::read_until(&mut stream, "\"request_id\"").unwrap();
-        assert!(response.starts_with("HTTP/1.1 429"), "{response}");
-    }
-    let metrics = node.metrics();
-    let series_prefix =
-        r#"hearth_http_request_duration_seconds_sum{method="GET",route="/local_program"} "#;
-    let sum = metrics
-        .lines()
-        .find_map(|found| found.strip_prefix(series_prefix))
-        .unwrap();
-    // Each delay is one second, minus the time that this test takes to send the next request.
-    assert!(
-        sum.parse::<f64>().unwrap() > 0.3,
-        "only {sum} s recorded for three rejections, two of which are delayed by a second"
     );
 }

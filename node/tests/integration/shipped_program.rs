@@ -24,13 +24,15 @@ const FAST_RUN_DURATION_MAX: Duration = Duration::from_millis(900);
 /// that sleeps is slow every time.
 const ATTEMPTS_MAX: usize = 20;
 
+#[track_caller]
+fn assert_valid(status: ExitStatus) {
+    assert!(matches!(status.code(), Some(0..100)), "{status}");
+}
+
 fn assert_exits_promptly(command: &mut Command) {
     let is_prompt = (0..ATTEMPTS_MAX).any(|_| {
         let (status, elapsed) = run(command);
-        assert!(
-            status.code().is_some_and(|code| (0..100).contains(&code)),
-            "{status}"
-        );
+        assert_valid(status);
         elapsed < FAST_RUN_DURATION_MAX
     });
     assert!(is_prompt, "{command:?} did not exit promptly");
@@ -61,10 +63,7 @@ fn lock_path_comes_from_argument_or_environment() {
 fn waits_three_seconds_for_missing_lock_file() {
     let directory = tempfile::tempdir().unwrap();
     let (status, elapsed) = run(program().arg(directory.path().join("lock")));
-    assert!(
-        status.code().is_some_and(|code| (0..100).contains(&code)),
-        "{status}"
-    );
+    assert_valid(status);
     assert!(elapsed >= Duration::from_secs(3), "{elapsed:?}");
 }
 
@@ -76,13 +75,7 @@ fn stops_waiting_when_lock_file_appears() {
         let started = Instant::now();
         let mut child = program().env("VERY_IMPORTANT_LOCK", &lock).spawn().unwrap();
         std::fs::write(&lock, "").unwrap();
-        assert!(
-            child
-                .wait()
-                .unwrap()
-                .code()
-                .is_some_and(|code| (0..100).contains(&code))
-        );
+        assert_valid(child.wait().unwrap());
         started.elapsed() < Duration::from_millis(2900)
     });
     assert!(

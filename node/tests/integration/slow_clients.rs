@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use hearth_testing::http::raw;
 
-use crate::test_node::{TIMEOUT, TestNode};
+use crate::test_node::{TIMEOUT, TestNode, assert_response, assert_status};
 
 /// Waits until the node closes the connection, and returns everything that it sent.
 fn read_until_closed(mut stream: TcpStream) -> String {
@@ -31,7 +31,7 @@ fn slow_headers_time_out_without_blocking_other_clients() {
             started.elapsed() < TIMEOUT,
             "{open_count} connections are still open"
         );
-        assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
+        assert_status(&node.get("/livez"), 200);
         for stream in &mut slow {
             let _ = stream.write_all(b"G");
         }
@@ -87,7 +87,7 @@ fn evicts_idle_connections_at_connection_limit() {
     let node = TestNode::start_ready(&["--http-connections-max", "32"]);
     let idle: Vec<TcpStream> = (0..32).map(|_| node.connect()).collect();
     let started = Instant::now();
-    assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
+    assert_status(&node.get("/livez"), 200);
     assert!(
         started.elapsed() < Duration::from_secs(30),
         "{:?}",
@@ -100,7 +100,7 @@ fn evicts_idle_connections_at_connection_limit() {
 fn disconnects_client_that_does_not_read() {
     let node = TestNode::start_ready(&["--http-write-timeout", "300ms"]);
     let value = "v".repeat(1024 * 1024);
-    assert!(node.put_key("big", &value).starts_with("HTTP/1.1 201"));
+    assert_status(&node.put_key("big", &value), 201);
     let mut greedy = node.connect();
     // Request far more data than the socket buffers hold. Use a single write, because the
     // connection may be closed before a second one.
@@ -123,10 +123,7 @@ fn oversized_body_is_rejected_without_connection_reset() {
     }
     stream.shutdown(Shutdown::Write).unwrap();
     let response = read_until_closed(stream);
-    assert!(
-        response.starts_with("HTTP/1.1 413") && response.contains("\"code\":\"body_too_large\""),
-        "{response}"
-    );
+    assert_response(&response, 413, "\"code\":\"body_too_large\"");
 }
 
 #[test]
@@ -162,20 +159,12 @@ fn overloaded_node_rejects_write_before_reading_body() {
     let leader = TestNode::start_cluster(3, &flags);
     leader.peers().for_each(|peer| peer.pause().unwrap());
     // This write is proposed but cannot commit, so it holds the only write permit.
-    let mut stuck = leader.connect();
-    stuck
-        .write_all(b"PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nx")
-        .unwrap();
+    let _stuck = leader.send("PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nx");
     leader.await_metric("hearth_http_in_flight 2");
-    let mut stream = leader.connect();
-    stream
-        .write_all(b"PUT /v1/kv/b HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n")
-        .unwrap();
+    let mut stream =
+        leader.send("PUT /v1/kv/b HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n");
     let response = raw::read_until(&mut stream, "\"request_id\"").unwrap();
-    assert!(
-        response.starts_with("HTTP/1.1 429") && response.contains("http.writes_max"),
-        "{response}"
-    );
+    assert_response(&response, 429, "http.writes_max");
 
     // A client that retries on the same connection before `Retry-After` (1 s) has elapsed is
     // throttled until then.
@@ -185,7 +174,7 @@ fn overloaded_node_rejects_write_before_reading_body() {
             .write_all(b"PUT /v1/kv/b HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nx")
             .unwrap();
         let response = raw::read_until(stream, "\"request_id\"").unwrap();
-        assert!(response.starts_with("HTTP/1.1 429"), "{response}");
+        assert_status(&response, 429);
         started.elapsed()
     };
     let mut stream = leader.connect();
@@ -227,7 +216,7 @@ fn memory_for_bodies_is_bounded() {
         "100ms",
     ]);
     let value = "v".repeat(1_000_000);
-    assert!(node.put_key("a", &value).starts_with("HTTP/1.1 201"));
+    assert_status(&node.put_key("a", &value), 201);
     let mut stalled_uploads: VecDeque<TcpStream> = VecDeque::new();
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -249,11 +238,8 @@ fn memory_for_bodies_is_bounded() {
         assert!(Instant::now() < deadline, "{response:.200}");
     }
     // Stalled uploads leave memory for small writes and for reads.
-    assert!(
-        node.put_key("small", &value[..10_000])
-            .starts_with("HTTP/1.1 201")
-    );
-    assert!(node.get("/v1/kv/small").starts_with("HTTP/1.1 200"));
+    assert_status(&node.put_key("small", &value[..10_000]), 201);
+    assert_status(&node.get("/v1/kv/small"), 200);
     drop(stalled_uploads);
     while !node.put_key("b", &value).starts_with("HTTP/1.1 20") {
         assert!(
@@ -275,20 +261,14 @@ fn backups_have_concurrency_limit_and_write_timeout() {
     let value = "v".repeat(1024 * 1024);
     // More data than the socket buffers hold.
     for key in 0..24 {
-        assert!(
-            node.put_key(&key.to_string(), &value)
-                .starts_with("HTTP/1.1 201")
-        );
+        assert_status(&node.put_key(&key.to_string(), &value), 201);
     }
     let mut slow: Vec<TcpStream> = Vec::new();
     let rejection = loop {
         // The third request is normally rejected. If the test runs slowly, the first ones time out
         // and a later one is rejected.
         assert!(slow.len() < 20, "no backup request was rejected");
-        let mut stream = node.connect();
-        stream
-            .write_all(b"GET /v1/backup HTTP/1.1\r\nhost: x\r\n\r\n")
-            .unwrap();
+        let mut stream = node.send("GET /v1/backup HTTP/1.1\r\nhost: x\r\n\r\n");
         let mut status_prefix = [0; 12];
         stream.read_exact(&mut status_prefix).unwrap();
         if &status_prefix == b"HTTP/1.1 429" {
@@ -309,7 +289,7 @@ fn backups_have_concurrency_limit_and_write_timeout() {
             Instant::now() < deadline,
             "the backup permits were not released"
         );
-        assert!(node.get("/livez").starts_with("HTTP/1.1 200"));
+        assert_status(&node.get("/livez"), 200);
         std::thread::sleep(Duration::from_millis(50));
     }
     drop(slow);

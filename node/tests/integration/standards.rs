@@ -8,7 +8,7 @@ use std::path::Path;
 
 use hearth_testing::http::raw;
 
-use crate::test_node::TestNode;
+use crate::test_node::{TestNode, assert_status};
 
 /// A test case: RFC section, rule, request, statuses of all responses until the connection closes,
 /// text that the responses must contain, and text that they must not contain.
@@ -550,10 +550,7 @@ fn responses_conform_to_rfcs() {
 fn overlong_target_returns_414() {
     let node = TestNode::start_ready(&[]);
     let long = "x".repeat(9000);
-    assert!(
-        node.get(&format!("/v1/kv/{long}"))
-            .starts_with("HTTP/1.1 414")
-    );
+    assert_status(&node.get(&format!("/v1/kv/{long}")), 414);
 }
 
 /// RFC 9112, section 6.3: a body that lacks its final bytes or its last chunk is incomplete.
@@ -568,12 +565,8 @@ fn truncated_body_is_not_stored() {
         write!(stream, "PUT /v1/kv/{key} HTTP/1.1\r\nHost: x\r\n{body}").unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
         let response = raw::read_to_end(&mut stream).unwrap();
-        assert!(response.starts_with("HTTP/1.1 400"), "{response}");
-        assert!(
-            node.get(&format!("/v1/kv/{key}"))
-                .starts_with("HTTP/1.1 404"),
-            "{key} was stored"
-        );
+        assert_status(&response, 400);
+        assert_status(&node.get(&format!("/v1/kv/{key}")), 404);
     }
 }
 
@@ -594,11 +587,7 @@ fn sends_100_continue_before_reading_body() {
         "HTTP/1.1 100 Continue\r\n\r\n"
     );
     stream.write_all(b"x").unwrap();
-    assert!(
-        raw::read_to_end(&mut stream)
-            .unwrap()
-            .starts_with("HTTP/1.1 201")
-    );
+    assert_status(&raw::read_to_end(&mut stream).unwrap(), 201);
 }
 
 /// The table in `docs/reference/http.md` lists exactly these cases.

@@ -27,6 +27,25 @@ pub fn strip_node_label(metrics: &str) -> String {
         .replace(&format!(",node=\"{name}\"}}"), "}")
 }
 
+/// Asserts that `response` has `status` and contains `text`.
+#[track_caller]
+pub fn assert_response(response: &str, status: u16, text: &str) {
+    assert_status(response, status);
+    assert!(
+        response.contains(text),
+        "{text:?} is not in {response:.2000}"
+    );
+}
+
+#[track_caller]
+pub fn assert_status(response: &str, status: u16) {
+    let status_line = format!("HTTP/1.1 {status} ");
+    assert!(
+        response.starts_with(&status_line),
+        "expected {status}: {response:.2000}"
+    );
+}
+
 /// A cluster, and the node in it that receives the test's requests.
 pub struct TestNode {
     pub cluster: Cluster,

@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
-use crate::test_node::TestNode;
+use crate::test_node::{TestNode, assert_response, assert_status};
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
@@ -42,6 +42,20 @@ fn issue_certificate(
         .for_each(|(kind, value)| params.distinguished_name.push(kind.clone(), *value));
     params.extended_key_usages = vec![usage];
     (params.signed_by(&key, ca).unwrap().pem(), key)
+}
+
+/// Returns a client certificate for `role`.
+fn client_identity(ca: &Ca, role: &str) -> Option<(String, KeyPair)> {
+    let subject = [
+        (DnType::CommonName, "alice"),
+        (DnType::OrganizationalUnitName, role),
+    ];
+    Some(issue_certificate(
+        ca,
+        &[],
+        &subject,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ))
 }
 
 /// The TLS files of a node. Each file is replaced atomically by a rename.
@@ -138,46 +152,24 @@ fn https_get(
 fn certificates_authenticate_both_sides() {
     let (ca, clients) = (new_ca("servers"), new_ca("clients"));
     let (node, _files) = start_tls_node(&ca, &clients);
-    let identity = |role: &str| {
-        let subject = [
-            (DnType::CommonName, "alice"),
-            (DnType::OrganizationalUnitName, role),
-        ];
-        Some(issue_certificate(
-            &clients,
-            &[],
-            &subject,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ))
-    };
+    let identity = |role| client_identity(&clients, role);
     for (identity, path, expected) in [
-        (None, "/livez", "200"),
-        (None, "/cpu", "401"),
-        (identity("read"), "/cpu", "200"),
-        (identity("read"), "/v1/logs", "403"),
-        (identity("admin"), "/v1/logs", "200"),
-        (identity("root"), "/cpu", "401"),
+        (None, "/livez", 200),
+        (None, "/cpu", 401),
+        (identity("read"), "/cpu", 200),
+        (identity("read"), "/v1/logs", 403),
+        (identity("admin"), "/v1/logs", 200),
+        (identity("root"), "/cpu", 401),
     ] {
         let (response, _) = https_get(&node, &client_config(&[&ca], identity), path).unwrap();
-        assert!(
-            response.starts_with(&format!("HTTP/1.1 {expected}")),
-            "{path}: {response}"
-        );
+        assert_status(&response, expected);
     }
     // A certificate that is not signed by a client CA is rejected.
-    let untrusted = issue_certificate(
-        &ca,
-        &[],
-        &[(DnType::CommonName, "mallory")],
-        ExtendedKeyUsagePurpose::ClientAuth,
-    );
-    assert!(https_get(&node, &client_config(&[&ca], Some(untrusted)), "/livez").is_err());
+    let untrusted = client_identity(&ca, "read");
+    assert!(https_get(&node, &client_config(&[&ca], untrusted), "/livez").is_err());
     // A plaintext client receives an explanatory error.
     let response = node.get("/livez");
-    assert!(
-        response.starts_with("HTTP/1.1 400") && response.contains("Use https://"),
-        "{response}"
-    );
+    assert_response(&response, 400, "Use https://");
 }
 
 /// Rotates the CA without downtime. Both CAs are trusted during the transition. Afterwards, a TLS
@@ -186,18 +178,7 @@ fn certificates_authenticate_both_sides() {
 fn rotates_ca_without_restart() {
     let (old, new) = (new_ca("old"), new_ca("new"));
     let (node, files) = start_tls_node(&old, &old);
-    let identity = |ca: &Ca| {
-        let subject = [
-            (DnType::CommonName, "alice"),
-            (DnType::OrganizationalUnitName, "read"),
-        ];
-        Some(issue_certificate(
-            ca,
-            &[],
-            &subject,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ))
-    };
+    let identity = |ca| client_identity(ca, "read");
     let (old_client, new_client) = (
         client_config(&[&old, &new], identity(&old)),
         client_config(&[&old, &new], identity(&new)),

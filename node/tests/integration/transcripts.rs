@@ -62,7 +62,7 @@ use hearth_testing::sys;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::test_node::{TestNode, block_on};
+use crate::test_node::{TestNode, assert_status, block_on};
 
 /// File size limit that simulates a failing disk. It is large enough for the node's own log output.
 const FAILING_DISK_BYTES: u64 = 64 * 1024;
@@ -288,7 +288,7 @@ impl Transcript {
         for puts in puts.chunks(128) {
             let body = format!(r#"{{"then":[{}]}}"#, puts.join(","));
             let response = self.node().request("POST /v1/txn", &[], &body);
-            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+            assert_status(&response, 200);
         }
     }
 

@@ -9,7 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use hearth_testing::http::raw;
 use serde_json::{Value, json};
 
-use crate::test_node::{TIMEOUT, TestNode};
+use crate::test_node::{TIMEOUT, TestNode, assert_response, assert_status};
 
 /// Opens a watch on a connection that closes with it, and reads until the stream has started.
 fn open_watch(node: &TestNode, query: &str) -> (TcpStream, String) {
@@ -111,12 +111,12 @@ fn slow_reader_receives_overflow_event() {
     let txn = json!({"then": puts.collect::<Vec<_>>()}).to_string();
     for _ in 0..65 {
         let response = node.request("POST /v1/txn", &[], &txn);
-        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert_status(&response, 200);
     }
     let page: Value = raw::parse_json_body(&node.get("/v1/kv?limit=1")).unwrap();
     let body = json!({"revision": page["revision"]}).to_string();
     let response = node.request("POST /v1/compact", &[], &body);
-    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert_status(&response, 200);
     let rest = raw::read_to_end(&mut stream).unwrap();
     assert!(rest.ends_with("\n\n\r\n0\r\n\r\n"), "{}", rest.len());
     let keys: Vec<usize> = rest
@@ -146,17 +146,14 @@ fn slow_reader_receives_overflow_event() {
     // That ID has been compacted on this node, but the oldest revision named in the error is still
     // available.
     let compacted = node.get(&format!("/v1/watch?after={last_id}"));
-    assert!(
-        compacted.starts_with("HTTP/1.1 410 ") && compacted.contains("\"code\":\"compacted\""),
-        "{compacted}"
-    );
+    assert_response(&compacted, 410, "\"code\":\"compacted\"");
     let oldest = field_values(&compacted, "hearth-oldest-revision: ")[0].to_owned();
     assert!(
         compacted.contains(&format!("\"oldest_revision\":{oldest},")),
         "{compacted}"
     );
     let (_, head) = open_watch(&node, &format!("after={oldest}"));
-    assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
+    assert_status(&head, 200);
 }
 
 /// The values exceed the cache, so a stream that stalled must fetch them from the value files.
