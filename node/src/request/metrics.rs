@@ -72,36 +72,31 @@ impl HttpMetrics {
             .buckets(buckets),
             &["method", "route"],
         )?;
-        let in_flight = IntGauge::new("hearth_http_in_flight", "Number of requests in flight.")?;
-        let connections = IntGauge::new(
-            "hearth_http_connections",
-            "Number of open client connections.",
-        )?;
-        let waiting = IntGauge::new(
-            "hearth_http_waiting",
-            "Number of requests queued for admission. Limited by http.queue_max.",
-        )?;
-        let buffer_bytes = IntGauge::new(
-            "hearth_http_buffer_bytes",
-            "Memory reserved for request bodies and large responses, in bytes. Limited by \
-             http.buffer_bytes_max.",
-        )?;
-        registry.register(Box::new(waiting.clone()))?;
-        registry.register(Box::new(buffer_bytes.clone()))?;
-        registry.register(Box::new(connections.clone()))?;
+        let gauge = |name, help| {
+            let gauge = IntGauge::new(name, help)?;
+            registry.register(Box::new(gauge.clone())).map(|()| gauge)
+        };
         registry.register(Box::new(requests.clone()))?;
         registry.register(Box::new(duration_seconds.clone()))?;
-        registry.register(Box::new(in_flight.clone()))?;
-        let rejections = RejectionCounters::register(registry)?;
         Ok(Self {
             requests,
             responses,
             duration_seconds,
-            in_flight,
-            connections,
-            rejections,
-            queued_requests: waiting,
-            buffer_bytes,
+            in_flight: gauge("hearth_http_in_flight", "Number of requests in flight.")?,
+            connections: gauge(
+                "hearth_http_connections",
+                "Number of open client connections.",
+            )?,
+            rejections: RejectionCounters::register(registry)?,
+            queued_requests: gauge(
+                "hearth_http_waiting",
+                "Number of requests queued for admission. Limited by http.queue_max.",
+            )?,
+            buffer_bytes: gauge(
+                "hearth_http_buffer_bytes",
+                "Memory reserved for request bodies and large responses, in bytes. Limited by \
+                 http.buffer_bytes_max.",
+            )?,
         })
     }
 

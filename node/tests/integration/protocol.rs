@@ -93,8 +93,7 @@ fn responds_after_client_half_close() {
         "GET /local_program HTTP/1.1\r\nhost: x\r\n\r\n",
         "PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nv",
     ] {
-        let mut stream = node.connect();
-        stream.write_all(request.as_bytes()).unwrap();
+        let mut stream = node.send(request);
         stream.shutdown(Shutdown::Write).unwrap();
         let response = raw::read_to_end(&mut stream).unwrap();
         assert!(response.starts_with("HTTP/1.1 20"), "{response:?}");

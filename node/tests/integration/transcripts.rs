@@ -55,10 +55,11 @@
 use std::fmt::Write as _;
 use std::net::TcpStream;
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 
 use hearth_testing::http::raw;
 use hearth_testing::sys;
+use regex::{Captures, Regex};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -325,33 +326,19 @@ impl Transcript {
 
     /// Expands placeholders such as `${x*3}` and `${R1}`.
     fn expand(&self, text: &str) -> String {
-        let (mut out, mut rest) = (String::new(), text);
-        while let Some((before, more)) = rest.split_once("${") {
-            out.push_str(before);
-            let placeholder = more.split_once('}');
-            let repeated = placeholder.and_then(|(placeholder, after)| {
-                let (unit, times) = placeholder.split_once('*')?;
-                Some((unit.repeat(times.parse().ok()?), after))
-            });
-            let revision = placeholder.and_then(|(placeholder, after)| {
-                let number: usize = placeholder.strip_prefix('R')?.parse().ok()?;
-                Some((
-                    self.revisions.get(number.checked_sub(1)?)?.to_string(),
-                    after,
-                ))
-            });
-            match repeated.or(revision) {
-                Some((text, after)) => {
-                    out.push_str(&text);
-                    rest = after;
-                }
-                None => {
-                    out.push_str("${");
-                    rest = more;
-                }
+        static PLACEHOLDER: LazyLock<Regex> =
+            LazyLock::new(|| Regex::new(r"\$\{(R|[^}*]*\*)([0-9]+)}").unwrap());
+        let expanded = PLACEHOLDER.replace_all(text, |found: &Captures<'_>| {
+            let number: usize = found[2].parse().unwrap();
+            match found[1].strip_suffix('*') {
+                Some(unit) => unit.repeat(number),
+                None => self
+                    .revisions
+                    .get(number - 1)
+                    .map_or_else(|| found[0].to_owned(), u64::to_string),
             }
-        }
-        out + rest
+        });
+        expanded.into_owned()
     }
 
     fn format_response(&mut self, response: &str, directives: &Directives) -> String {

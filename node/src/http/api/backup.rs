@@ -1,24 +1,18 @@
 //! `/v1/backup`: a copy of the entire store, streamed at the pace at which the client reads it.
 
-use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::future::ready;
 
 use axum::body::Body;
+use axum::http::Uri;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, stream};
 use hearth_api::schema::Binary;
-use hyper::body::{Body as HttpBody, Frame};
-use tokio::sync::mpsc;
 
 use crate::backups::s3::ChunkWriter;
 use crate::http::extract::consistency::{ReadQuery, read_view};
 use crate::http::openapi::errors;
 use crate::request::admission::Work;
-use crate::request::budget::Permit;
 use crate::request::caller::{Caller, Consistency};
 use crate::request::problem::Problem;
 use crate::server::parameters::Parameters;
@@ -50,53 +44,18 @@ pub(crate) async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem
     let omits_damaged = parameters.flag("omit_damaged")?;
     let store = caller.store().await?;
     let permit = caller.admit(Work::Backup).await?;
-    let (view, mut headers) = read_view(&caller, consistency, None).await?;
-    let (writer, chunks) = ChunkWriter::new();
+    let (view, headers) = read_view(&caller, consistency, None).await?;
+    let (writer, mut chunks) = ChunkWriter::new();
     let backup = store.backup(view).omitting_damaged(omits_damaged);
-    let write_task = Some(Box::pin(backup.write(writer)) as BoxFuture<'static, _>);
-    headers.insert(
-        CONTENT_TYPE,
-        HeaderValue::from_static("application/octet-stream"),
-    );
-    Ok((
-        headers,
-        Body::new(BackupBody {
-            chunks,
-            write_task,
-            _permit: permit,
-        }),
-    )
-        .into_response())
-}
-
-/// The response body. If writing the backup fails, the body is aborted instead of being ended
-/// normally.
-struct BackupBody {
-    chunks: mpsc::Receiver<Bytes>,
-    /// Resolves after the last chunk. `None` once it has resolved.
-    write_task: Option<BoxFuture<'static, io::Result<()>>>,
-    _permit: Permit,
-}
-
-impl HttpBody for BackupBody {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if let Some(chunk) = ready!(self.chunks.poll_recv(cx)) {
-            return Poll::Ready(Some(Ok(Frame::data(chunk))));
-        }
-        let Some(write_task) = &mut self.write_task else {
-            return Poll::Ready(None);
-        };
-        let result = ready!(write_task.as_mut().poll(cx));
-        self.write_task = None;
-        Poll::Ready(result.err().map(|error| {
-            tracing::error!(%error, "failed to write a backup");
-            Err(error)
-        }))
-    }
+    let write_task = backup.write(writer);
+    // If writing the backup fails, the body is aborted instead of being ended normally.
+    let failure = stream::once(async move {
+        let _permit = permit;
+        let error = write_task.await.err()?;
+        tracing::error!(%error, "failed to write a backup");
+        Some(Err(error))
+    });
+    let chunks = stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(Ok);
+    let body = Body::from_stream(chunks.chain(failure.filter_map(ready)));
+    Ok((headers, [(CONTENT_TYPE, "application/octet-stream")], body).into_response())
 }
