@@ -4,15 +4,11 @@ use std::time::Duration;
 
 use axum::http::header::ORIGIN;
 use axum::http::{HeaderName, Method};
-use tower_http::cors::{AllowOrigin, CorsLayer};
+use tower_http::cors::{AllowOrigin, Any, CorsLayer};
 
 /// Request headers that a script may send.
 const REQUEST_HEADERS: &str = "authorization content-type if-fence if-match if-none-match \
     idempotency-key idempotency-key-age last-event-id x-request-id";
-/// Response headers that a script may read, in addition to the CORS-safelisted ones.
-const EXPOSED_HEADERS: &str = "allow etag retry-after hearth-cluster-id hearth-expires-in \
-    hearth-idempotent-replay hearth-leader hearth-node hearth-oldest-revision hearth-request-id \
-    hearth-revision hearth-source hearth-staleness-ms hearth-version";
 /// Time for which a browser may cache a preflight response.
 const MAX_AGE: Duration = Duration::from_secs(600);
 
@@ -25,7 +21,7 @@ pub(super) fn layer(origins: &[String]) -> anyhow::Result<CorsLayer> {
         let origins = origins.iter().map(|origin| origin.parse());
         AllowOrigin::list(origins.collect::<Result<Vec<_>, _>>()?)
     };
-    let names = |list: &'static str| Vec::from_iter(list.split(' ').map(HeaderName::from_static));
+    let headers = REQUEST_HEADERS.split(' ').map(HeaderName::from_static);
     Ok(CorsLayer::new()
         .allow_origin(allowed)
         .allow_methods([
@@ -35,8 +31,8 @@ pub(super) fn layer(origins: &[String]) -> anyhow::Result<CorsLayer> {
             Method::POST,
             Method::DELETE,
         ])
-        .allow_headers(names(REQUEST_HEADERS))
-        .expose_headers(names(EXPOSED_HEADERS))
+        .allow_headers(Vec::from_iter(headers))
+        .expose_headers(Any)
         .max_age(MAX_AGE)
         .vary([ORIGIN]))
 }
