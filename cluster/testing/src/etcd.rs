@@ -27,8 +27,8 @@ pub struct EtcdCluster {
 pub struct EtcdMember {
     /// Client address, for gRPC and the JSON gateway.
     pub address: SocketAddr,
-    /// HTTP client for [`call`].
-    pub client: Client,
+    /// Client of the JSON gateway.
+    client: Client,
     /// File that receives stdout and stderr.
     pub log: PathBuf,
     /// The running process. Set it to `None` to kill the member.
@@ -153,10 +153,7 @@ impl EtcdMember {
 
 /// Calls `method`, for example `kv/put`, through etcd's JSON gateway. Keys and values are in
 /// base64.
-///
-/// # Errors
-/// If the response is not 200 with a JSON body.
-pub async fn call(client: &Client, method: &str, body: &Value) -> Result<Value> {
+async fn call(client: &Client, method: &str, body: &Value) -> Result<Value> {
     let reply = client
         .request(Method::POST, &format!("v3/{method}"), &[], body.to_string())
         .await?;

@@ -42,7 +42,6 @@ pub mod power_loss;
 pub mod process;
 pub mod program;
 pub mod seed;
-pub mod streams;
 pub mod sys;
 pub mod volume;
 pub mod wait;

@@ -420,7 +420,7 @@ impl WriteHistory {
 ///
 /// # Errors
 /// The error reports the number of violations and lists the first ten.
-pub fn ensure_no_violations(violations: &[String]) -> Result<()> {
+pub(crate) fn ensure_no_violations(violations: &[String]) -> Result<()> {
     let count = violations.len();
     ensure!(
         count == 0,
@@ -434,7 +434,7 @@ impl KeyWrite {
     /// Returns a description of the violation if `found` is not a valid result for a later read of
     /// the key.
     #[must_use]
-    pub fn violation(&self, found: Option<&str>) -> Option<String> {
+    fn violation(&self, found: Option<&str>) -> Option<String> {
         const REGISTER: Key = Key::Register(0);
         let Self {
             key,

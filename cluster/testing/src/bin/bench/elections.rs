@@ -77,14 +77,6 @@ impl fmt::Display for Fault {
     }
 }
 
-/// The results of one run.
-struct RunStats {
-    faults: u64,
-    elections: u64,
-    acknowledged: usize,
-    unknown: usize,
-}
-
 pub async fn run(arguments: Arguments) -> Result<()> {
     let kinds = if arguments.fault.is_empty() {
         Fault::value_variants()
@@ -102,21 +94,14 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             .into_iter()
             .filter(|(name, program)| *name == "now" || program.is_some())
         {
-            let stats = run_with_fault(&arguments, *fault, program)
+            let counts = run_with_fault(&arguments, *fault, program)
                 .await
                 .with_context(|| format!("{fault}, {name}"))?;
-            let RunStats {
-                faults,
-                elections,
-                acknowledged,
-                unknown,
-            } = stats;
-            let counts =
-                [faults, elections, acknowledged as u64, unknown as u64].map(|n| n.to_string());
+            let [_, elections, ..] = counts;
             table.add_row(
                 [fault.to_string(), name.to_owned()]
                     .into_iter()
-                    .chain(counts),
+                    .chain(counts.map(|count| count.to_string())),
             );
             let allowed = ELECTIONS_MAX * arguments.seconds.div_ceil(ELECTIONS_PERIOD_SECONDS);
             if *fault == Fault::Resets && program.is_none() && elections > allowed {
@@ -132,12 +117,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 }
 
 /// Repeatedly injects a fault into the leader of a cluster that runs `program`, or the default
-/// server. Fails if an acknowledged write is lost.
+/// server. Returns the numbers of faults, elections, acknowledged writes and unknown outcomes.
+/// Fails if an acknowledged write is lost.
 async fn run_with_fault(
     arguments: &Arguments,
     fault: Fault,
     program: Option<&Path>,
-) -> Result<RunStats> {
+) -> Result<[u64; 4]> {
     let power_loss = (fault == Fault::SlowDisk).then_some(DirectorySemantics::Ext4);
     let mut cluster = Cluster::prepare(Options {
         power_loss,
@@ -168,14 +154,9 @@ async fn run_with_fault(
         write_history.verify(client).await?;
     }
     let elections = term().await? - initial_term;
-    let [acknowledged, unknown] =
-        [Outcome::Acknowledged, Outcome::Unknown].map(|outcome| write_history.count(outcome));
-    Ok(RunStats {
-        faults,
-        elections,
-        acknowledged,
-        unknown,
-    })
+    let [acknowledged, unknown] = [Outcome::Acknowledged, Outcome::Unknown]
+        .map(|outcome| write_history.count(outcome) as u64);
+    Ok([faults, elections, acknowledged, unknown])
 }
 
 fn random_duration(max_ms: u64, rng: &mut StdRng) -> Duration {

@@ -10,7 +10,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use hearth_testing::http::{Client, Outcome};
+use hearth_testing::http::Outcome;
 use hearth_testing::seed;
 use hearth_testing::workload::{Workload, WriteHistory, put_until_acknowledged};
 use rand::RngExt;
@@ -42,7 +42,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut cluster = arguments.servers.start(3, &[]).await?;
     setup::print_machine()?;
     let clients = cluster.clients();
-    let all_nodes: Vec<usize> = (0..clients.len()).collect();
 
     let mut table = output::table(0, ["round", "first write, ms", "at both nodes, ms", "term"]);
     let mut recovery_times = Vec::new();
@@ -50,29 +49,21 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     for round in 1..=arguments.rounds {
         let writes = Workload::start(&clients, arguments.writers, &format!("failover-{round}"));
         writes
-            .wait_acknowledged(&all_nodes, WRITES_BETWEEN_KILLS)
+            .wait_acknowledged(&[0, 1, 2], WRITES_BETWEEN_KILLS)
             .await?;
         let pause = seed::rng(u64::from(round)).random_range(0..PAUSE_MS_MAX);
         tokio::time::sleep(Duration::from_millis(pause)).await;
 
         let leader = cluster.leader().await?;
-        let survivors: Vec<usize> = all_nodes
-            .iter()
-            .copied()
-            .filter(|node| *node != leader)
-            .collect();
+        let survivors = [(leader + 1) % 3, (leader + 2) % 3];
         let killed_at = Instant::now();
         cluster.kill(leader)?;
-        let probes = [0, 1].map(|n| {
-            time_until_writable(
-                &clients[survivors[n]],
-                format!("probe-{round}-{n}"),
-                killed_at,
-            )
-        });
-        let [probe_a, probe_b] = probes;
-        let (probe_a, probe_b) = tokio::join!(probe_a, probe_b);
-        let (probe_a, probe_b) = (probe_a?, probe_b?);
+        let probe = async |node: usize| {
+            let key = format!("probe-{round}-{node}");
+            put_until_acknowledged(&clients[node], &key, "x", WRITES_TIMEOUT).await?;
+            anyhow::Ok(killed_at.elapsed())
+        };
+        let (probe_a, probe_b) = tokio::try_join!(probe(survivors[0]), probe(survivors[1]))?;
         let (first, both) = (probe_a.min(probe_b), probe_a.max(probe_b));
         writes
             .wait_acknowledged(&survivors, WRITES_BETWEEN_KILLS)
@@ -114,12 +105,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
          duplicated or reordered: 0"
     );
     Ok(())
-}
-
-/// Retries a write until it is acknowledged, and returns the time elapsed since `since`.
-async fn time_until_writable(client: &Client, key: String, since: Instant) -> Result<Duration> {
-    put_until_acknowledged(client, &key, "x", WRITES_TIMEOUT).await?;
-    Ok(since.elapsed())
 }
 
 fn ms(time: Duration) -> f64 {

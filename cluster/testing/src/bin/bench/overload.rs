@@ -7,12 +7,8 @@
 //!
 //! Under overload, `--connections` clients together offer `--factor` times the throughput of the
 //! preceding peak window. Each client follows a schedule and sends its next write when it is due,
-//! or immediately if the previous response was late. By default, a client also keeps to its
-//! schedule after a rejection. With `--honour-retry-after` it waits as long as `Retry-After`
-//! specifies, as `hearth` and its library do.
-//!
-//! A third kind of window, `capped`, has as many connections as overload but only as many requests
-//! in flight as the peak. It isolates the cost of the connections themselves.
+//! or immediately if the previous response was late. It also keeps to its schedule after a
+//! rejection, whatever `Retry-After` says.
 //!
 //! For each window, prints the rate of successful writes, the outcomes of the others, and the CPU
 //! time per successful write in the load generator and in the nodes. Fails if the median goodput
@@ -21,7 +17,6 @@
 //! Known limitations: the load generator shares the CPUs with the nodes and therefore slows them
 //! down. Each client has one request in flight, so overdue requests are skipped.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -29,7 +24,6 @@ use hearth_testing::load::{Load, Window};
 use hearth_testing::{Cluster, process};
 use hearth_workload::load::http1::Connection;
 use hearth_workload::load::{Requester, http1};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::output::median;
 use crate::setup::{self, ServerArguments};
@@ -66,12 +60,6 @@ pub struct Arguments {
     /// Number of rounds, each measured at peak and under overload.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Make clients honour the Retry-After header.
-    #[arg(long)]
-    honour_retry_after: bool,
-    /// Also measure all connections with only as many requests in flight as at peak.
-    #[arg(long)]
-    capped: bool,
     #[command(flatten)]
     servers: ServerArguments,
 }
@@ -87,51 +75,31 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     println!("{}", WindowStats::HEADINGS);
     let mut best = (0.0, 1);
     for connections in arguments.peak_connections {
-        let stats = measure_window(&cluster, &LoadShape::closed_loop(connections), window).await?;
+        let stats = measure_window(&cluster, connections, None, window).await?;
         stats.print("closed loop", connections);
         if stats.window.rate() > best.0 {
             best = (stats.window.rate(), connections);
         }
     }
     let peak_connections = best.1;
-    let (mut peaks, mut overloads, mut capped_windows) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut peaks, mut overloads) = (Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
-        let stats =
-            measure_window(&cluster, &LoadShape::closed_loop(peak_connections), window).await?;
+        let stats = measure_window(&cluster, peak_connections, None, window).await?;
         stats.print("peak", peak_connections);
         let offered_rate = stats.window.rate() * arguments.factor;
         peaks.push(stats);
-        let shape = LoadShape {
-            connections: arguments.connections,
-            interval: Some(Duration::from_secs_f64(
-                arguments.connections as f64 / offered_rate,
-            )),
-            honours_retry_after: arguments.honour_retry_after,
-            in_flight_max: arguments.connections,
-        };
-        let stats = measure_window(&cluster, &shape, window).await?;
+        let interval = Duration::from_secs_f64(arguments.connections as f64 / offered_rate);
+        let stats = measure_window(&cluster, arguments.connections, Some(interval), window).await?;
         stats.print("overload", arguments.connections);
         overloads.push(stats);
-        if arguments.capped {
-            let shape = LoadShape {
-                in_flight_max: peak_connections,
-                ..LoadShape::closed_loop(arguments.connections)
-            };
-            let stats = measure_window(&cluster, &shape, window).await?;
-            stats.print("capped", arguments.connections);
-            capped_windows.push(stats);
-        }
     }
     let election_count = term().await? - before;
-    let peak = Summary::from_windows(&peaks);
+    let [peak, overload] =
+        [&peaks, &overloads].map(|windows| median_of(windows, |stats| stats.window.rate()));
     println!();
-    peak.print("peak", &peak);
-    if !capped_windows.is_empty() {
-        Summary::from_windows(&capped_windows).print("capped", &peak);
-    }
-    let overload = Summary::from_windows(&overloads);
-    overload.print("overload", &peak);
-    let ratio = overload.goodput / peak.goodput;
+    print_summary("peak", &peaks, peak);
+    print_summary("overload", &overloads, peak);
+    let ratio = overload / peak;
     println!(
         "median goodput under overload: {:.0} % of the peak; elections: {election_count}",
         ratio * 100.0
@@ -145,66 +113,26 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Medians of several windows.
-struct Summary {
-    goodput: f64,
-    /// CPU time of the load generator per successful write, in µs.
-    generator_cpu_per_success_us: f64,
-    nodes_cpu_per_success_us: f64,
-    /// CPU time of the nodes per request, successful or not, in µs.
-    nodes_cpu_per_request_us: f64,
+/// Returns the median of a metric over `windows`.
+fn median_of(windows: &[WindowStats], metric: fn(&WindowStats) -> f64) -> f64 {
+    median(windows.iter().map(metric).collect())
 }
 
-impl Summary {
-    fn from_windows(windows: &[WindowStats]) -> Self {
-        let median = |metric: fn(&WindowStats) -> f64| median(windows.iter().map(metric).collect());
-        Self {
-            goodput: median(|stats| stats.window.rate()),
-            generator_cpu_per_success_us: median(|stats| {
-                stats.window.cpu_per_success_us(stats.load_cpu_time)
-            }),
-            nodes_cpu_per_success_us: median(|stats| {
-                stats.window.cpu_per_success_us(stats.nodes_cpu_time)
-            }),
-            nodes_cpu_per_request_us: median(|stats| {
-                stats.nodes_cpu_time.as_secs_f64() * 1e6 / stats.sent() as f64
-            }),
-        }
-    }
-
-    fn print(&self, name: &str, peak: &Self) {
-        println!(
-            "{name:<9} median {:>6.0} good/s ({:>3.0} % of the peak); CPU time per successful \
-             write: load {:.1} us, nodes {:.1} us; node CPU time per request: {:.1} us",
-            self.goodput,
-            self.goodput / peak.goodput * 100.0,
-            self.generator_cpu_per_success_us,
-            self.nodes_cpu_per_success_us,
-            self.nodes_cpu_per_request_us,
-        );
-    }
-}
-
-/// The behaviour of the clients during one window.
-struct LoadShape {
-    connections: usize,
-    /// Interval between the writes of one client. If `None`, the next write is sent as soon as the
-    /// previous one completes.
-    interval: Option<Duration>,
-    honours_retry_after: bool,
-    /// Maximum number of clients with a request in flight. The others wait.
-    in_flight_max: usize,
-}
-
-impl LoadShape {
-    fn closed_loop(connections: usize) -> Self {
-        Self {
-            connections,
-            interval: None,
-            honours_retry_after: true,
-            in_flight_max: connections,
-        }
-    }
+fn print_summary(name: &str, windows: &[WindowStats], peak_goodput: f64) {
+    let goodput = median_of(windows, |stats| stats.window.rate());
+    println!(
+        "{name:<9} median {goodput:>6.0} good/s ({:>3.0} % of the peak); CPU time per successful \
+         write: load {:.1} us, nodes {:.1} us; node CPU time per request: {:.1} us",
+        goodput / peak_goodput * 100.0,
+        median_of(windows, |stats| stats
+            .window
+            .cpu_per_success_us(stats.load_cpu_time)),
+        median_of(windows, |stats| stats
+            .window
+            .cpu_per_success_us(stats.nodes_cpu_time)),
+        median_of(windows, |stats| stats.nodes_cpu_time.as_secs_f64() * 1e6
+            / stats.sent() as f64),
+    );
 }
 
 /// The measurements of one window.
@@ -254,21 +182,15 @@ impl WindowStats {
     }
 }
 
+/// Each client sends a write per `interval`. Without an interval, it sends the next write as soon
+/// as the previous one completes, and honours `Retry-After`.
 async fn measure_window(
     cluster: &Cluster,
-    shape: &LoadShape,
+    connections: usize,
+    interval: Option<Duration>,
     window: Duration,
 ) -> Result<WindowStats> {
-    let &LoadShape {
-        connections,
-        interval,
-        honours_retry_after,
-        in_flight_max,
-    } = shape;
-    let (in_flight, value) = (
-        Arc::new(Semaphore::new(in_flight_max)),
-        "v".repeat(VALUE_BYTES),
-    );
+    let value = "v".repeat(VALUE_BYTES);
     let request = |key| http1::put(&format!("/v1/kv/overload/{}", key % KEYS_TOTAL), &value);
     // Stagger the first requests, so that they are not all due at once.
     let stagger = interval.unwrap_or(Duration::from_millis(50));
@@ -282,9 +204,7 @@ async fn measure_window(
                 .collect(),
             due: Instant::now() + stagger.mul_f64(number as f64 / connections as f64),
             interval: interval.unwrap_or_default(),
-            honours_retry_after,
-            in_flight: Arc::clone(&in_flight),
-            permit: None,
+            honours_retry_after: interval.is_none(),
         });
     let mut load = Load::start_without_timeout(writers.collect());
     load.run_for(WARMUP).await;
@@ -306,9 +226,6 @@ struct ScheduledWriter {
     due: Instant,
     interval: Duration,
     honours_retry_after: bool,
-    /// Limits the requests in flight across all writers.
-    in_flight: Arc<Semaphore>,
-    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Requester for ScheduledWriter {
@@ -317,13 +234,10 @@ impl Requester for ScheduledWriter {
 
     async fn ready(&mut self, _: Instant) -> Option<Instant> {
         tokio::time::sleep_until(self.due.into()).await;
-        // The semaphore is never closed.
-        self.permit = Some(Arc::clone(&self.in_flight).acquire_owned().await.ok()?);
         Some(Instant::now())
     }
 
     async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
-        let _permit = self.permit.take();
         self.requests.rotate_left(1);
         let response = self.connection.send(&self.requests[0]).await;
         // Missed slots are skipped. Catching up would amount to an unbounded queue in the client.

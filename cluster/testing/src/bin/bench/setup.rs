@@ -32,10 +32,9 @@ impl ServerArguments {
 }
 
 /// Measures the disk that clusters use, and prints a description of the machine.
-pub fn print_machine() -> Result<machine::Machine> {
-    let machine = machine::describe(tempfile::tempdir()?.path())?;
-    println!("{machine}");
-    Ok(machine)
+pub fn print_machine() -> Result<()> {
+    println!("{}", machine::describe(tempfile::tempdir()?.path())?);
+    Ok(())
 }
 
 /// Writes a peer secret into `directory` and returns the flag that enables peer TLS with it.

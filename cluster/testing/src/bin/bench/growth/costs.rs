@@ -1,21 +1,22 @@
 //! Measures the cost of operations on a cluster of a given size.
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Error, Result, ensure};
+use anyhow::{Context, Error, Result, ensure};
 use hearth_client::batch;
 use hearth_client::client::Client;
 use hearth_client::kv::Consistency;
 use hearth_client::options::Options;
 use hearth_testing::checkpoints::CheckpointMonitor;
+use hearth_testing::events::EventStream;
 use hearth_testing::load::Load;
-use hearth_testing::streams::Watchers;
 use hearth_testing::{Cluster, wait};
 use hearth_workload::load::http1;
 use hearth_workload::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
+use tokio::time::timeout;
 
 use super::Costs;
+use crate::output::median;
 use crate::requests::{self, BATCH_PUTS, Operation};
 use crate::setup::{self, ServerArguments};
 
@@ -29,6 +30,7 @@ const PAGE_KEYS: u32 = 100;
 const CHANGED_BATCHES: u32 = 31;
 /// Number of watch events measured, one at a time.
 const EVENTS: u32 = 100;
+const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of ages appended per request.
 const AGES_PER_REQUEST: u32 = 1000;
 /// Interval between checkpoints.
@@ -93,9 +95,13 @@ impl PopulatedCluster {
         Ok(populated)
     }
 
-    /// Returns the HTTP address of one of the nodes.
-    pub fn node_address(&self) -> SocketAddr {
-        self.cluster.node(0).http
+    /// Opens `count` watch streams, each on a distinct prefix that is never written to.
+    pub async fn open_idle_watches(&self, count: u32) -> Result<Vec<EventStream>> {
+        let (client, mut streams) = (&self.cluster.node(0).client, Vec::new());
+        for number in 0..count {
+            streams.push(client.watch(&format!("idle/{number}/"), "").await?);
+        }
+        Ok(streams)
     }
 
     /// Measures the CPU time per request of each type, summed over all nodes, in microseconds.
@@ -103,17 +109,14 @@ impl PopulatedCluster {
         let get = http1::get(&format!("/v1/kv/{KEY_PLACEHOLDER}/0"));
         let page = http1::get(&format!("/v1/kv?after={KEY_PLACEHOLDER}&limit={PAGE_KEYS}"));
         Ok(vec![
+            ("put µs", self.cpu_per_request(&self.put_request()).await?),
             (
-                "put µs".to_owned(),
-                self.cpu_per_request(&self.put_request()).await?,
-            ),
-            (
-                "get µs".to_owned(),
+                "get µs",
                 self.cpu_per_request(&Request::new(get, Some(self.size.value_bytes)))
                     .await?,
             ),
             (
-                "page of 100 µs".to_owned(),
+                "page of 100 µs",
                 self.cpu_per_request(&Request::new(page, None)).await?,
             ),
         ])
@@ -123,18 +126,7 @@ impl PopulatedCluster {
     /// usage.
     pub async fn maintenance_costs(&mut self) -> Result<Costs> {
         let keys = f64::from(self.size.keys);
-        let mut watcher = Watchers::open(self.node_address(), 1).await?;
-        let mut events = Vec::new();
-        for event in 0..EVENTS {
-            events.push(
-                watcher
-                    .measure_fanout(self.node_address(), event, self.size.value_bytes)
-                    .await?,
-            );
-        }
-        drop(watcher);
-        events.sort_unstable();
-        let event = events[events.len() / 2];
+        let event = self.measure_event().await?;
 
         let checkpoint = self.measure_checkpoint().await?;
         let backup = self.measure_backup().await? / keys;
@@ -145,12 +137,32 @@ impl PopulatedCluster {
         self.cluster.restart(restarted).await?;
         let start = micros(started.elapsed()) / keys;
         Ok(vec![
-            ("event µs".to_owned(), micros(event)),
-            ("checkpoint µs/change".to_owned(), checkpoint),
-            ("backup µs/key".to_owned(), backup),
-            ("start µs/key".to_owned(), start),
-            ("memory bytes/key".to_owned(), resident_bytes as f64 / keys),
+            ("event µs", event),
+            ("checkpoint µs/change", checkpoint),
+            ("backup µs/key", backup),
+            ("start µs/key", start),
+            ("memory bytes/key", resident_bytes as f64 / keys),
         ])
+    }
+
+    /// Measures the median time from sending a put until a watcher has its event.
+    async fn measure_event(&self) -> Result<f64> {
+        let (client, value) = (
+            &self.cluster.node(0).client,
+            "v".repeat(self.size.value_bytes),
+        );
+        let (mut events, mut latencies) = (client.watch("hot/", "").await?, Vec::new());
+        for number in 0..EVENTS {
+            let (key, sent) = (format!("hot/{number}"), Instant::now());
+            let arrival = async {
+                timeout(EVENT_TIMEOUT, events.next_event())
+                    .await??
+                    .context("the stream ended")?;
+                Ok(micros(sent.elapsed()))
+            };
+            latencies.push(tokio::try_join!(client.put_key_reply(&key, &value), arrival)?.1);
+        }
+        Ok(median(latencies))
     }
 
     /// Measures the checkpoint time per changed key.
@@ -171,7 +183,7 @@ impl PopulatedCluster {
     /// Measures the time to download a backup. A follower that is far behind receives the same
     /// stream.
     async fn measure_backup(&self) -> Result<f64> {
-        let client = Client::new(vec![self.node_address().into()], Options::default())?;
+        let client = Client::new(vec![self.cluster.node(0).http.into()], Options::default())?;
         let started = Instant::now();
         let (mut download, mut bytes) = (client.backup(Consistency::Linearizable).await?, 0);
         while let Some(chunk) = download.next_chunk().await.map_err(Error::msg)? {
@@ -269,7 +281,7 @@ pub async fn age_append_costs(populated: &PopulatedCluster, ages: u32) -> Result
     let body = format!(r#"{{"name": "{name}", "age": 40}}"#);
     let append = requests::encode_with_body("PUT /age", "application/json", body.as_bytes());
     Ok(vec![(
-        "append µs".to_owned(),
+        "append µs",
         populated
             .cpu_per_request(&Request::new(append, None))
             .await?,

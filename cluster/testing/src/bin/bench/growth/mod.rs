@@ -12,14 +12,12 @@
 mod costs;
 mod plot;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use comfy_table::Table;
-use hearth_testing::streams;
-use serde_json::{Value, json};
 
 use self::costs::{ClusterSize, PopulatedCluster, age_append_costs};
 use crate::output;
@@ -55,12 +53,6 @@ pub struct Arguments {
     /// Measurement time per request type, in seconds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Read results from a file written by --json instead of measuring.
-    #[arg(long, value_name = "PATH", conflicts_with = "json")]
-    from: Option<PathBuf>,
-    /// Write the results to this file as JSON.
-    #[arg(long, value_name = "PATH")]
-    json: Option<PathBuf>,
     /// Write a plot of cost against key count to this file as SVG.
     #[arg(long, value_name = "PATH")]
     svg: Option<PathBuf>,
@@ -85,7 +77,7 @@ enum Dimension {
 }
 
 impl Dimension {
-    /// Returns the heading of this dimension's column, which also identifies it in JSON.
+    /// Returns the heading of this dimension's column.
     fn heading(self) -> &'static str {
         match self {
             Self::Keys => "keys, one node",
@@ -99,7 +91,7 @@ impl Dimension {
 }
 
 /// Named cost measurements.
-type Costs = Vec<(String, f64)>;
+type Costs = Vec<(&'static str, f64)>;
 
 /// The results of scaling one dimension.
 struct Series {
@@ -108,21 +100,7 @@ struct Series {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    if let Some(path) = &arguments.from {
-        let text =
-            std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-        let results = from_json(&text).with_context(|| {
-            format!(
-                "{} was not written by `bench growth --json`",
-                path.display()
-            )
-        })?;
-        results
-            .iter()
-            .for_each(|series| println!("\n{}", table(series)));
-        return write_plot(&arguments, &results);
-    }
-    let machine = setup::print_machine()?;
+    setup::print_machine()?;
     let mut results = Vec::new();
     for dimension in &arguments.only {
         let series = Series {
@@ -135,23 +113,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         }
         results.push(series);
     }
-    if let Some(path) = &arguments.json {
-        let series: Vec<Value> = results.iter().map(Series::to_json).collect();
-        let all = json!({ "machine": machine.to_string(), "series": series });
-        write(path, &format!("{all:#}\n"))?;
+    if let Some(path) = &arguments.svg {
+        let svg = plot::render_svg(&results).context("draw the plot")?;
+        std::fs::write(path, svg).with_context(|| format!("write {}", path.display()))?;
     }
-    write_plot(&arguments, &results)
-}
-
-fn write_plot(arguments: &Arguments, results: &[Series]) -> Result<()> {
-    match &arguments.svg {
-        Some(path) => write(path, &plot::render_svg(results).context("draw the plot")?),
-        None => Ok(()),
-    }
-}
-
-fn write(path: &Path, text: &str) -> Result<()> {
-    std::fs::write(path, text).with_context(|| format!("write {}", path.display()))
+    Ok(())
 }
 
 async fn measure_dimension(
@@ -159,14 +125,19 @@ async fn measure_dimension(
     arguments: &Arguments,
 ) -> Result<Vec<(u32, Costs)>> {
     let window = Duration::from_secs(arguments.seconds);
-    let servers = &arguments.servers;
     let powers_of_ten = |from: u32, to: u32| {
         std::iter::successors(Some(from), |n| n.checked_mul(10)).take_while(move |n| *n <= to)
     };
-    let default_size = ClusterSize {
-        nodes: 1,
-        keys: KEYS,
-        value_bytes: VALUE_BYTES,
+    let start = |nodes, keys, value_bytes| {
+        PopulatedCluster::start(
+            &arguments.servers,
+            ClusterSize {
+                nodes,
+                keys,
+                value_bytes,
+            },
+            window,
+        )
     };
     let mut steps = Vec::new();
     match dimension {
@@ -176,16 +147,7 @@ async fn measure_dimension(
                 _ => (3, arguments.keys_max / 10),
             };
             for keys in powers_of_ten(1000, keys_max) {
-                let mut populated = PopulatedCluster::start(
-                    servers,
-                    ClusterSize {
-                        nodes,
-                        keys,
-                        ..default_size
-                    },
-                    window,
-                )
-                .await?;
+                let mut populated = start(nodes, keys, VALUE_BYTES).await?;
                 let mut costs = populated.request_costs().await?;
                 costs.extend(populated.maintenance_costs().await?);
                 steps.push((keys, costs));
@@ -194,16 +156,7 @@ async fn measure_dimension(
         Dimension::Values => {
             for value_bytes in [16, 256, 4 << 10, 64 << 10, 1 << 20] {
                 let keys = KEYS.min(u32::try_from(TOTAL_VALUE_BYTES_MAX / value_bytes)?);
-                let populated = PopulatedCluster::start(
-                    servers,
-                    ClusterSize {
-                        keys,
-                        value_bytes,
-                        ..default_size
-                    },
-                    window,
-                )
-                .await?;
+                let populated = start(1, keys, value_bytes).await?;
                 steps.push((
                     u32::try_from(value_bytes)?,
                     populated.request_costs().await?,
@@ -212,29 +165,20 @@ async fn measure_dimension(
         }
         Dimension::Nodes => {
             for nodes in [1, 3, 5, 7] {
-                let populated = PopulatedCluster::start(
-                    servers,
-                    ClusterSize {
-                        nodes,
-                        ..default_size
-                    },
-                    window,
-                )
-                .await?;
+                let populated = start(nodes, KEYS, VALUE_BYTES).await?;
                 steps.push((u32::try_from(nodes)?, populated.request_costs().await?));
             }
         }
         Dimension::Watchers => {
             for watchers in [0, 100, 1000, 10_000] {
-                let populated = PopulatedCluster::start(servers, default_size, window).await?;
-                let streams =
-                    streams::open_idle_watches(populated.node_address(), watchers).await?;
-                steps.push((u32::try_from(watchers)?, populated.request_costs().await?));
+                let populated = start(1, KEYS, VALUE_BYTES).await?;
+                let streams = populated.open_idle_watches(watchers).await?;
+                steps.push((watchers, populated.request_costs().await?));
                 drop(streams);
             }
         }
         Dimension::Ages => {
-            let populated = PopulatedCluster::start(servers, default_size, window).await?;
+            let populated = start(1, KEYS, VALUE_BYTES).await?;
             for ages in [0, 1_000_000] {
                 steps.push((ages, age_append_costs(&populated, ages).await?));
             }
@@ -249,7 +193,7 @@ fn table(series: &Series) -> Table {
         .first()
         .into_iter()
         .flat_map(|(_, costs)| costs)
-        .map(|(name, _)| name.as_str());
+        .map(|(name, _)| *name);
     let mut table = output::table(0, std::iter::once(series.dimension.heading()).chain(names));
     for (step, costs) in &series.steps {
         let costs = costs
@@ -274,29 +218,4 @@ fn scaling_summary(series: &Series) -> Option<String> {
         "with {keys_max} keys, a put costs {put:.2} times and a get {get:.2} times as much as \
          with {KEYS}; target: at most {RATIO_MAX:.2}"
     ))
-}
-
-impl Series {
-    fn to_json(&self) -> Value {
-        json!({ "growing": self.dimension.heading(), "steps": self.steps })
-    }
-}
-
-fn from_json(text: &str) -> Result<Vec<Series>> {
-    let all: Value = serde_json::from_str(text)?;
-    let series = all["series"]
-        .as_array()
-        .context("the field `series` is missing")?;
-    let read = series.iter().map(|series| {
-        let is_match = |dimension: &&Dimension| series["growing"] == dimension.heading();
-        let dimension = *Dimension::value_variants()
-            .iter()
-            .find(is_match)
-            .context("the field `growing` names an unknown dimension")?;
-        Ok(Series {
-            dimension,
-            steps: serde_json::from_value(series["steps"].clone())?,
-        })
-    });
-    read.collect()
 }

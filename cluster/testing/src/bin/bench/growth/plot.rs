@@ -94,7 +94,7 @@ fn draw_chart(
         let sample = [(legend_x, legend_y + 6), (legend_x + 20, legend_y + 6)];
         area.draw(&PathElement::new(sample, colour.stroke_width(2)))?;
         area.draw(&Text::new(
-            name.clone(),
+            *name,
             (legend_x + 28, legend_y),
             ("sans-serif", 14),
         ))?;

@@ -79,22 +79,11 @@ pub fn put_operations(numbers: impl Iterator<Item = usize>, value_bytes: usize) 
     numbers.map(put).collect::<Vec<_>>().join(",")
 }
 
-/// A connection pool and a token.
+/// A client with a token.
 #[derive(Clone)]
-pub struct ApiClient {
-    client: Client,
-    /// Value of the `Authorization` header.
-    pub authorization: String,
-}
+pub struct ApiClient(pub Client);
 
 impl ApiClient {
-    pub fn new(client: Client, token: &str) -> Self {
-        Self {
-            client,
-            authorization: format!("Bearer {token}"),
-        }
-    }
-
     /// Creates a token and returns a client that uses it.
     pub async fn with_new_token(&self, name: &str, role: &str) -> Result<Self> {
         let request = Request::post(
@@ -102,12 +91,10 @@ impl ApiClient {
             json!({ "name": name, "role": role }).to_string(),
         );
         let created = self.send(&request, &[200, 201]).await?.json()?;
-        Ok(Self::new(
-            self.client.clone(),
-            created["token"]
-                .as_str()
-                .context("the response has no token")?,
-        ))
+        let token = created["token"]
+            .as_str()
+            .context("the response has no token")?;
+        Ok(Self(self.0.with_token(Some(token))))
     }
 
     /// Sends `request` once and waits for the response headers.
@@ -115,13 +102,8 @@ impl ApiClient {
         &self,
         Request { method, path, body }: &Request,
     ) -> Result<Response<Incoming>> {
-        self.client
-            .send_streaming(
-                method.clone(),
-                path,
-                &[("authorization", &self.authorization)],
-                body.clone(),
-            )
+        self.0
+            .send_streaming(method.clone(), path, &[], body.clone())
             .await
     }
 
@@ -129,11 +111,10 @@ impl ApiClient {
     /// in `statuses`.
     pub async fn send(&self, request: &Request, statuses: &[u16]) -> Result<Reply> {
         let (Request { method, path, body }, start) = (request, Instant::now());
-        let headers = [("authorization", self.authorization.as_str())];
         loop {
             let reply = self
-                .client
-                .request(method.clone(), path, &headers, body.clone())
+                .0
+                .request(method.clone(), path, &[], body.clone())
                 .await?;
             let (status, text) = (reply.status, reply.text());
             if statuses.contains(&status)

@@ -18,13 +18,12 @@ mod scenarios;
 
 use std::net::SocketAddr;
 use std::num::{NonZeroU32, NonZeroUsize};
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hearth_testing::http::{Client, metric_sum};
 use hearth_testing::load::Window;
-use hearth_testing::{Cluster, credentials, seed};
+use hearth_testing::{Cluster, Options, seed};
 use hearth_workload::load::http1::Connection;
 use hearth_workload::load::request::KEY_PLACEHOLDER;
 use hearth_workload::load::{KeyDistribution, LoadRunner, Pace, Plan, Requester, request};
@@ -76,9 +75,6 @@ fn parse_seconds(text: &str) -> Result<Duration> {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let secrets = directory.path().join("secrets");
-    credentials::generate(&["n1=127.0.0.1".to_owned()], &secrets).await?;
     setup::print_machine()?;
     let (mut selected, baseline, only) = (scenarios::all(), scenarios::baseline(), &arguments.only);
     let names: Vec<_> = selected
@@ -101,7 +97,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     eprintln!("\n{}", ScenarioResult::HEADER);
     let (mut rows, mut baselines, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
     for scenario in &selected {
-        match measure(&arguments, &secrets, scenario).await {
+        match measure(&arguments, scenario).await {
             Ok(row) => {
                 baselines.extend((row.name == baseline.name).then(|| row.victim.quantile_ms(0.99)));
                 invalid.extend((!row.other.is_valid()).then_some(row.name));
@@ -136,34 +132,16 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Starts a cluster that requires tokens. Returns the cluster, its leader's address, and an admin
-/// client connected to the leader.
-async fn start_cluster(
-    arguments: &Arguments,
-    secrets: &Path,
-) -> Result<(Cluster, SocketAddr, ApiClient)> {
-    let flag = format!(
-        "--security-tokens={}",
-        secrets.join("tokens.toml").display()
-    );
-    let mut cluster = arguments.servers.start(3, &[&flag]).await?;
+async fn measure(arguments: &Arguments, scenario: &Scenario) -> Result<ScenarioResult> {
+    let mut cluster = Cluster::prepare(Options {
+        authentication: true,
+        ..arguments.servers.options(3, &[])
+    })?;
+    cluster.restart_all().await?;
     let leader = cluster.leader().await?;
-    let address = cluster.node(leader).http;
-    let token =
-        std::fs::read_to_string(secrets.join("admin.token")).context("read the admin token")?;
-    Ok((
-        cluster,
-        address,
-        ApiClient::new(Client::with_timeout(address, TIMEOUT)?, token.trim()),
-    ))
-}
-
-async fn measure(
-    arguments: &Arguments,
-    secrets: &Path,
-    scenario: &Scenario,
-) -> Result<ScenarioResult> {
-    let (cluster, leader, admin) = start_cluster(arguments, secrets).await?;
+    let leader = cluster.node(leader);
+    let admin =
+        ApiClient(Client::with_timeout(leader.http, TIMEOUT)?.with_token(leader.client.token()));
     let victim = admin.with_new_token("victim", "write").await?;
     let other = admin.with_new_token("other", "admin").await?;
     let mut clients = Vec::new();
@@ -172,7 +150,8 @@ async fn measure(
     }
 
     let begin = Instant::now() + WARMUP;
-    let mut victim = Victim::start(arguments, leader, &victim.authorization, begin)?;
+    let token = victim.0.token().context("the victim has no token")?;
+    let mut victim = Victim::start(arguments, leader.http, token, begin)?;
     tokio::time::sleep_until(begin.into()).await;
     let mut memory = MemoryPeaks {
         resident_before: resident_bytes(&cluster)?,
@@ -216,13 +195,13 @@ impl Victim {
     fn start(
         arguments: &Arguments,
         node: SocketAddr,
-        authorization: &str,
+        token: &str,
         begin: Instant,
     ) -> Result<LoadRunner> {
         let put = format!(
             "PUT /v1/kv/{KEY_PLACEHOLDER} HTTP/1.1\r\n\
              Host: node\r\n\
-             Authorization: {authorization}\r\n\
+             Authorization: Bearer {token}\r\n\
              Content-Length: {SMALL_VALUE_BYTES}\r\n\
              \r\n\
              {}",

@@ -18,17 +18,6 @@ const KEYS_PER_MIB: u32 = 256;
 const ROWS: u64 = 10;
 const SAMPLES_PER_SECOND: u32 = 4;
 
-/// Sizes at one point in time, in MiB.
-#[derive(Default)]
-struct Sample {
-    live: f64,
-    history: f64,
-    state: f64,
-    log: f64,
-    /// `state` relative to `live` plus `history`.
-    ratio: f64,
-}
-
 pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     let data_mib = arguments.data_mib / 4;
     println!("\n{data_mib} MiB of 4 KiB values on one node, overwritten continuously");
@@ -50,7 +39,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     ];
     let (mut table, mut ratios) = (output::table(0, header), Vec::new());
     for _ in 0..ROWS {
-        let mut peak = Sample::default();
+        let (mut peak_ratio, mut peak_mib) = (0.0, [0.0; 4]);
         for _ in 0..arguments.seconds * u64::from(SAMPLES_PER_SECOND) / ROWS {
             tokio::time::sleep(Duration::from_secs(1) / SAMPLES_PER_SECOND).await;
             let live = mib(node.client.metric("hearth_store_bytes").await?);
@@ -59,21 +48,16 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
             let log = mib(disk_bytes(&node.data_dir.join("log"))?);
             let ratio = state / (live + history);
             ratios.push(ratio);
-            if ratio > peak.ratio {
-                peak = Sample {
-                    live,
-                    history,
-                    state,
-                    log,
-                    ratio,
-                };
+            if ratio > peak_ratio {
+                (peak_ratio, peak_mib) = (ratio, [live, history, state, log]);
             }
         }
         let rate = writes.take_window().ensure_no_errors()?.rate();
-        let columns = [rate, peak.live, peak.history, peak.state, peak.log];
-        let mut row = columns.map(|value| format!("{value:.0}")).to_vec();
-        row.push(format!("{:.2}", peak.ratio));
-        table.add_row(row);
+        let columns = [rate]
+            .into_iter()
+            .chain(peak_mib)
+            .map(|value| format!("{value:.0}"));
+        table.add_row(columns.chain([format!("{peak_ratio:.2}")]));
     }
     let peak_ratio = ratios.iter().copied().fold(0.0, f64::max);
     println!(

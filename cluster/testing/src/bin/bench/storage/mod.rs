@@ -102,13 +102,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// A row of a comparison.
-struct Quantity {
-    /// The name, including the unit.
-    name: &'static str,
-    /// Maximum ratio of Hearth's result to that of the reference system, if there is a target.
-    ratio_max: Option<f64>,
-}
+/// A row of a comparison: its name, including the unit, and the maximum ratio of Hearth's result to
+/// that of the reference system, if there is a target.
+type Quantity = (&'static str, Option<f64>);
 
 /// Runs `measure` on new clusters of each of `systems` in alternation, and prints the medians. Only
 /// one cluster runs at a time. A second system serves as the reference for the first.
@@ -136,16 +132,16 @@ async fn compare<const N: usize>(
     header.extend(systems.iter().map(|(system, _)| system.to_string()));
     header.extend(["ratio", "target"].map(str::to_owned));
     let mut table = output::table(1, header);
-    for (i, quantity) in quantities.iter().enumerate() {
+    for (i, (name, ratio_max)) in quantities.iter().enumerate() {
         let medians: Vec<f64> = results
             .iter()
             .map(|rounds| median(rounds.iter().map(|round| round[i]).collect()))
             .collect();
-        let mut row = vec![quantity.name.to_owned()];
+        let mut row = vec![name.to_string()];
         row.extend(medians.iter().map(|median| format!("{median:.2}")));
         if let [hearth, reference] = medians[..] {
             row.push(format!("{:.2}", hearth / reference));
-            row.extend(quantity.ratio_max.map(|max| format!("at most {max:.2}")));
+            row.extend(ratio_max.map(|max| format!("at most {max:.2}")));
         }
         table.add_row(row);
     }

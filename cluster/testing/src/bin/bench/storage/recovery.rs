@@ -14,8 +14,8 @@ use hearth_workload::load::Requester;
 use tokio::time::Interval;
 
 use super::{
-    Arguments, FILL_CONNECTIONS, Quantity, REPEATS, backup_command, command, compare,
-    measure_restarts, time_command,
+    Arguments, FILL_CONNECTIONS, REPEATS, backup_command, command, compare, measure_restarts,
+    time_command,
 };
 use crate::output::median;
 use crate::requests::{self, Operation};
@@ -50,7 +50,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
         &systems,
         &arguments.servers,
         arguments.rounds,
-        quantities.map(|(name, ratio_max)| Quantity { name, ratio_max }),
+        quantities,
         async |target, directory| measure(arguments, target, directory).await,
     )
     .await

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use hearth_testing::binary;
 use hearth_testing::checkpoints::CheckpointMonitor;
 
-use super::{Arguments, FILL_CONNECTIONS, Quantity, compare, measure_restarts};
+use super::{Arguments, FILL_CONNECTIONS, compare, measure_restarts};
 use crate::requests::{self, BATCH_PUTS, Operation};
 use crate::setup::ServerArguments;
 use crate::versus::options::System;
@@ -37,7 +37,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
         &systems,
         &servers,
         arguments.rounds,
-        quantities.map(|(name, ratio_max)| Quantity { name, ratio_max }),
+        quantities,
         async |target, _| measure(arguments.keys, target).await,
     )
     .await

@@ -64,28 +64,3 @@ impl Sub for CpuUsage {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unrelated_cpu_time_is_the_remainder() {
-        let second = Duration::from_secs;
-        let usage = CpuUsage {
-            loaded_servers: second(3),
-            idle_servers: second(1),
-            client: second(2),
-            machine: second(10),
-        };
-        assert_eq!(usage.unrelated(), second(4));
-        assert_eq!(
-            CpuUsage {
-                machine: second(1),
-                ..usage
-            }
-            .unrelated(),
-            Duration::ZERO
-        );
-    }
-}

@@ -52,7 +52,7 @@ pub mod target;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use hearth_testing::binary;
 use hearth_testing::load::Load;
 
@@ -66,17 +66,9 @@ use crate::setup;
 const PRELOAD_CONNECTIONS: u32 = 64;
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    if let Some(parent) = &arguments.directory {
-        tempfile::env::override_temp_dir(parent).map_err(|set| {
-            anyhow!(
-                "the temporary directory is already set to {}",
-                set.display()
-            )
-        })?;
-    }
     let directory =
         tempfile::TempDir::with_prefix("hearth-versus-").context("create the data directory")?;
-    let machine = setup::print_machine()?;
+    setup::print_machine()?;
     let targets = start(&arguments, directory.path()).await?;
     for target in &targets {
         preload(target, arguments.keys)
@@ -88,15 +80,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         .map(|target| target.version.clone())
         .collect();
     let report = Report {
-        machine,
         programs,
         subject: targets[0].system,
         rounds: measure(&arguments, &targets).await?,
     };
     println!("{report}");
-    arguments
-        .json
-        .map_or(Ok(()), |file| report.write_json(&file))
+    Ok(())
 }
 
 async fn start(arguments: &Arguments, directory: &Path) -> Result<Vec<TargetCluster>> {

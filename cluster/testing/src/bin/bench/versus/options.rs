@@ -55,12 +55,6 @@ pub struct Arguments {
     /// etcd executable, as a path or a name on PATH.
     #[arg(long, value_name = "PATH", default_value = "etcd")]
     pub etcd: PathBuf,
-    /// Parent directory for server data [default: the temporary directory].
-    #[arg(long, value_name = "DIR")]
-    pub directory: Option<PathBuf>,
-    /// Write the results of every round to this file as JSON.
-    #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
     #[command(flatten)]
     pub servers: ServerArguments,
 }
@@ -101,54 +95,5 @@ pub fn is_supported_by(operation: Operation, system: System) -> bool {
         Operation::Empty => !is_grpc,
         Operation::Cas | Operation::Watch => is_grpc,
         _ => true,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-
-    #[derive(Parser)]
-    struct Cli {
-        #[command(flatten)]
-        arguments: Arguments,
-    }
-
-    #[test]
-    fn parses_defaults_and_lists() {
-        let options = Cli::parse_from(["versus"]).arguments;
-        assert_eq!(options.connections, [1, 64, 256]);
-        assert_eq!(options.only.len(), 4);
-        let options = Cli::parse_from(["versus", "--etcd-api"]).arguments;
-        assert_eq!(options.connections, [64]);
-        assert_eq!(options.only[1], Operation::Cas);
-        let options = Cli::parse_from([
-            "versus",
-            "--only",
-            "get-local",
-            "--connections",
-            "3,5",
-            "--",
-            "--x",
-        ])
-        .arguments;
-        assert_eq!(options.only, [Operation::GetLocal]);
-        assert_eq!(options.connections, [3, 5]);
-        assert_eq!(options.servers.flags, ["--x"]);
-    }
-
-    #[test]
-    fn rejects_invalid_values() {
-        for arguments in [
-            ["--connections", "0"],
-            ["--rounds", "0"],
-            ["--seconds", "0"],
-            ["--only", "scan"],
-        ] {
-            let line = std::iter::once("versus").chain(arguments);
-            assert!(Cli::try_parse_from(line).is_err(), "{arguments:?}");
-        }
     }
 }

@@ -1,13 +1,9 @@
 //! Summarizes the rounds in a table of medians and of ratios between Hearth and the other systems.
 
 use std::fmt;
-use std::path::Path;
 
-use anyhow::{Context, Result};
 use comfy_table::presets::ASCII_MARKDOWN;
 use comfy_table::{CellAlignment, Table};
-use hearth_testing::machine::Machine;
-use serde_json::{Value, json};
 
 use super::options::System;
 use super::round::{METRICS, Round};
@@ -35,8 +31,6 @@ const ETCD_API_TARGETS: [(Operation, usize, Target); 4] = [
 /// The results of a benchmark run.
 #[derive(Debug)]
 pub struct Report {
-    /// Machine on which the benchmark ran.
-    pub machine: Machine,
     /// Names and versions of the servers under test.
     pub programs: Vec<String>,
     /// System that is compared with the others.
@@ -46,21 +40,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// Writes every round to `file`.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
-    pub fn write_json(&self, file: &Path) -> Result<()> {
-        let rounds: Vec<Value> = self.rounds.iter().map(Round::to_json).collect();
-        let all = json!({
-            "machine": self.machine.to_json(),
-            "programs": self.programs,
-            "rounds": rounds,
-        });
-        std::fs::write(file, format!("{all:#}\n"))
-            .with_context(|| format!("write {}", file.display()))
-    }
-
     fn matching_rounds(
         &self,
         operation: Operation,
@@ -314,9 +293,7 @@ mod tests {
                 round(System::Etcd, number, rate / 2.0, 0),
             ]
         });
-        let machine = hearth_testing::machine::describe(&std::env::temp_dir()).unwrap();
         let report = Report {
-            machine,
             programs: Vec::new(),
             subject: System::Hearth,
             rounds: rounds.concat(),

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_testing::load::Load;
-use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::cpu::CpuUsage;
@@ -48,14 +47,14 @@ pub struct Round {
     pub leader_changed: bool,
 }
 
-/// The metrics of a round: table heading, JSON field name and number of decimals.
-pub const METRICS: [(&str, &str, usize); 6] = [
-    ("op/s", "throughput_per_second", 0),
-    ("p50 ms", "p50_ms", 3),
-    ("p99 ms", "p99_ms", 3),
-    ("p99.9 ms", "p99_9_ms", 3),
-    ("server CPU µs/op", "server_cpu_us_per_operation", 1),
-    ("client CPU µs/op", "client_cpu_us_per_operation", 1),
+/// The metrics of a round: table heading and number of decimals.
+pub const METRICS: [(&str, usize); 6] = [
+    ("op/s", 0),
+    ("p50 ms", 3),
+    ("p99 ms", 3),
+    ("p99.9 ms", 3),
+    ("server CPU µs/op", 1),
+    ("client CPU µs/op", 1),
 ];
 
 impl Round {
@@ -109,27 +108,6 @@ impl Round {
             leader_changed: target.leader().await? != leader,
         })
     }
-
-    /// Converts the round to JSON.
-    pub fn to_json(&self) -> Value {
-        let mut object = json!({
-            "operation": self.operation.to_string(),
-            "connections": self.connections,
-            "system": self.system.to_string(),
-            "round": self.number,
-            "operations": self.operations,
-            "errors": self.errors,
-            "first_error": self.first_error,
-            "client_share": self.client_utilization,
-            "others_cores": self.idle_servers_cores,
-            "strangers_cores": self.unrelated_cores,
-            "leader_changed": self.leader_changed,
-        });
-        for ((_, name, _), value) in METRICS.iter().zip(self.metrics) {
-            object[name] = json!(value);
-        }
-        object
-    }
 }
 
 impl fmt::Display for Round {
@@ -146,7 +124,7 @@ impl fmt::Display for Round {
             out,
             "{operation:<9} {connections:>4} conn, round {number}, {system:<6}"
         )?;
-        for ((name, _, decimals), value) in METRICS.iter().zip(self.metrics) {
+        for ((name, decimals), value) in METRICS.iter().zip(self.metrics) {
             write!(out, "  {value:.decimals$} {name}")?;
         }
         if *errors > 0 {

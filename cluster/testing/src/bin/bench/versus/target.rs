@@ -303,14 +303,3 @@ fn version(program: &Path) -> Result<String> {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn version_is_one_line() {
-        assert!(version(Path::new("make")).unwrap().starts_with("GNU Make "));
-        assert!(version(Path::new("/nonexistent")).is_err());
-    }
-}

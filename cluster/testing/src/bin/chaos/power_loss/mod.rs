@@ -4,7 +4,6 @@
 //! Each cluster runs one round per phase and is then replaced. Over 80 rounds, every phase is
 //! combined with every fault, once on one node and once on all nodes.
 
-mod etcd;
 mod report;
 
 use std::time::Instant;
@@ -43,9 +42,6 @@ pub struct Arguments {
     /// Continue with a new cluster after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Test the etcd on PATH instead of Hearth, always under load, to validate the simulated disk.
-    #[arg(long)]
-    etcd: bool,
     /// Flags for every node. They replace the defaults, which make checkpoints frequent.
     #[arg(last = true)]
     flags: Vec<String>,
@@ -81,15 +77,11 @@ impl From<FaultName> for Fault {
 pub async fn run(mut arguments: Arguments) -> Result<()> {
     if arguments.fault.is_empty() {
         arguments.fault = FaultName::value_variants().to_vec();
-        // etcd is tested only with power loss, not with a plain kill.
-        arguments
-            .fault
-            .retain(|fault| !(arguments.etcd && matches!(fault, FaultName::Kill)));
     }
     if arguments.phase.is_empty() {
         arguments.phase = Phase::value_variants().to_vec();
     }
-    if arguments.flags.is_empty() && !arguments.etcd {
+    if arguments.flags.is_empty() {
         arguments.flags = FREQUENT_CHECKPOINT_FLAGS.map(String::from).to_vec();
     }
     ensure!(
@@ -104,25 +96,15 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
             break;
         }
         let injections: Vec<Injection> = plan.injections(cluster).take(remaining).collect();
-        if arguments.etcd {
-            etcd::run_trial(
-                cluster,
-                plan.semantics(cluster),
-                &arguments.flags,
-                &injections,
-                &mut report,
-            )
-            .await?;
-        } else {
-            run_trial(
-                cluster,
-                plan.semantics(cluster),
-                &arguments.flags,
-                &injections,
-                &mut report,
-            )
-            .await?;
-        }
+        let semantics = plan.semantics(cluster);
+        run_trial(
+            cluster,
+            semantics,
+            &arguments.flags,
+            &injections,
+            &mut report,
+        )
+        .await?;
     }
     println!("{}\n{}", report.table(), report.step_table());
     println!(
