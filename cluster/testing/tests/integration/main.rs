@@ -65,4 +65,3 @@ mod traces;
 mod ttl;
 mod value_files;
 mod watch;
-mod watch_client;
