@@ -166,10 +166,7 @@ impl Churn {
 
     fn start_writers(&mut self) {
         let present = self.cluster.active_indexes();
-        let clients: Vec<_> = present
-            .iter()
-            .map(|i| self.cluster.node(*i).client.clone())
-            .collect();
+        let clients: Vec<_> = present.iter().map(|i| self.cluster.client(*i)).collect();
         self.writes = Some(Workload::start(
             &clients,
             WRITERS_PER_NODE,
@@ -389,7 +386,7 @@ async fn inject_fault(
     tokio::time::sleep(Duration::from_millis(delay_ms)).await;
     match fault {
         Fault::None => {}
-        Fault::Kill(i) => cluster.node(i).process()?.signal(Signal::KILL)?,
+        Fault::Kill(i) => cluster.signal(i, Signal::KILL)?,
         Fault::Pause(i) => cluster.pause(i)?,
         Fault::Partition(i) => cluster.partition(&[i])?,
     }

@@ -265,7 +265,7 @@ impl Trial {
             return self.cluster.lose_power(&nodes, loss, &mut self.rng);
         }
         for i in &nodes {
-            self.cluster.node(*i).process()?.signal(Signal::KILL)?;
+            self.cluster.signal(*i, Signal::KILL)?;
         }
         // A process cannot exit while it waits for a stalled disk.
         self.disk(node)?.resume();

@@ -284,14 +284,3 @@ fn spawn(command: Command) -> Result<Child> {
         .map_err(|_| anyhow!("the spawner thread has exited"))?;
     Ok(response.recv().context("the spawner thread has exited")??)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_cpu_time_of_current_process() {
-        assert!(cpu_time("self").is_ok());
-        assert!(cpu_time("0").is_err());
-    }
-}

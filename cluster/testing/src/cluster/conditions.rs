@@ -26,12 +26,7 @@ impl Cluster {
         let nodes = &self.nodes;
         let found = wait::until(READY_TIMEOUT, "a leader", async || {
             for i in candidates {
-                if nodes[*i]
-                    .client
-                    .get("leader")
-                    .await
-                    .is_ok_and(|reply| reply.status == 200)
-                {
+                if nodes[*i].probe("leader").await.is_ok() {
                     return Ok(*i);
                 }
             }

@@ -49,6 +49,14 @@ impl Cluster {
             .context("the cluster has no simulated network")
     }
 
+    /// Sends a signal to node `i`.
+    ///
+    /// # Errors
+    /// Fails if the node is not running.
+    pub fn signal(&self, i: usize, signal: Signal) -> Result<()> {
+        self.nodes[i].process()?.signal(signal)
+    }
+
     /// Kills node `i` with SIGKILL and reaps it.
     ///
     /// # Errors
@@ -109,7 +117,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is not running.
     pub fn resume(&self, i: usize) -> Result<()> {
-        self.nodes[i].process()?.signal(Signal::CONT)
+        self.signal(i, Signal::CONT)
     }
 
     /// Blocks until no process holds the data directory lock of the killed node `i`.

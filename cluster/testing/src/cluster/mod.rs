@@ -87,6 +87,12 @@ impl Cluster {
         self.nodes.iter().filter(|node| node.is_started()).collect()
     }
 
+    /// Returns a client for node `i`.
+    #[must_use]
+    pub fn client(&self, i: usize) -> Client {
+        self.nodes[i].client.clone()
+    }
+
     /// Returns a client for each node, whether running or not.
     #[must_use]
     pub fn clients(&self) -> Vec<Client> {
@@ -120,7 +126,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is not running or does not exit within [`STOP_TIMEOUT`].
     pub async fn terminate(&mut self, i: usize) -> Result<ExitStatus> {
-        self.nodes[i].process()?.signal(Signal::TERM)?;
+        self.signal(i, Signal::TERM)?;
         self.wait_stopped(i).await
     }
 

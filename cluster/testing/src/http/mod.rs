@@ -305,20 +305,10 @@ impl Client {
         EventStream::new(response.await?.with_context(|| format!("GET {path}"))?)
     }
 
-    /// Sends `PUT /age` with `body` verbatim, even if it is not valid JSON.
-    ///
-    /// # Errors
-    /// No complete response was received.
-    pub async fn put_age_body(&self, body: Vec<u8>) -> Result<Reply> {
-        self.request(Method::PUT, "age", &[JSON], body).await
-    }
-
     /// Appends an age to the age list of `name`.
     pub async fn put_age(&self, name: &str, age: u8) -> Outcome {
-        classify_write(
-            self.put_age_body(json!({ "name": name, "age": age }).to_string().into_bytes())
-                .await,
-        )
+        let body = json!({ "name": name, "age": age }).to_string();
+        classify_write(self.request(Method::PUT, "age", &[JSON], body).await)
     }
 
     /// Appends an age to the age list of `name`. Retries with the same idempotency key are applied

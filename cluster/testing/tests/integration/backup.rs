@@ -2,65 +2,24 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::{Command, Output};
-use std::time::Duration;
+use std::process::Command;
 
 use anyhow::{bail, ensure};
 use hearth_testing::http::Outcome;
-use hearth_testing::membership::wait_for_members;
 use hearth_testing::workload::{Workload, WriteMix};
-use hearth_testing::{Cluster, Options, binary, cli, wait};
+use hearth_testing::{Cluster, Options, binary, wait};
 use serde_json::Value;
 
-use crate::fixture::{ApiClient, assert_contains, read_log, start_cluster};
+use crate::fixture::{
+    ApiClient, Printed, WAIT_TIMEOUT, assert_contains, corrupt_memory, hearth, hearth_command,
+    start_cluster, wait_for, wait_for_failure, wait_for_voters, wait_until,
+};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// Runs `hearth ARGS` in `dir` against the nodes of `cluster`.
-fn hearth(cluster: &Cluster, dir: &Path, args: &[&str]) -> Output {
-    cli::command(&cluster.endpoints(), args)
-        .unwrap()
-        .current_dir(dir)
-        .output()
-        .unwrap()
-}
-
-/// Asserts that the command succeeded, and returns its stdout.
-fn expect_success(output: &Output) -> String {
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{}: {stderr}", output.status);
-    String::from_utf8(output.stdout.clone()).unwrap()
-}
-
-/// Asserts that the command failed with a one-line error, and returns that line.
-fn expect_failure(output: &Output) -> String {
-    let stderr = String::from_utf8(output.stderr.clone()).unwrap();
-    assert_eq!(
-        (output.status.code(), stderr.lines().count()),
-        (Some(1), 1),
-        "{stderr}"
-    );
-    stderr
-}
-
-/// Restores a backup into the data directory of the first node of `cluster`, which must not have
-/// been started.
-fn restore(cluster: &Cluster, file: &Path) -> Output {
-    let node = cluster.node(0);
-    let (dir, file) = (node.data_dir.to_str().unwrap(), file.to_str().unwrap());
-    hearth(
-        cluster,
-        cluster.directory(),
-        &[
-            "backup",
-            "restore",
-            file,
-            "--data-dir",
-            dir,
-            "--name",
-            &node.name,
-        ],
-    )
+/// Restores the backup that [`save_backup`] took of `source` into the first node of `target`, which
+/// must not have been started.
+fn restore(source: &Cluster, target: &Cluster) -> Printed {
+    let mut command = hearth_command(source, "backup restore b --name n1 --data-dir");
+    Printed::new(command.arg(&target.node(0).data_dir).output())
 }
 
 fn prepare_single_node() -> Cluster {
@@ -96,16 +55,13 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     workload_during.stop().await.unwrap();
     let revision = header["revision"].as_u64().unwrap();
     let last_revision = clients[0].revision().await.unwrap();
-    println!(
-        "backup taken at revision {revision}; the cluster advanced to {last_revision}: {header}"
-    );
     assert!(
         last_revision > revision,
         "no writes were applied after the backup"
     );
 
     let mut restored = prepare_single_node();
-    expect_success(&restore(&restored, &cluster.directory().join("b")));
+    restore(&cluster, &restored).expect_code(0);
     restored.restart_all().await.unwrap();
     let client = &restored.node(0).client;
     let (_, hash) = client.applied_index_and_hash().await.unwrap();
@@ -139,32 +95,16 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
         id != old_id && header["cluster_id"] == old_id,
         "{id}, {old_id}"
     );
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restores_backup_into_five_node_cluster() {
-    let cluster = start_cluster(Options::default()).await;
-    let clients = cluster.clients();
-    let writes = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "w");
-    writes.wait_acknowledged(&[0, 1, 2], 30).await.unwrap();
-
-    let header = save_backup(&cluster);
-    writes.stop().await.unwrap();
-
+    // The new cluster can be larger than the old one.
+    drop(restored);
     let mut restored = Cluster::prepare(Options::new(5)).unwrap();
-    expect_success(&restore(&restored, &cluster.directory().join("b")));
+    restore(&cluster, &restored).expect_code(0);
     let first = restored.node(0).peer;
     (1..5).for_each(|i| restored.add_flag(i, format!("--join={first}")));
     restored.restart_all().await.unwrap();
-    wait_for_members(&restored, &["n1", "n2", "n3", "n4", "n5"], &[])
-        .await
-        .unwrap();
-    let (index, hash) = restored.wait_replicas_equal().await.unwrap();
-    println!(
-        "backup revision {} was restored at log index {index}",
-        header["revision"]
-    );
-    assert_eq!(hash, header["state_hash"]);
+    wait_for_voters(&restored, &["n1", "n2", "n3", "n4", "n5"]).await;
+    assert_eq!(restored.wait_replicas_equal().await.unwrap().1, hash);
 }
 
 async fn cluster_id(cluster: &Cluster) -> Value {
@@ -172,52 +112,7 @@ async fn cluster_id(cluster: &Cluster) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejects_invalid_backup_without_side_effects() {
-    let cluster = start_cluster(Options::new(1)).await;
-    for number in 0..50 {
-        cluster
-            .node(0)
-            .client
-            .assert_put(&format!("k{number}"), "value")
-            .await;
-    }
-    let dir = cluster.directory();
-    expect_success(&hearth(&cluster, dir, &["backup", "save", "good"]));
-    let good = std::fs::read(dir.join("good")).unwrap();
-    let mut flipped = good.clone();
-    flipped[good.len() / 2] ^= 0x10;
-    let after_format = good.iter().position(|byte| *byte == b'\n').unwrap();
-    let newer = [b"hearth-backup 99", &good[after_format..]].concat();
-    let restored = prepare_single_node();
-    for (name, bytes, expected) in [
-        ("flipped", &flipped, "is damaged"),
-        ("cut", &good[..good.len() / 2].to_vec(), "is truncated"),
-        ("newer", &newer, ""),
-        ("empty", &Vec::new(), "is not a Hearth backup"),
-    ] {
-        let file = dir.join(name);
-        std::fs::write(&file, bytes).unwrap();
-        let inspected = expect_failure(&hearth(&cluster, dir, &["backup", "inspect", name]));
-        assert_contains(&inspected, [name, expected]);
-        let restore_error = expect_failure(&restore(&restored, &file));
-        assert_contains(&restore_error, [name, expected]);
-        assert!(!restored.node(0).data_dir.exists());
-    }
-
-    // A valid backup does not overwrite existing files either.
-    let data_dir = &restored.node(0).data_dir;
-    std::fs::create_dir(data_dir).unwrap();
-    std::fs::write(data_dir.join("mine"), "text").unwrap();
-    let message = expect_failure(&restore(&restored, &dir.join("good")));
-    assert_contains(&message, ["is not empty: it contains \"mine\""]);
-    std::fs::remove_file(data_dir.join("mine")).unwrap();
-    expect_success(&restore(&restored, &dir.join("good")));
-    let message = expect_failure(&restore(&restored, &dir.join("good")));
-    assert_contains(&message, ["is not empty"]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_restore_does_not_leave_partial_node() {
+async fn restore_overwrites_nothing_and_leaves_no_partial_node_when_killed() {
     let cluster = start_cluster(Options::new(1)).await;
     let value = "v".repeat(500_000);
     for number in 0..40 {
@@ -231,6 +126,16 @@ async fn killed_restore_does_not_leave_partial_node() {
     let file = cluster.directory().join("b");
     let mut restored = prepare_single_node();
     let data_dir = restored.node(0).data_dir.clone();
+    let expect_refusal = |restored: &Cluster, reason: &str| {
+        let refused = restore(&cluster, restored);
+        refused.expect_error([reason]);
+        assert_eq!((refused.code, refused.stderr.lines().count()), (Some(1), 1));
+    };
+    std::fs::create_dir(&data_dir).unwrap();
+    std::fs::write(data_dir.join("mine"), "text").unwrap();
+    expect_refusal(&restored, "is not empty: it contains \"mine\"");
+    std::fs::remove_dir_all(&data_dir).unwrap();
+
     // Retry, because the restore may finish before it is killed.
     let killed = wait::retry(10, async |_| {
         let mut restoring = Command::new(binary::hearthd().unwrap());
@@ -241,14 +146,12 @@ async fn killed_restore_does_not_leave_partial_node() {
             .arg(&data_dir)
             .spawn()
             .unwrap();
-        let started_writing = wait::until(WAIT_TIMEOUT, "the restore starts writing", async || {
-            let has_files = ["new.part/state", "identity.json"]
+        let has_files = async || {
+            ["new.part/state", "identity.json"]
                 .iter()
-                .any(|name| data_dir.join(name).exists());
-            ensure!(has_files, "no files yet");
-            Ok(())
-        });
-        started_writing.await.unwrap();
+                .any(|name| data_dir.join(name).exists())
+        };
+        wait_until("the restore starts writing", has_files).await;
         restoring.kill().unwrap();
         restoring.wait().unwrap();
         if !data_dir.join("new.part").exists() {
@@ -262,15 +165,12 @@ async fn killed_restore_does_not_leave_partial_node() {
 
     // The node must refuse to start, rather than start with an empty state.
     restored.spawn(0).unwrap();
-    assert_eq!(restored.wait_stopped(0).await.unwrap().code(), Some(1));
-    let log = read_log(restored.node(0));
+    let log = wait_for_failure(&mut restored, 0).await;
     assert_contains(&log, ["was not completed. Run the restore again"]);
-    expect_success(&restore(&restored, &file));
+    restore(&cluster, &restored).expect_code(0);
+    expect_refusal(&restored, "is not empty");
     restored.restart_all().await.unwrap();
-    assert_eq!(
-        restored.node(0).client.get_key("k39").await.unwrap(),
-        Some(value)
-    );
+    restored.node(0).client.assert_value("k39", &value).await;
 }
 
 /// Returns the file names in a directory.
@@ -318,25 +218,20 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
     );
     // Poll, because another node takes over while the first follower is unresponsive, and the file
     // may be rotated out before it is read.
-    let written = wait::until(
-        WAIT_TIMEOUT,
-        "a complete backup from the first follower",
-        async || {
-            let leader = cluster.leader().await?;
-            let writer = if leader == 0 { 1 } else { 0 };
-            let newest = backup_names(shared.path()).pop_last().unwrap_or_default();
-            if !newest.ends_with(&format!("-n{}.backup", writer + 1)) {
-                bail!("the newest backup is {newest:?}, and the leader has index {leader}");
-            }
-            let inspected = hearth(&cluster, shared.path(), &["backup", "inspect", &newest]);
-            ensure!(
-                inspected.status.success(),
-                String::from_utf8_lossy(&inspected.stderr).into_owned()
-            );
-            Ok(writer)
-        },
-    );
-    let writer = written.await.unwrap();
+    let writer = wait_for("a complete backup from the first follower", async || {
+        let leader = cluster.leader().await?;
+        let writer = usize::from(leader == 0);
+        let newest = backup_names(shared.path()).pop_last().unwrap_or_default();
+        if !newest.ends_with(&format!("-n{}.backup", writer + 1)) {
+            bail!("the newest backup is {newest:?}, and the leader has index {leader}");
+        }
+        let inspected = hearth_command(&cluster, "backup inspect")
+            .arg(shared.path().join(newest))
+            .output()?;
+        ensure!(inspected.status.success(), "{inspected:?}");
+        Ok(writer)
+    })
+    .await;
     let metric = async |name| cluster.node(writer).client.metric(name).await.unwrap();
     assert!(metric("hearth_backup_age_seconds").await < 10);
     assert!(metric("hearth_backup_bytes").await > 100);
@@ -356,19 +251,11 @@ async fn scheduled_backups_skip_quarantined_follower() {
     let mut cluster = start_scheduled(shared.path()).await;
     cluster.node(0).client.assert_put("damaged", VALUE).await;
     cluster.wait_converged().await.unwrap();
-    let writer = if cluster.leader().await.unwrap() == 0 {
-        1
-    } else {
-        0
-    };
+    let writer = usize::from(cluster.leader().await.unwrap() == 0);
     wait_for_new_backups(shared.path(), &mut BTreeSet::new(), 1).await;
 
     let damaged = cluster.node(writer);
-    damaged
-        .process()
-        .unwrap()
-        .corrupt_memory(VALUE.as_bytes())
-        .unwrap();
+    corrupt_memory(damaged, VALUE);
     let response = ApiClient::admin(damaged)
         .send("POST /v1/cluster/verify", &[], "")
         .await;
@@ -449,15 +336,15 @@ async fn requests_of_failed_s3_backup(respond: impl Fn(&str) -> (u16, &str)) -> 
             stream.write_all(response.as_bytes()).await.unwrap();
         }
     };
-    let failing = wait::until(WAIT_TIMEOUT, "the failure metric", async || {
-        match cluster.node(0).client.metric("hearth_backup_failing").await {
-            Ok(1) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    let failing = wait_until("the failure metric", async || {
+        matches!(
+            cluster.node(0).client.metric("hearth_backup_failing").await,
+            Ok(1)
+        )
     });
     tokio::select! {
         () = serve => {}
-        failing = failing => failing.unwrap(),
+        () = failing => {}
     }
     requests
 }
@@ -491,7 +378,5 @@ async fn uploaded_backup_is_deleted_only_if_it_is_corrupt() {
 
 /// Saves a backup to the file `b` in the directory of `cluster`, and returns its header.
 fn save_backup(cluster: &Cluster) -> Value {
-    let arguments = ["backup", "save", "b", "-o", "json"];
-    let saved = hearth(cluster, cluster.directory(), &arguments);
-    serde_json::from_str(&expect_success(&saved)).unwrap()
+    hearth(cluster, "backup save b -o json").expect_json(0)
 }

@@ -2,32 +2,16 @@
 
 use std::process::Command;
 
-use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::http::Client;
-use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options};
 use hyper::Method;
 use serde_json::json;
 
-use crate::fixture::{WAIT_TIMEOUT, wait_until};
+use crate::fixture::{put_eventually, start_cluster, wait_until};
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 /// No disk has this much space.
 const LOW_DISK_FLAG: &str = "--storage-disk-free-min=1EiB";
-
-async fn start(flags: &[&str], network: NetworkMode) -> Cluster {
-    let options = Options {
-        flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
-        network,
-        ..Options::default()
-    };
-    Cluster::start(options).await.unwrap()
-}
-
-async fn put(client: &Client, key: &str, value: &str) {
-    let put = put_until_acknowledged(client, key, value, WAIT_TIMEOUT);
-    put.await.unwrap();
-}
 
 fn restart_with(cluster: &mut Cluster, node: usize, flag: &str) {
     cluster.kill(node).unwrap();
@@ -61,17 +45,17 @@ async fn wait_rejected(client: &Client, value: &str, limit: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn low_disks_stop_writes_and_discard_history_only_on_a_majority() {
-    let mut cluster = start(&[], NetworkMode::Direct).await;
-    let client = cluster.node(2).client.clone();
-    put(&client, "k", "old").await;
+    let mut cluster = start_cluster(Options::default()).await;
+    let client = cluster.client(2);
+    put_eventually(&client, "k", "old").await;
     let old = format!("v1/kv/k?revision={}", client.revision().await.unwrap());
-    put(&client, "k", "new").await;
+    put_eventually(&client, "k", "new").await;
 
     restart_with(&mut cluster, 0, LOW_DISK_FLAG);
     // Each round takes a second, so that a shortened retention would have passed.
     for round in 0..3 {
         make_leader(&cluster, 0).await;
-        put(&client, &format!("round{round}"), "v").await;
+        put_eventually(&client, &format!("round{round}"), "v").await;
         cluster.leader_among(&[1, 2]).await.unwrap();
     }
     assert_eq!(client.get(&old).await.unwrap().text(), "old");
@@ -96,8 +80,8 @@ async fn low_disks_stop_writes_and_discard_history_only_on_a_majority() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quota_is_what_a_quorum_can_hold() {
     const SMALL_QUOTA_FLAG: &str = "--storage-data-bytes-max=8KiB";
-    let mut cluster = start(&[], NetworkMode::Direct).await;
-    let (client, value) = (cluster.node(2).client.clone(), "v".repeat(10_000));
+    let mut cluster = start_cluster(Options::default()).await;
+    let (client, value) = (cluster.client(2), "v".repeat(10_000));
     restart_with(&mut cluster, 0, SMALL_QUOTA_FLAG);
     make_leader(&cluster, 0).await;
     wait_until("the leader exceeds its own quota", async || {
@@ -111,8 +95,8 @@ async fn quota_is_what_a_quorum_can_hold() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_blocked_apply_loop_transfers_leadership() {
-    let mut cluster = start(&[], NetworkMode::Direct).await;
-    let (hung, client) = (cluster.node(0), cluster.node(1).client.clone());
+    let mut cluster = start_cluster(Options::default()).await;
+    let (hung, client) = (cluster.node(0), cluster.client(1));
     // Opening a FIFO blocks, as a hung disk does. The node has no value file yet.
     let first_file = hung.data_dir.join("state/values-00000001");
     let created = Command::new("mkfifo").arg(first_file).status();
@@ -120,7 +104,7 @@ async fn leader_with_blocked_apply_loop_transfers_leadership() {
     make_leader(&cluster, 0).await;
     // Applying waits once 64 MiB are unwritten, and the last puts need another leader.
     for _ in 0..48 {
-        put(&client, "k", &"v".repeat(1_500_000)).await;
+        put_eventually(&client, "k", &"v".repeat(1_500_000)).await;
     }
     wait_until("the node reports the blocked apply loop", async || {
         let reply = hung.client.get("readyz").await.unwrap();
@@ -137,7 +121,7 @@ async fn slow_follower_does_not_hold_back_the_purge() {
         "--raft-log-keep-bytes=0",
         "--raft-log-catch-up-bytes=256KiB",
     ];
-    let mut cluster = start(&flags, NetworkMode::Simulated).await;
+    let mut cluster = start_cluster(Options::default().flags(flags).simulated_network()).await;
     let leader = cluster.leader().await.unwrap();
     let (leader, slow) = (cluster.node(leader), cluster.node((leader + 1) % 3));
     // 640 KiB per second, so every request is answered long before its timeout.
@@ -145,7 +129,7 @@ async fn slow_follower_does_not_hold_back_the_purge() {
     cluster.network().unwrap().set_delays([delay]);
     wait_until("entries that the follower lacks are purged", async || {
         for _ in 0..4 {
-            put(&leader.client, "k", &"v".repeat(50_000)).await;
+            put_eventually(&leader.client, "k", &"v".repeat(50_000)).await;
         }
         let purged = leader.client.metric("hearth_raft_purged_index").await;
         let last = slow.client.metric("hearth_raft_last_log_index").await;

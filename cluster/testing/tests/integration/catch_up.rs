@@ -3,14 +3,16 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use hearth_testing::data_files::incoming_directory;
 use hearth_testing::http::Client;
 use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use crate::fixture::{WAIT_TIMEOUT, other_nodes, put_concurrently, start_cluster, wait_until};
+use crate::fixture::{
+    WAIT_TIMEOUT, leader_and_followers, other_nodes, put_concurrently, start_cluster, wait_until,
+};
 
 /// Maximum duration of a pause. A node that is unresponsive for 5 s is considered down and no log
 /// is retained for it, so a longer pause makes the test inconclusive.
@@ -34,13 +36,13 @@ struct PauseObservation {
     installs: u64,
 }
 
-async fn start(catch_up_bytes: &str) -> Result<Cluster> {
+async fn start(catch_up_bytes: &str) -> Cluster {
     let flags = [
-        "--storage-checkpoint-commands=50".to_owned(),
-        "--raft-log-keep-bytes=0".to_owned(),
-        format!("--raft-log-catch-up-bytes={catch_up_bytes}"),
+        "--storage-checkpoint-commands=50",
+        "--raft-log-keep-bytes=0",
+        &format!("--raft-log-catch-up-bytes={catch_up_bytes}"),
     ];
-    Cluster::start(Options::default().flags(flags).simulated_network()).await
+    start_cluster(Options::default().flags(flags).simulated_network()).await
 }
 
 async fn put(client: &Client, keys: std::ops::Range<usize>, value_bytes: usize) -> Result<()> {
@@ -49,13 +51,10 @@ async fn put(client: &Client, keys: std::ops::Range<usize>, value_bytes: usize) 
 
 async fn wait_purged(client: &Client, index: u64) -> Result<()> {
     wait::until(WAIT_TIMEOUT, "the log is purged", async || {
-        put(client, 0..8, 10)
-            .await
-            .map_err(|error| format!("{error:#}"))?;
-        match client.metric("hearth_raft_purged_index").await {
-            Ok(purged) if purged > index => Ok(()),
-            other => Err(format!("{other:?}, expected more than {index}")),
-        }
+        put(client, 0..8, 10).await?;
+        let purged = client.metric("hearth_raft_purged_index").await?;
+        ensure!(purged > index, "{purged}, expected more than {index}");
+        Ok(())
     })
     .await
 }
@@ -75,7 +74,7 @@ impl SnapshotReceiver {
     async fn pause_in_transfer(cluster: &mut Cluster) -> Result<Self> {
         let leader = cluster.leader().await?;
         let [node, other] = other_nodes(leader);
-        let leader_client = cluster.node(leader).client.clone();
+        let leader_client = cluster.client(leader);
         cluster.wait_converged().await?;
         cluster.kill(node)?;
         let last_index_at_kill = leader_client.metric("hearth_raft_last_log_index").await?;
@@ -161,11 +160,10 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
 /// Returns the time since the leader last heard from a member.
 async fn last_contact(leader: &Client, name: &str) -> Result<Duration> {
     let status = leader.get_json("v1/cluster").await?;
-    let members = status["members"].as_array().context("members")?;
+    let mut members = status["members"].as_array().context("members")?.iter();
     let member = members
-        .iter()
         .find(|member| member["name"] == name)
-        .context("the node is not in the member list")?;
+        .context("not a member")?;
     Ok(member["last_contact_ms"]
         .as_u64()
         .map_or(Duration::MAX, Duration::from_millis))
@@ -183,20 +181,20 @@ async fn pause_receiver(cluster: &mut Cluster) -> Result<PauseObservation> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retains_log_for_snapshot_receiver() {
     let _serial = SERIAL.lock().await;
-    let mut cluster = start("1GiB").await.unwrap();
+    let mut cluster = start("1GiB").await;
     let PauseObservation {
-        last_index: last,
-        purged_index: purged,
+        last_index,
+        purged_index,
         installs,
     } = pause_receiver(&mut cluster).await.unwrap();
     assert!(
-        purged <= last,
-        "purged up to {purged}, but the snapshot in flight ends before {last}"
+        purged_index <= last_index,
+        "purged up to {purged_index}, but the snapshot in flight ends before {last_index}"
     );
     assert_eq!(installs, 1, "the follower needed a second snapshot");
     // The log is purged once every node has the entries.
     let leader = cluster.leader().await.unwrap();
-    wait_purged(&cluster.node(leader).client, last)
+    wait_purged(&cluster.node(leader).client, last_index)
         .await
         .unwrap();
 }
@@ -204,16 +202,16 @@ async fn retains_log_for_snapshot_receiver() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retained_log_respects_catch_up_limit() {
     let _serial = SERIAL.lock().await;
-    let mut cluster = start("64KiB").await.unwrap();
+    let mut cluster = start("64KiB").await;
     let PauseObservation {
-        last_index: last,
-        purged_index: purged,
+        last_index,
+        purged_index,
         ..
     } = pause_receiver(&mut cluster).await.unwrap();
     assert!(
-        purged > last,
-        "purged only up to {purged}: the log exceeds the limit for a node that needs the entries \
-         after {last}"
+        purged_index > last_index,
+        "purged only up to {purged_index}: the log exceeds the limit for a node that needs the \
+         entries after {last_index}"
     );
 }
 
@@ -222,11 +220,10 @@ async fn retained_log_respects_catch_up_limit() {
 async fn restarted_follower_becomes_ready_under_continuous_writes() {
     let _serial = SERIAL.lock().await;
     let mut cluster = start_cluster(Options::default()).await;
-    let leader = cluster.leader().await.unwrap();
-    let follower = (leader + 1) % 3;
+    let [leader, follower, _] = leader_and_followers(&mut cluster).await;
     let mut load = JoinSet::new();
     for writer in 0..16 {
-        let client = cluster.node(leader).client.clone();
+        let client = cluster.client(leader);
         load.spawn(async move {
             loop {
                 let _ = client.put_key(&format!("w{writer}"), "v").await;
@@ -249,7 +246,7 @@ async fn snapshot_transfer_survives_stalled_receiver() {
     /// considered dead.
     const STALL_DURATION: Duration = Duration::from_secs(7);
     let _serial = SERIAL.lock().await;
-    let mut cluster = start("64MiB").await.unwrap();
+    let mut cluster = start("64MiB").await;
     let receiver = SnapshotReceiver::pause_in_transfer(&mut cluster)
         .await
         .unwrap();

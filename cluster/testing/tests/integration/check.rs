@@ -1,25 +1,17 @@
 //! End-to-end tests of `hearth check` and `hearth bench`: they accept correct behaviour, detect
 //! violations and clean up their keys.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, ensure};
 use hearth_client::endpoint::Endpoint;
 use hearth_testing::{Options, cli, seed};
 use serde_json::Value;
 
-use crate::fixture::{retry, start_cluster};
+use crate::fixture::{Printed, retry, start_cluster};
 
-/// Runs `hearth ARGS -o json` and returns its exit code and parsed output.
-fn hearth(endpoints: &[Endpoint], args: &str) -> Result<(Option<i32>, Value)> {
-    let output = cli::command(endpoints, &["-o", "json"])?
-        .args(args.split(' '))
-        .output()?;
-    let (text, stderr) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
-    let json =
-        serde_json::from_str(&text).with_context(|| format!("hearth {args}: {text}{stderr}"))?;
-    Ok((output.status.code(), json))
+/// Runs `hearth -o json ARGS`.
+fn hearth(endpoints: &[Endpoint], args: &str) -> Printed {
+    let mut command = cli::command(endpoints, &["-o", "json"]).unwrap();
+    Printed::new(command.args(args.split(' ')).output())
 }
 
 #[test]
@@ -67,13 +59,15 @@ async fn detects_stale_reads_and_cleans_up_keys() {
     for workload in ["put", "mixed --reads 50", "txn", "age", "ping --rate 100"] {
         // An election, or a disk that stalls, can take most of a second.
         retry(async |_| {
-            let (code, report) = hearth(&endpoints, &format!("bench {workload} --duration 1s"))?;
+            let bench = hearth(&endpoints, &format!("bench {workload} --duration 1s"));
+            ensure!(bench.code == Some(0), "{bench:?}");
+            let report = bench.expect_json(0);
             let requests = report["requests"].as_array().context("requests")?;
             let successes: u64 = requests
                 .iter()
                 .filter_map(|it| it["answers"].as_u64())
                 .sum();
-            ensure!(code == Some(0) && successes >= 50, "{report:#}");
+            ensure!(successes >= 50, "{report:#}");
             Ok(())
         })
         .await;
@@ -84,8 +78,7 @@ async fn detects_stale_reads_and_cleans_up_keys() {
 
 /// Runs a check that must exit with `expected_code`, and returns its verdict.
 fn check(endpoints: &[Endpoint], args: &str, expected_code: i32) -> Value {
-    let (code, verdict) = hearth(endpoints, args).unwrap();
-    assert_eq!(code, Some(expected_code), "{verdict:#}");
+    let verdict = hearth(endpoints, args).expect_json(expected_code);
     assert_eq!(verdict["linearizable"], expected_code == 0, "{verdict:#}");
     verdict
 }

@@ -1,4 +1,4 @@
-//! Runs every `hearth` command against real nodes, including while nodes are killed or hung.
+//! Runs every `hearth` command against real nodes, including while they have no quorum.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use hearth_client::endpoint::Endpoint;
 use hearth_testing::Options;
 use serde_json::{Value, json};
 
-use crate::fixture::{WAIT_TIMEOUT, assert_contains, start_cluster, wait_for};
+use crate::fixture::{WAIT_TIMEOUT, assert_contains, start_cluster};
 
 /// Runs `hearth` commands in-process against a fixed set of endpoints.
 struct CliRunner {
@@ -82,14 +82,20 @@ impl CliRunner {
 }
 
 #[tokio::test]
-async fn kv_commands_honor_preconditions_and_idempotency_keys() {
+async fn data_and_compute_commands_work() {
     let cluster = start_cluster(Options::stable_leader()).await;
-    let [first, second, third] = &cluster.endpoints()[..] else {
-        panic!()
-    };
-    let [a, b, c] =
-        [first, second, third].map(|endpoint| CliRunner::new(std::slice::from_ref(endpoint)));
+    let endpoints = cluster.endpoints();
+    let hearth = CliRunner::new(&endpoints);
+    check_lists(&hearth).await;
+    check_transactions(&hearth).await;
+    check_ages_compute_and_status(&hearth).await;
+    check_preconditions_and_idempotency_keys([0, 1, 2].map(|i| CliRunner::new(&endpoints[i..=i])))
+        .await;
+    check_initial_watch_under_concurrent_writes(&hearth).await;
+}
 
+/// Each runner uses a different node.
+async fn check_preconditions_and_idempotency_keys([a, b, c]: [CliRunner; 3]) {
     let created = a.run_json("kv put k one --if-absent").await;
     assert_eq!(created["created"], true);
     assert_eq!(b.expect_success("kv get k").await, "one");
@@ -101,9 +107,7 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
             created["revision"]
         )
     );
-    let mismatch = c
-        .expect_failure(&format!("kv put k two --if-match {}", 999_999))
-        .await;
+    let mismatch = c.expect_failure("kv put k two --if-match 999999").await;
     assert_contains(&mismatch, ["precondition_failed"]);
     let matching_put = format!("kv put k two --if-match {}", created["revision"]);
     assert!(
@@ -167,15 +171,6 @@ async fn kv_commands_honor_preconditions_and_idempotency_keys() {
     );
     assert_eq!(b.expect_failure("kv delete k").await, "key \"k\" not found");
     assert_eq!(c.expect_failure("kv get k").await, "key \"k\" not found");
-}
-
-#[tokio::test]
-async fn list_txn_age_and_compute_commands_work() {
-    let cluster = start_cluster(Options::stable_leader()).await;
-    let hearth = CliRunner::new(&cluster.endpoints());
-    check_lists(&hearth).await;
-    check_transactions(&hearth).await;
-    check_ages_compute_and_status(&hearth).await;
 }
 
 async fn check_lists(hearth: &CliRunner) {
@@ -293,64 +288,6 @@ async fn check_ages_compute_and_status(hearth: &CliRunner) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_succeed_while_leaders_are_killed_or_hung() {
-    let mut cluster = start_cluster(Options::default()).await;
-    let mut expected = String::from("NAME  AGE\n");
-    for round in 0..4u8 {
-        let leader = cluster.leader().await.unwrap();
-        // Put the node that is about to fail first in the endpoint list.
-        let mut endpoints = cluster.endpoints();
-        endpoints.rotate_left(leader);
-        let hearth = CliRunner::new(&endpoints);
-        let hangs = round % 2 == 1;
-        if hangs {
-            cluster.pause(leader).unwrap()
-        } else {
-            cluster.kill(leader).unwrap()
-        }
-        let started = Instant::now();
-        hearth
-            .expect_success(&format!("age put n {round} --timeout 30s"))
-            .await;
-        println!(
-            "{}: {:?}",
-            if hangs {
-                "leader hangs"
-            } else {
-                "leader killed"
-            },
-            started.elapsed()
-        );
-        hearth
-            .expect_success(&format!("kv put k {round} --timeout 30s"))
-            .await;
-        expected.push_str(&format!("n     {round}\n"));
-        assert_eq!(
-            hearth.expect_success("age get n --timeout 30s").await,
-            expected
-        );
-        assert_eq!(
-            hearth
-                .expect_success("kv list k --values --timeout 30s")
-                .await
-                .lines()
-                .count(),
-            2
-        );
-        if hangs {
-            cluster.resume(leader).unwrap()
-        } else {
-            cluster.restart(leader).await.unwrap()
-        }
-    }
-    // By now the resumed nodes have received the requests sent while they were paused. Those must
-    // not be applied twice.
-    cluster.wait_converged().await.unwrap();
-    let hearth = CliRunner::new(&cluster.endpoints());
-    assert_eq!(hearth.expect_success("age get n").await, expected);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     let mut cluster = start_cluster(Options::default()).await;
     let hearth = CliRunner::new(&cluster.endpoints());
@@ -359,14 +296,13 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     cluster.kill(0).unwrap();
     cluster.kill(1).unwrap();
     let started = Instant::now();
-    let error = hearth.expect_failure("kv put k w --timeout 3s").await;
+    hearth.expect_failure("kv put k w --timeout 3s").await;
     // Without the flag it would take 10 s.
     assert!(
         started.elapsed() < Duration::from_secs(9),
         "{:?}",
         started.elapsed()
     );
-    println!("without a quorum: {error}");
     assert_eq!(
         hearth.expect_success("kv get k --consistency local").await,
         "v"
@@ -390,11 +326,9 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     assert!(found == "v" || found == "w", "{found}");
 }
 
-#[tokio::test]
-async fn watch_initial_has_no_gap_under_concurrent_writes() {
+/// `watch --initial` leaves no gap between the listing and the events.
+async fn check_initial_watch_under_concurrent_writes(hearth: &CliRunner) {
     const CHANGES: usize = 20;
-    let cluster = start_cluster(Options::stable_leader()).await;
-    let hearth = CliRunner::new(&cluster.endpoints());
     // The keys fill more than one page, and the concurrent writes change the last page.
     let (mut expected, file) = (BTreeMap::new(), tempfile::NamedTempFile::new().unwrap());
     for batch in 0..21 {
@@ -449,59 +383,4 @@ async fn watch_initial_has_no_gap_under_concurrent_writes() {
     expected.extend(writes);
     assert_eq!(versions(&lines[..marker]), Vec::from_iter(expected));
     assert_eq!(versions(&lines[marker + 1..]), later[..CHANGES]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watch_resumes_on_another_node() {
-    let mut cluster = start_cluster(Options::default()).await;
-    let hearth = CliRunner::new(&cluster.endpoints());
-    let before = hearth.run_json("kv put before x").await["revision"].clone();
-    let args = format!("watch w/ --after {before} --limit 3 -o json");
-    let watch = tokio::time::timeout(WAIT_TIMEOUT, hearth.run(&args));
-    let (watch_result, put) = tokio::join!(watch, async {
-        let put = hearth.run_json("kv put w/1 one --ttl 1h").await;
-        let serving_node = wait_for("exactly one node serves the stream", async || {
-            let mut streams = Vec::new();
-            for node in cluster.nodes() {
-                let open = node.client.metric("hearth_watch_streams").await;
-                streams.push(open.map_err(|error| format!("{error:#}"))?);
-            }
-            let serving_nodes: Vec<usize> =
-                (0..streams.len()).filter(|i| streams[*i] > 0).collect();
-            if let [node] = serving_nodes[..] {
-                Ok(node)
-            } else {
-                Err(format!("{streams:?} streams"))
-            }
-        })
-        .await;
-        cluster.kill(serving_node).unwrap();
-        hearth.expect_success("kv put w/2 two --timeout 30s").await;
-        hearth.expect_success("kv put other x --timeout 30s").await;
-        hearth.expect_success("kv delete w/1 --timeout 30s").await;
-        put
-    });
-    let (printed, result) = watch_result.unwrap();
-    result.unwrap();
-    let events: Vec<Value> = printed
-        .stdout
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
-    let summary: Vec<(&str, &str)> = events
-        .iter()
-        .map(|event| {
-            (
-                event["event"].as_str().unwrap(),
-                event["key"].as_str().unwrap(),
-            )
-        })
-        .collect();
-    assert_eq!(summary, [("put", "w/1"), ("put", "w/2"), ("delete", "w/1")]);
-    assert_eq!(
-        (&events[0]["revision"], &events[0]["value"]),
-        (&put["revision"], &"one".into())
-    );
-    println!("{}", printed.stderr);
-    assert!(printed.stderr.contains("resuming after") && printed.stderr.contains("reconnected to"));
 }

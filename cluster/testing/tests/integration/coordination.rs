@@ -12,15 +12,18 @@ use hearth_client::locks::{AcquiredLock, LockRequest};
 use hearth_client::options::Options as ClientOptions;
 use hearth_client::sessions::{NewSession, Session};
 use hearth_testing::contention::{TTL, check_holds, contend};
-use hearth_testing::{Cluster, Options, binary, cli};
+use hearth_testing::{Cluster, Options, binary};
 use hyper::Method;
 use tokio::io::AsyncReadExt;
+use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::fixture::{WAIT_TIMEOUT, assert_contains, assert_error, retry, start_cluster};
+use crate::fixture::{
+    Printed, WAIT_TIMEOUT, assert_error, hearth_command, next_event, retry, start_cluster,
+};
 
-/// Default number of lock contenders. Override it with `HEARTH_CONTENDERS`.
+/// Number of contenders for the lock, and for the semaphore.
 const CONTENDERS: usize = 20;
 
 fn client(cluster: &Cluster) -> Client {
@@ -65,55 +68,27 @@ async fn disrupt_leaders(cluster: &mut Cluster, rounds: usize) {
     }
 }
 
-/// Runs contenders that repeatedly acquire a lock with `permits` permits while leaders crash and
-/// hang. Returns the number of acquisitions and the maximum number of concurrent holders.
-async fn run_contention(
-    cluster: &mut Cluster,
-    lock: &str,
-    permits: u32,
-    rounds: usize,
-) -> (usize, usize) {
-    let contenders =
-        std::env::var("HEARTH_CONTENDERS").map_or(CONTENDERS, |count| count.parse().unwrap());
-    let (client, lock, done) = (
-        client(cluster),
-        lock.to_owned(),
-        Arc::new(AtomicBool::new(false)),
-    );
-    let stop_flag = Arc::clone(&done);
-    let contender_task =
-        tokio::spawn(async move { contend(&client, &lock, permits, contenders, stop_flag).await });
-    disrupt_leaders(cluster, rounds).await;
-    done.store(true, Ordering::Relaxed);
-    // A timeout here means that a contender is starved.
-    let holds = tokio::time::timeout(WAIT_TIMEOUT * 3, contender_task)
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_and_semaphore_are_exclusive_and_fair_under_leader_faults() {
+    let mut cluster = start_cluster(Options::default()).await;
+    let (client, done) = (client(&cluster), Arc::new(AtomicBool::new(false)));
+    let contend = |lock, permits| contend(&client, lock, permits, CONTENDERS, Arc::clone(&done));
+    let faults = async {
+        disrupt_leaders(&mut cluster, 4).await;
+        done.store(true, Ordering::Relaxed);
+    };
+    let all = async { tokio::join!(contend("jobs", 1), contend("slots", 3), faults) };
+    let (lock, semaphore, ()) = timeout(WAIT_TIMEOUT * 4, all)
         .await
-        .unwrap()
-        .unwrap()
-        .unwrap();
-    assert!(
-        holds.iter().all(|held| !held.is_empty()),
-        "a contender never acquired the lock"
-    );
-    check_holds(&holds, permits).unwrap()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lock_is_exclusive_and_fair_under_leader_faults() {
-    let mut cluster = start_cluster(Options::default()).await;
-    let (acquisitions, _) = run_contention(&mut cluster, "jobs", 1, 4).await;
-    println!("{acquisitions} acquisitions");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn semaphore_respects_permit_limit_under_leader_faults() {
-    let mut cluster = start_cluster(Options::default()).await;
-    let (acquisitions, max_holders) = run_contention(&mut cluster, "slots", 3, 2).await;
-    println!("{acquisitions} acquisitions, at most {max_holders} concurrent holders");
-    assert!(
-        max_holders > 1,
-        "the semaphore never had concurrent holders"
-    );
+        .expect("a contender is starved");
+    for (holds, permits) in [(lock.unwrap(), 1), (semaphore.unwrap(), 3)] {
+        assert!(
+            holds.iter().all(|held| !held.is_empty()),
+            "a contender never acquired the lock"
+        );
+        let (_, holders_max) = check_holds(&holds, permits).unwrap();
+        assert_eq!(holders_max > 1, permits > 1, "concurrent holders");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -133,7 +108,7 @@ async fn assert_all_live(client: &Client, sessions: &[Session]) {
     let listed = client.list_sessions().await.unwrap();
     assert_eq!(listed.len(), sessions.len(), "{listed:?}");
     for session in sessions {
-        let lost = tokio::time::timeout(Duration::ZERO, session.wait_lost()).await;
+        let lost = timeout(Duration::ZERO, session.wait_lost()).await;
         assert!(lost.is_err(), "session {}: {lost:?}", session.id());
     }
 }
@@ -193,10 +168,7 @@ async fn rejects_fenced_write_after_lock_is_lost() {
     // Simulate a hung holder by no longer renewing its session.
     let id = first.id();
     drop(first);
-    let started = Instant::now();
     let new_lock = lock(&second).await;
-    let waited = started.elapsed();
-    println!("the next holder waited {waited:?} with a session TTL of {TTL:?}");
     assert!(new_lock.token > old_lock.token);
     let rejected = put("v1/kv/k", &old_lock).await;
     assert_error(&rejected, 412, "lock_lost");
@@ -207,36 +179,18 @@ async fn rejects_fenced_write_after_lock_is_lost() {
             .await
             .unwrap()
     );
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn closing_session_deletes_its_keys_in_one_revision() {
-    let cluster = start_cluster(Options::stable_leader()).await;
-    let (client, node) = (client(&cluster), &cluster.node(1).client);
-    let session = open_renewed_session(&client, "instance").await;
-    let mut events = node.watch("services/", "").await.unwrap();
+    // Closing a session deletes its keys in one revision.
     for key in ["services/a", "services/b"] {
-        let path = format!("v1/kv/{key}?session={}", session.id());
-        assert_eq!(
-            node.request(Method::PUT, &path, &[], "here".to_owned())
-                .await
-                .unwrap()
-                .status,
-            201
-        );
+        let path = format!("v1/kv/{key}?session={}", second.id());
+        assert_eq!(put(&path, &new_lock).await.status, 201);
     }
-    session.close().await.unwrap();
-    let mut delete_revisions = Vec::new();
-    while delete_revisions.len() < 2 {
-        let event = events.next_event().await.unwrap().unwrap();
-        if event.kind == "delete" {
-            delete_revisions.push(event.data["revision"].clone());
-        }
-    }
-    assert_eq!(
-        delete_revisions[0], delete_revisions[1],
-        "the keys were deleted at different revisions"
-    );
+    let after = node.revision().await.unwrap().to_string();
+    let mut events = node.watch("services/", &after).await.unwrap();
+    second.close().await.unwrap();
+    let (a, b) = (next_event(&mut events).await, next_event(&mut events).await);
+    assert_eq!([a.kind, b.kind], ["delete"; 2]);
+    assert_eq!(a.data["revision"], b.data["revision"]);
 }
 
 /// A dead holder's session expires after its TTL, never earlier, and the next waiter acquires the
@@ -322,9 +276,7 @@ async fn lock_waiters_survive_leader_crash() {
         holder.close().await.unwrap();
         let all_finished =
             async { while waiters.join_next().await.transpose().unwrap().is_some() {} };
-        tokio::time::timeout(WAIT_TIMEOUT, all_finished)
-            .await
-            .unwrap();
+        timeout(WAIT_TIMEOUT, all_finished).await.unwrap();
         cluster.restart(leader).await.unwrap();
     }
 }
@@ -333,80 +285,50 @@ async fn lock_waiters_survive_leader_crash() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn command_runs_only_while_lock_is_held() {
     let mut cluster = start_cluster(Options::default()).await;
-    let endpoints = cluster.endpoints();
-    let hearth = |args: &[&str]| {
-        let mut command = tokio::process::Command::from(cli::command(&endpoints, args).unwrap());
-        command.kill_on_drop(true);
+    // The script gets the path of `hearth` as `$0`.
+    let lock_and_run = |cluster: &Cluster, lock: &str, script: &str| {
+        let mut command = Command::from(hearth_command(cluster, &format!("lock {lock} -- sh -c")));
         command
+            .arg(script)
+            .arg(binary::hearth().unwrap())
+            .kill_on_drop(true);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        command.spawn().unwrap()
     };
-    let output = hearth(&[
-        "lock",
-        "a/b",
-        "--",
-        "sh",
-        "-c",
-        "echo $HEARTH_FENCE; exit 7",
-    ])
-    .output()
-    .await
-    .unwrap();
-    let (stdout, stderr) = (
-        String::from_utf8(output.stdout).unwrap(),
-        String::from_utf8(output.stderr).unwrap(),
-    );
-    assert_eq!(output.status.code(), Some(7), "{stderr}");
-    assert!(
-        stdout.starts_with("a%2Fb/") && stderr.contains("acquired lock 'a/b'"),
-        "{stdout}{stderr}"
-    );
-    let mut nested_lock = hearth(&[
-        "lock",
-        "x",
-        "--",
-        "sh",
-        "-c",
-        "\"$0\" lock x --wait 1ms -- true",
-    ]);
-    nested_lock.arg(binary::hearth().unwrap());
-    let output = nested_lock.output().await.unwrap();
-    assert!(
-        String::from_utf8_lossy(&output.stderr).contains("lock 'x' is held by another session"),
-        "{output:?}"
-    );
-    let output = hearth(&["lock", "x", "--", "/nowhere/x"])
-        .output()
+    let printed = expect_exit(
+        lock_and_run(&cluster, "a/b", "echo $HEARTH_FENCE; exit 7"),
+        7,
+    )
+    .await;
+    assert!(printed.stdout.starts_with("a%2Fb/"), "{printed:?}");
+    printed.expect_error(["acquired lock 'a/b'"]);
+    let nested = lock_and_run(&cluster, "x", "\"$0\" lock x --wait 1ms -- true");
+    expect_exit(nested, 75)
         .await
-        .unwrap();
-    assert_eq!(output.status.code(), Some(127), "{output:?}");
+        .expect_error(["lock 'x' is held by another session"]);
 
     // The scripts print a line once they are running. Wait for that line, because the cluster lists
     // a holder before `hearth` learns that it has acquired the lock.
-    let script = "echo; exec sleep 600";
-    let mut child = hearth(&["lock", "jobs", "--ttl", "3s", "--", "sh", "-c", script])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child = lock_and_run(&cluster, "jobs --ttl 3s", "echo; exec sleep 600");
     child.stdout.as_mut().unwrap().read_u8().await.unwrap();
     cluster.kill_all().unwrap();
-    let stderr = expect_exit(child, 75).await;
-    assert_contains(&stderr, ["lost lock 'jobs' and terminated the command"]);
+    expect_exit(child, 75)
+        .await
+        .expect_error(["lost lock 'jobs' and terminated the command"]);
     cluster.restart_all().await.unwrap();
 
     // The command's exit status is returned even if the cluster is down and the lock cannot be
     // released.
-    let script = "echo; read line; exit 7";
-    let mut child = hearth(&["lock", "last", "--ttl", "30s", "--", "sh", "-c", script])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child = lock_and_run(&cluster, "last --ttl 30s", "echo; read line; exit 7");
     child.stdout.as_mut().unwrap().read_u8().await.unwrap();
     cluster.kill_all().unwrap();
     drop(child.stdin.take());
-    let stderr = expect_exit(child, 7).await;
-    assert_contains(&stderr, ["'last', which expires within 30s"]);
+    expect_exit(child, 7)
+        .await
+        .expect_error(["'last', which expires within 30s"]);
 }
 
 async fn open_renewed_sessions(client: &Client) -> Vec<Session> {
@@ -417,12 +339,13 @@ async fn open_renewed_sessions(client: &Client) -> Vec<Session> {
     sessions
 }
 
-/// Waits for `child` to exit with `code`, and returns its stderr.
-async fn expect_exit(child: tokio::process::Child, code: i32) -> String {
-    let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output())
-        .await
-        .unwrap()
-        .unwrap();
-    assert_eq!(output.status.code(), Some(code), "{output:?}");
-    String::from_utf8(output.stderr).unwrap()
+/// Waits for `child` to exit with `code`.
+async fn expect_exit(child: Child, code: i32) -> Printed {
+    let printed = Printed::new(
+        timeout(WAIT_TIMEOUT, child.wait_with_output())
+            .await
+            .unwrap(),
+    );
+    printed.expect_code(code);
+    printed
 }

@@ -7,24 +7,20 @@ use std::path::{Path, PathBuf};
 use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::data_files::list_files;
-use hearth_testing::workload::put_until_acknowledged;
-use hearth_testing::{Cluster, Options, wait};
+use hearth_testing::{Cluster, Options};
+
+use crate::fixture::{put_eventually, read_log, start_cluster, wait_for_count, wait_for_failure};
 
 const STARTUP_DAMAGE: &str = "the data on disk is corrupt";
 
 /// Starts a cluster whose nodes have a journal and a value file, and have purged their logs.
 async fn start(nodes: usize, scrub_interval: &str) -> Cluster {
-    let flags = vec![
-        "--storage-checkpoint-interval=300ms".to_owned(),
-        "--raft-log-keep-bytes=0".to_owned(),
-        format!("--storage-scrub-interval={scrub_interval}"),
+    let flags = [
+        "--storage-checkpoint-interval=300ms",
+        "--raft-log-keep-bytes=0",
+        &format!("--storage-scrub-interval={scrub_interval}"),
     ];
-    let options = Options {
-        nodes,
-        flags,
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster(Options::new(nodes).flags(flags)).await;
     write_checkpoint(&mut cluster, "first").await;
     cluster
 }
@@ -32,9 +28,7 @@ async fn start(nodes: usize, scrub_interval: &str) -> Cluster {
 async fn write_checkpoint(cluster: &mut Cluster, key: &str) {
     let running = cluster.running_nodes();
     let clients: Vec<_> = running.iter().map(|node| node.client.clone()).collect();
-    put_until_acknowledged(&clients[0], key, &key.repeat(1000), READY_TIMEOUT)
-        .await
-        .unwrap();
+    put_eventually(&clients[0], key, &key.repeat(1000)).await;
     let index = cluster.wait_converged().await.unwrap();
     let monitor = CheckpointMonitor::start(&clients);
     monitor.wait_checkpointed(READY_TIMEOUT).await.unwrap();
@@ -46,8 +40,9 @@ async fn write_checkpoint(cluster: &mut Cluster, key: &str) {
 async fn assert_intact(cluster: &mut Cluster) {
     cluster.wait_replicas_equal().await.unwrap();
     for node in cluster.running_nodes() {
-        let value = node.client.get_key("first").await.unwrap();
-        assert_eq!(value, Some("first".repeat(1000)));
+        node.client
+            .assert_value("first", &"first".repeat(1000))
+            .await;
     }
 }
 
@@ -72,8 +67,7 @@ fn remove(path: &Path) {
 }
 
 fn count_in_log(cluster: &Cluster, i: usize, text: &str) -> usize {
-    let log = fs::read_to_string(&cluster.node(i).log).unwrap();
-    log.matches(text).count()
+    read_log(cluster.node(i)).matches(text).count()
 }
 
 async fn repairs(cluster: &Cluster, i: usize) -> u64 {
@@ -85,13 +79,7 @@ async fn repairs(cluster: &Cluster, i: usize) -> u64 {
 }
 
 async fn wait_for_log(cluster: &Cluster, i: usize, text: &str, count: usize) {
-    let logged = wait::until(READY_TIMEOUT, text, async || {
-        match count_in_log(cluster, i, text) {
-            found if found >= count => Ok(()),
-            found => Err(format!("logged {found} times")),
-        }
-    });
-    logged.await.unwrap();
+    wait_for_count(text, count, || count_in_log(cluster, i, text)).await;
 }
 
 /// The node is alone and idle, so only the scrub can cause the repair.
@@ -196,8 +184,7 @@ async fn last_copy_and_newer_version_are_left_untouched() {
         bytes[offset] ^= 1;
         fs::write(&manifest, &bytes).unwrap();
         cluster.spawn(0).unwrap();
-        assert_eq!(cluster.wait_stopped(0).await.unwrap().code(), Some(1));
-        let log = fs::read_to_string(&cluster.node(0).log).unwrap();
+        let log = wait_for_failure(&mut cluster, 0).await;
         assert!(log.lines().last().unwrap().contains(expected), "{log}");
         assert_eq!(fs::read(&manifest).unwrap(), bytes);
     }

@@ -2,7 +2,7 @@
 
 use hearth_testing::Options;
 
-use crate::fixture::{corrupt_log, start_cluster, wait_for_three_voters};
+use crate::fixture::{corrupt_log, leader_and_followers, start_cluster, wait_for_three_voters};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_corrupt_log_returns_as_a_new_member() {
@@ -11,7 +11,7 @@ async fn node_with_corrupt_log_returns_as_a_new_member() {
     for number in 0..50 {
         clients[0].assert_put(&format!("k{number}"), "value").await;
     }
-    let victim = (cluster.leader().await.unwrap() + 1) % 3;
+    let [_, victim, _] = leader_and_followers(&mut cluster).await;
     cluster.kill(victim).unwrap();
 
     let (file, bytes) = corrupt_log(&cluster.node(victim).data_dir);

@@ -2,20 +2,17 @@
 //! random moment under load.
 //!
 //! After each round, all replicas must have the same log index and state hash. At the end, every
-//! acknowledged write must be present exactly once. `HEARTH_CRASH_ROUNDS` sets the number of
-//! rounds.
+//! acknowledged write must be present exactly once.
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use hearth_testing::http::Outcome;
 use hearth_testing::workload::Workload;
 use hearth_testing::{Options, seed};
 use rand::RngExt;
 
 use crate::fixture::{other_nodes, start_cluster};
 
-const ROUNDS_DEFAULT: usize = 12;
+const ROUNDS: usize = 12;
 /// The failover guarantee: maximum time from the leader's death until a new leader responds.
 const FAILOVER_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -27,13 +24,6 @@ enum Fault {
     /// continue leading from the end of its own shorter log.
     KillAll,
     PauseLeader,
-}
-
-fn rounds() -> Result<usize> {
-    match std::env::var("HEARTH_CRASH_ROUNDS") {
-        Ok(rounds) => rounds.parse().context("HEARTH_CRASH_ROUNDS"),
-        Err(_) => Ok(ROUNDS_DEFAULT),
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -58,7 +48,8 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
         KillAll,
         PauseLeader,
     ];
-    for (round, fault) in (1..=rounds().unwrap()).zip(faults.into_iter().cycle()) {
+    for (round, fault) in (1..=ROUNDS).zip(faults.into_iter().cycle()) {
+        println!("round {round}: {fault:?}");
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
         let acknowledged = async |nodes: &[usize], count| {
             writes.wait_acknowledged(nodes, count).await.unwrap();
@@ -86,12 +77,7 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
         }
         let write_history = writes.stop().await.unwrap();
         cluster.restart_all().await.unwrap();
-        let (index, hash) = cluster.wait_replicas_equal().await.unwrap();
-        let acknowledged = write_history.count(Outcome::Acknowledged);
-        println!(
-            "round {round}: {fault:?}, {acknowledged} acknowledged; all nodes at index \
-             {index}, hash {hash}"
-        );
+        cluster.wait_replicas_equal().await.unwrap();
         write_history
             .verify(&clients[random.random_range(0..3)])
             .await

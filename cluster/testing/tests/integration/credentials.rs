@@ -1,14 +1,13 @@
 //! Renewing and revoking the credentials of a running node.
 
 use std::fs;
-use std::process::Output;
 use std::time::Duration;
 
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::process::run_to_exit;
 use hearth_testing::{Cluster, Options, cli, credentials};
 
-use crate::fixture::{assert_contains, wait_for, wait_for_text};
+use crate::fixture::{Printed, assert_contains, wait_for, wait_for_text};
 
 const FILES: [(&str, &str); 4] = [
     ("tls-cert", "server.crt"),
@@ -33,12 +32,12 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
     flags.iter().for_each(|flag| cluster.add_flag(0, flag));
     cluster.spawn(0).unwrap();
 
-    let hearth = |command_line: &str| -> Output {
+    let hearth = |command_line: &str| {
         let mut command = cli::command(&[], &command_line.split(' ').collect::<Vec<_>>()).unwrap();
         command
             .env("HEARTH_ENDPOINTS", format!("https://{http}"))
             .env("HEARTH_CA", "ca.crt");
-        command.current_dir(&dir).output().unwrap()
+        Printed::new(command.current_dir(&dir).output())
     };
     let (by_token, by_certificate) = (
         "token list --token-file admin.token",
@@ -46,9 +45,7 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
     );
     let wait_for_result = async |command_line: &str, succeeds: bool| {
         let attempt = async || match hearth(command_line) {
-            output if output.status.success() == succeeds => {
-                Ok(String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
-            }
+            output if (output.code == Some(0)) == succeeds => Ok(output.stdout + &output.stderr),
             output => Err(format!("{output:?}")),
         };
         wait_for(command_line, attempt).await
@@ -58,14 +55,11 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
 
     // A certificate that has expired by the time it is installed, a client certificate, and an
     // empty token file.
-    assert!(
-        hearth(&format!(
-            "security issue --dir . --valid-for 1s old={}",
-            http.ip()
-        ))
-        .status
-        .success()
-    );
+    hearth(&format!(
+        "security issue --dir . --valid-for 1s old={}",
+        http.ip()
+    ))
+    .expect_code(0);
     tokio::time::sleep(Duration::from_secs(2)).await;
     let read = |file: &str| fs::read(dir.join(file)).unwrap();
     for (files, expected) in [
@@ -96,7 +90,7 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
         };
         install(&files);
         wait_for_text(&cluster.node(0).log, expected).await;
-        assert!(hearth(by_token).status.success(), "{expected}");
+        hearth(by_token).expect_code(0);
         let check = run_to_exit(
             &[&flags[..], &["--check-config".to_owned()]].concat(),
             READY_TIMEOUT,
@@ -110,12 +104,8 @@ async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
         install(&valid_files);
     }
 
-    assert!(hearth("security revoke --dir . admin").status.success());
-    assert!(
-        hearth(&format!("security issue --dir . {node}"))
-            .status
-            .success()
-    );
+    hearth("security revoke --dir . admin").expect_code(0);
+    hearth(&format!("security issue --dir . {node}")).expect_code(0);
     assert!(
         wait_for_result(by_certificate, false)
             .await

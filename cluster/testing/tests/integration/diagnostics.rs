@@ -133,24 +133,14 @@ fn is_request_line(line: &LogLine) -> bool {
     line.fields.contains_key("request_id")
 }
 
-/// A streaming (`--follow`) log request that counts its disconnects.
-struct LogTail {
-    logs: LogStream,
-    disconnects: usize,
-}
-
-impl LogTail {
-    async fn next_line(&mut self) -> Result<LogLine> {
-        loop {
-            match tokio::time::timeout(WAIT_TIMEOUT, self.logs.next()).await?? {
-                LogEvent::Line(line) => return Ok(line),
-                LogEvent::Disconnected { endpoint, reason } => {
-                    println!("lost the connection to {endpoint}: {reason}");
-                    self.disconnects += 1;
-                }
-                LogEvent::Opened(endpoint) => println!("reading from {endpoint}"),
-                LogEvent::End => anyhow::bail!("the log stream ended while following"),
-            }
+/// Returns the next line of a followed log, and counts the disconnects before it.
+async fn next_line(logs: &mut LogStream, disconnects: &mut usize) -> Result<LogLine> {
+    loop {
+        match tokio::time::timeout(WAIT_TIMEOUT, logs.next()).await?? {
+            LogEvent::Line(line) => return Ok(line),
+            LogEvent::Disconnected { .. } => *disconnects += 1,
+            LogEvent::Opened(_) => {}
+            LogEvent::End => anyhow::bail!("the log stream ended while following"),
         }
     }
 }
@@ -172,12 +162,9 @@ async fn log_stream_resumes_on_another_node_without_gaps_or_duplicates() {
             reconnect_timeout: WAIT_TIMEOUT,
             ..LogsOptions::default()
         };
-        let mut followed = LogTail {
-            logs: client.logs(options),
-            disconnects: 0,
-        };
+        let (mut logs, mut disconnects) = (client.logs(options), 0);
         send_logged_request(&cluster, 1, &request_id).await?;
-        let first = followed.next_line().await?;
+        let first = next_line(&mut logs, &mut disconnects).await?;
         ensure!(is_request_line(&first), "{first:?}");
         // The first endpoint serves the stream.
         cluster.kill(0)?;
@@ -186,14 +173,14 @@ async fn log_stream_resumes_on_another_node_without_gaps_or_duplicates() {
         }
         let mut lines = vec![first];
         while lines.len() < 5 {
-            let line = followed.next_line().await.unwrap();
+            let line = next_line(&mut logs, &mut disconnects).await.unwrap();
             if is_request_line(&line) {
                 lines.push(line);
             } else {
                 ensure!(text(&line, "node") == "n1", "{line:?}");
             }
         }
-        ensure!(followed.disconnects > 0, "the stream did not break");
+        ensure!(disconnects > 0, "the stream did not break");
         assert_eq!(
             lines
                 .iter()
@@ -211,7 +198,7 @@ async fn log_stream_resumes_on_another_node_without_gaps_or_duplicates() {
         cluster.restart(0).await?;
         send_logged_request(&cluster, 0, &request_id).await?;
         loop {
-            let line = followed.next_line().await?;
+            let line = next_line(&mut logs, &mut disconnects).await?;
             if text(&line, "node") == "n1" && is_request_line(&line) {
                 return Ok(());
             }
@@ -273,11 +260,10 @@ async fn any_node_diagnoses_every_member() {
         );
     }
     cluster.kill(2).unwrap();
-    let failed_diagnosis = async || match client.diagnose("n3").await {
-        Ok(diagnosis) if diagnosis.error.is_some() => Ok(diagnosis),
-        other => Err(format!("{other:?}")),
-    };
-    let failed_diagnosis = wait_for("n3 is reported as unreachable", failed_diagnosis).await;
-    assert!(failed_diagnosis.files.is_empty());
-    println!("{}", failed_diagnosis.error.unwrap());
+    let failed = wait_for("n3 is reported as unreachable", async || {
+        let diagnosis = client.diagnose("n3").await?;
+        ensure!(diagnosis.error.is_some(), "{diagnosis:?}");
+        Ok(diagnosis)
+    });
+    assert!(failed.await.files.is_empty());
 }

@@ -4,47 +4,15 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Output;
 
-use hearth_testing::membership::wait_for_members;
-use hearth_testing::{Cluster, Options, cli};
+use hearth_testing::{Cluster, Options};
 use serde_json::json;
 
 use crate::fixture::{
-    assert_contains, assert_error, put_eventually, start_cluster, start_single_node,
-    wait_for_failure, wait_for_text, wait_for_three_voters,
+    Printed, assert_contains, assert_error, hearth, hearth_command, hearth_on_data_dir,
+    put_eventually, start_cluster, start_single_node, wait_for_failure, wait_for_text,
+    wait_for_three_voters, wait_for_voters,
 };
-
-fn hearth(cluster: &Cluster, arguments: &[&str]) -> Output {
-    let mut command = cli::command(&cluster.endpoints(), arguments).unwrap();
-    command.envs(
-        cluster
-            .node(0)
-            .client
-            .token()
-            .map(|token| ("HEARTH_TOKEN", token)),
-    );
-    command.current_dir(cluster.directory()).output().unwrap()
-}
-
-/// Returns standard output and standard error of a command that must exit with `code`.
-fn expect_exit_code(code: i32, output: Output) -> String {
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert_eq!(output.status.code(), Some(code), "{text}");
-    text
-}
-
-/// Runs `hearth ARGUMENTS --data-dir DIR` for node `i`.
-fn hearth_on_data_dir(cluster: &Cluster, i: usize, arguments: &[&str]) -> Output {
-    hearth(
-        cluster,
-        &[
-            arguments,
-            &["--data-dir", cluster.node(i).data_dir.to_str().unwrap()],
-        ]
-        .concat(),
-    )
-}
 
 fn lose_disk(cluster: &mut Cluster, i: usize) {
     cluster.kill(i).unwrap();
@@ -58,12 +26,7 @@ async fn put(cluster: &Cluster, key: &str) {
 async fn assert_key_on_three_voters(cluster: &mut Cluster, key: &str) {
     wait_for_three_voters(cluster).await;
     for node in cluster.running_nodes() {
-        assert_eq!(
-            node.client.get_key(key).await.unwrap().as_deref(),
-            Some("v"),
-            "{}",
-            node.name
-        );
+        node.client.assert_value(key, "v").await;
     }
 }
 
@@ -110,7 +73,7 @@ async fn second_cluster_stops_when_members_return() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_from_leftover_bootstrap_backup_stops_when_members_return() {
     let mut cluster = start_cluster_grown_from_one_node().await;
-    expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
+    hearth(&cluster, "backup save b").expect_code(0);
     cluster.add_flag(0, backup_flag(&cluster));
     assert_superseded(cluster).await;
 }
@@ -136,19 +99,13 @@ async fn assert_superseded(mut cluster: Cluster) {
     }
     put_eventually(&cluster.node(1).client, "new", "v").await;
     cluster.resume(0).unwrap();
-    assert!(
-        wait_for_failure(&mut cluster, 0)
-            .await
-            .contains("bootstrapped a cluster of its own")
-    );
+    let log = wait_for_failure(&mut cluster, 0).await;
+    assert_contains(&log, ["bootstrapped a cluster of its own"]);
     cluster.spawn(0).unwrap();
     let log = wait_for_failure(&mut cluster, 0).await;
-    assert!(
-        log.lines()
-            .last()
-            .unwrap()
-            .contains("bootstrapped a cluster of its own"),
-        "{log}"
+    assert_contains(
+        log.lines().last().unwrap(),
+        ["bootstrapped a cluster of its own"],
     );
     cluster.remove_flag(0, &backup_flag(&cluster));
     rejoin_first_node(&mut cluster).await;
@@ -159,17 +116,12 @@ async fn manual_bootstrap_happens_only_once() {
     let mut cluster = Cluster::prepare(Options::default().flags(["--bootstrap=manual"])).unwrap();
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
     wait_for_text(&cluster.node(0).log, "hearth cluster bootstrap").await;
-    expect_exit_code(
-        0,
-        hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"]),
-    );
+    hearth_on_data_dir(&cluster, 0, "cluster bootstrap").expect_code(0);
     cluster.wait_ready().await.unwrap();
     assert!(
-        expect_exit_code(
-            1,
-            hearth_on_data_dir(&cluster, 0, &["cluster", "bootstrap"])
-        )
-        .contains("already belongs to cluster")
+        hearth_on_data_dir(&cluster, 0, "cluster bootstrap")
+            .expect_code(1)
+            .contains("already belongs to cluster")
     );
 
     for i in 0..3 {
@@ -225,26 +177,19 @@ async fn rejoin_works_while_replace_is_still_configured() {
     cluster.retire(2).unwrap();
     let n4 = cluster.add_node("n4", &["--replace=n3"]).unwrap();
     cluster.restart(n4).await.unwrap();
-    wait_for_members(&cluster, &["n1", "n2", "n4"], &[])
-        .await
-        .unwrap();
+    wait_for_voters(&cluster, &["n1", "n2", "n4"]).await;
     lose_disk(&mut cluster, n4);
     cluster.add_flag(n4, "--rejoin");
     cluster.restart(n4).await.unwrap();
-    wait_for_members(&cluster, &["n1", "n2", "n4"], &[])
-        .await
-        .unwrap();
+    wait_for_voters(&cluster, &["n1", "n2", "n4"]).await;
 
     let standby = cluster.add_node("n5", &[]).unwrap();
     cluster.restart(standby).await.unwrap();
-    let peer = cluster.node(standby).peer.to_string();
-    let advice = expect_exit_code(
-        1,
-        hearth(
-            &cluster,
-            &["cluster", "replace", "n2", "n5", "--peer", &peer, "--yes"],
-        ),
+    let replace = format!(
+        "cluster replace n2 n5 --peer {} --yes",
+        cluster.node(standby).peer
     );
+    let advice = hearth(&cluster, &replace).expect_code(1);
     assert_contains(&advice, ["hearth cluster promote n5", "remove n2"]);
 }
 
@@ -254,14 +199,11 @@ async fn health_and_status_report_two_clusters() {
     cluster.wait_converged().await.unwrap();
     cluster.kill_all().unwrap();
     cluster.wait_data_dir_unlocked(2).unwrap();
-    expect_exit_code(
-        0,
-        hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]),
-    );
+    hearth_on_data_dir(&cluster, 2, "cluster recover --yes").expect_code(0);
     cluster.restart(2).await.unwrap();
     cluster.restart_all().await.unwrap();
     for command in ["health", "status"] {
-        let report = expect_exit_code(1, hearth(&cluster, &[command]));
+        let report = hearth(&cluster, command).expect_code(1);
         assert_contains(&report, ["belong to different clusters"]);
     }
 }
@@ -272,15 +214,9 @@ async fn lost_cluster_with_backup() -> (Cluster, PathBuf) {
     let mut cluster = start_cluster(Options::default()).await;
     let backups = cluster.directory().join("backups");
     fs::create_dir(&backups).unwrap();
-    expect_exit_code(
-        0,
-        hearth(&cluster, &["backup", "save", "backups/hearth-1.backup"]),
-    );
+    hearth(&cluster, "backup save backups/hearth-1.backup").expect_code(0);
     put(&cluster, "old").await;
-    expect_exit_code(
-        0,
-        hearth(&cluster, &["backup", "save", "backups/hearth-2.backup"]),
-    );
+    hearth(&cluster, "backup save backups/hearth-2.backup").expect_code(0);
     (0..3).for_each(|i| lose_disk(&mut cluster, i));
     (cluster, backups)
 }
@@ -293,15 +229,11 @@ async fn empty_nodes_join_a_restored_member_with_their_old_configuration() {
     wait_for_text(&cluster.node(1).log, "data_dir is empty").await;
     cluster.kill(1).unwrap();
     cluster.wait_data_dir_unlocked(1).unwrap();
-    let mut restore = cli::command(
-        &[],
-        &["backup", "restore", "-", "--name", "n2", "--data-dir"],
-    )
-    .unwrap();
+    let mut restore = hearth_command(&cluster, "backup restore - --name n2 --data-dir");
     restore
         .arg(&cluster.node(1).data_dir)
         .stdin(File::open(backups.join("hearth-2.backup")).unwrap());
-    expect_exit_code(0, restore.output().unwrap());
+    Printed::new(restore.output()).expect_code(0);
     cluster.restart_all().await.unwrap();
     assert_key_on_three_voters(&mut cluster, "old").await;
 }
@@ -344,17 +276,15 @@ async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
         .send_ok(&format!("PUT /v1/kv/owner?session={session}"), "x")
         .await;
     admin.send_ok("PUT /v1/kv/kept", "x").await;
-    expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
+    hearth(&cluster, "backup save b").expect_code(0);
     admin.send_ok("DELETE /v1/tokens/app", "").await;
 
     let mut latest_revision = admin.revision().await;
     for keeps_tokens in [false, true, false] {
         lose_disk(&mut cluster, 0);
-        let arguments = ["backup", "restore", "b", "--name", "n1", "--keep-tokens"];
-        let report = expect_exit_code(
-            0,
-            hearth_on_data_dir(&cluster, 0, &arguments[..5 + usize::from(keeps_tokens)]),
-        );
+        let flag = if keeps_tokens { " --keep-tokens" } else { "" };
+        let report = hearth_on_data_dir(&cluster, 0, &format!("backup restore b --name n1{flag}"))
+            .expect_code(0);
         assert_contains(
             &report,
             ["Kept: keys 1,", "sessions 1, locks 1, session keys 1"],
@@ -393,18 +323,17 @@ async fn recovery_from_a_node_that_missed_a_revocation_drops_the_token() {
         ..Options::stable_leader()
     })
     .await;
-    let created = hearth(&cluster, &["token", "create", "app", "--role", "write"]);
-    let token = String::from_utf8(created.stdout).unwrap();
-    let app = cluster.node(2).client.with_token(Some(token.trim()));
+    let created = hearth(&cluster, "token create app --role write");
+    let app = cluster
+        .node(2)
+        .client
+        .with_token(Some(created.stdout.trim()));
     put_eventually(&app, "k", "v").await;
     cluster.wait_converged().await.unwrap();
     cluster.terminate(2).await.unwrap();
-    expect_exit_code(0, hearth(&cluster, &["token", "revoke", "app"]));
+    hearth(&cluster, "token revoke app").expect_code(0);
     cluster.kill_all().unwrap();
-    let report = expect_exit_code(
-        0,
-        hearth_on_data_dir(&cluster, 2, &["cluster", "recover", "--yes"]),
-    );
+    let report = hearth_on_data_dir(&cluster, 2, "cluster recover --yes").expect_code(0);
     assert_contains(&report, ["expired keys 0, API tokens 1."]);
     cluster.restart(2).await.unwrap();
     assert_error(&app.get("v1/kv/k").await.unwrap(), 401, "unauthenticated");
@@ -423,24 +352,21 @@ fn all_files(path: &Path) -> Vec<PathBuf> {
 async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
     const NOBODY: u32 = 65534;
     let mut cluster = start_cluster(Options::default()).await;
-    expect_exit_code(0, hearth(&cluster, &["backup", "save", "b"]));
+    hearth(&cluster, "backup save b").expect_code(0);
     cluster.kill_all().unwrap();
     cluster.wait_data_dir_unlocked(0).unwrap();
     cluster.wipe_data_dir(1).unwrap();
     fs::create_dir_all(&cluster.node(1).data_dir).unwrap();
     fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).unwrap();
-    for (i, command) in [
-        &["cluster", "recover", "--yes"][..],
-        &["backup", "restore", "b", "--name", "n2"],
-    ]
-    .into_iter()
-    .enumerate()
+    for (i, command) in ["cluster recover --yes", "backup restore b --name n2"]
+        .into_iter()
+        .enumerate()
     {
         let data_dir = &cluster.node(i).data_dir;
         for path in all_files(data_dir) {
             std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY)).unwrap();
         }
-        expect_exit_code(0, hearth_on_data_dir(&cluster, i, command));
+        hearth_on_data_dir(&cluster, i, command).expect_code(0);
         for path in all_files(data_dir) {
             let file = path.metadata().unwrap();
             assert_eq!(

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -15,30 +16,28 @@ use hearth_testing::events::{Event, EventStream};
 use hearth_testing::http::{Client, Reply, raw};
 use hearth_testing::membership::wait_for_members;
 use hearth_testing::workload::{Workload, put_until_acknowledged};
-use hearth_testing::{Cluster, Node, Options, data_files, wait};
+use hearth_testing::{Cluster, Node, Options, cli, data_files, wait};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 /// Maximum wait for a response or a condition.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn start(nodes: usize, flags: &[&str]) -> Cluster {
-    let options = Options {
-        authentication: true,
-        ..Options::new(nodes).flags(flags).simulated_network()
-    };
-    start_cluster(options).await
-}
-
 /// Starts one node, and returns it with an admin client.
 pub async fn start_single_node(flags: &[&str]) -> (Cluster, ApiClient) {
-    let cluster = start(
-        1,
-        &[flags, &STABLE_LEADER_FLAGS, &["--request-timeout=50s"]].concat(),
-    )
-    .await;
+    let options = Options::new(1).flags(flags).flags(STABLE_LEADER_FLAGS);
+    let cluster = start_authenticated(options.flags(["--request-timeout=50s"])).await;
     let admin = ApiClient::admin(cluster.node(0));
     (cluster, admin)
+}
+
+/// Starts a cluster that requires tokens, on a simulated network.
+pub async fn start_authenticated(options: Options) -> Cluster {
+    start_cluster(Options {
+        authentication: true,
+        ..options.simulated_network()
+    })
+    .await
 }
 
 /// Three voters, with admin clients of the leader and of one follower.
@@ -51,10 +50,12 @@ pub struct ThreeNodes {
 
 impl ThreeNodes {
     pub async fn start(flags: &[&str]) -> Self {
-        let mut cluster = start(3, &[flags, &["--request-timeout=15s"]].concat()).await;
+        let options = Options::default()
+            .flags(flags)
+            .flags(["--request-timeout=15s"]);
+        let mut cluster = start_authenticated(options).await;
         wait_for_three_voters(&cluster).await;
-        let leader = cluster.leader().await.unwrap();
-        let follower_index = (leader + 1) % 3;
+        let [leader, follower_index, _] = leader_and_followers(&mut cluster).await;
         let [leader, follower] =
             [leader, follower_index].map(|i| ApiClient::admin(cluster.node(i)));
         Self {
@@ -354,9 +355,22 @@ pub async fn wait_unready(client: &Client, reason: &str) -> Result<()> {
 }
 
 pub async fn wait_for_three_voters(cluster: &Cluster) {
-    wait_for_members(cluster, &["n1", "n2", "n3"], &[])
-        .await
-        .unwrap();
+    wait_for_voters(cluster, &["n1", "n2", "n3"]).await;
+}
+
+/// Waits until `voters` are the only members.
+pub async fn wait_for_voters(cluster: &Cluster, voters: &[&str]) {
+    wait_for_members(cluster, voters, &[]).await.unwrap();
+}
+
+/// Waits until a counter reaches `target`.
+pub async fn wait_for_count(description: &str, target: usize, count: impl Fn() -> usize) {
+    wait_for(description, async || {
+        let count = count();
+        ensure!(count >= target, "{count} of {target}");
+        Ok(())
+    })
+    .await;
 }
 
 /// Waits for node `i` to fail, and returns its log.
@@ -411,6 +425,12 @@ pub async fn leader_and_term(cluster: &mut Cluster) -> Result<(usize, u64)> {
     Ok((leader, term))
 }
 
+/// Returns the indexes of three nodes, starting with the leader's.
+pub async fn leader_and_followers(cluster: &mut Cluster) -> [usize; 3] {
+    let leader = cluster.leader().await.unwrap();
+    [0, 1, 2].map(|offset| (leader + offset) % 3)
+}
+
 /// Returns the indexes of the other two nodes of three.
 pub fn other_nodes(node: usize) -> [usize; 2] {
     [(node + 1) % 3, (node + 2) % 3]
@@ -427,4 +447,78 @@ pub async fn put_concurrently(
         async move { put_until_acknowledged(client, &key, &value, 2 * WAIT_TIMEOUT).await }
     });
     try_join_all(puts).await.map(drop)
+}
+
+/// Flips a bit in every copy of `value` in the memory of `node`.
+pub fn corrupt_memory(node: &Node, value: &str) {
+    let process = node.process().unwrap();
+    process.corrupt_memory(value.as_bytes()).unwrap();
+}
+
+/// The exit code and the output of a finished process.
+#[derive(Debug)]
+pub struct Printed {
+    pub code: Option<i32>,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+impl Printed {
+    pub fn new(output: std::io::Result<Output>) -> Self {
+        let output = output.unwrap();
+        Self {
+            code: output.status.code(),
+            stdout: String::from_utf8(output.stdout).unwrap(),
+            stderr: String::from_utf8(output.stderr).unwrap(),
+        }
+    }
+
+    /// Asserts the exit code, and returns stdout followed by stderr.
+    #[track_caller]
+    pub fn expect_code(&self, code: i32) -> String {
+        assert_eq!(self.code, Some(code), "{self:?}");
+        format!("{}{}", self.stdout, self.stderr)
+    }
+
+    /// Asserts that the process failed with all of `parts` in stderr.
+    #[track_caller]
+    pub fn expect_error<const N: usize>(&self, parts: [&str; N]) {
+        assert_ne!(self.code, Some(0), "{self:?}");
+        assert_contains(&self.stderr, parts);
+    }
+
+    /// Asserts the exit code, and parses stdout.
+    #[track_caller]
+    pub fn expect_json(&self, code: i32) -> Value {
+        let text = self.expect_code(code);
+        serde_json::from_str(&self.stdout).expect(&text)
+    }
+}
+
+/// Returns the command `hearth LINE`, split at spaces. It runs as the administrator of `cluster`,
+/// in its directory.
+pub fn hearth_command(cluster: &Cluster, line: &str) -> Command {
+    let mut command = cli::command(&cluster.endpoints(), &[]).unwrap();
+    let token = cluster.node(0).client.token();
+    command
+        .args(line.split(' '))
+        .current_dir(cluster.directory());
+    command.envs(token.map(|token| ("HEARTH_TOKEN", token)));
+    command
+}
+
+/// Runs [`hearth_command`].
+pub fn hearth(cluster: &Cluster, line: &str) -> Printed {
+    Printed::new(hearth_command(cluster, line).output())
+}
+
+/// Runs `hearth LINE --data-dir DIR` for node `i`.
+pub fn hearth_on_data_dir(cluster: &Cluster, i: usize, line: &str) -> Printed {
+    let mut command = hearth_command(cluster, line);
+    Printed::new(
+        command
+            .arg("--data-dir")
+            .arg(&cluster.node(i).data_dir)
+            .output(),
+    )
 }

@@ -1,29 +1,28 @@
 //! State hash checks across members, both when all are healthy and when one has corrupt memory.
 
-use std::time::{Duration, Instant};
-
 use anyhow::{Context, Result, ensure};
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearth_testing::http::metric_sum;
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, wait};
 use serde_json::Value;
 
 use crate::fixture::{
-    other_nodes, put_eventually, start_cluster, wait_quarantine_marker, wait_unready,
+    corrupt_memory, leader_and_followers, other_nodes, put_eventually, start_cluster,
+    wait_quarantine_marker, wait_unready,
 };
 
 /// Interval between the leader's hash checks in these tests.
-const INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL_FLAG: &str = "--cluster-verify-interval=1s";
 /// A value that is long enough not to occur in memory by chance.
 const VALUE: &str = "a value of which a single bit will change in the memory of one node";
 
-async fn start(nodes: usize) -> Result<Cluster> {
-    let interval = format!("--cluster-verify-interval={}s", INTERVAL.as_secs());
-    Cluster::start(
+async fn start(nodes: usize) -> Cluster {
+    start_cluster(
         Options::new(nodes)
             .flags(STABLE_LEADER_FLAGS)
-            .flags([interval]),
+            .flags([INTERVAL_FLAG]),
     )
     .await
 }
@@ -69,20 +68,15 @@ async fn verify_once(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)
 
 /// Returns the number of hash checks with the given result, summed over all nodes.
 async fn count_verifications(cluster: &Cluster, result: &str) -> Result<u64> {
-    let (mut sum, label) = (0, format!("result=\"{result}\""));
+    let mut sum = 0;
     for node in cluster.nodes() {
         let metrics = node.client.metrics().await?;
-        let mut lines = metrics
+        let label = format!("result=\"{result}\"");
+        let line = metrics
             .lines()
-            .filter(|line| line.starts_with("hearth_store_verifications_total{"));
-        let line = lines
-            .find(|line| line.contains(&label))
-            .context("no such metric")?;
-        sum += line
-            .rsplit(' ')
-            .next()
-            .context("no value")?
-            .parse::<u64>()?;
+            .filter(|line| line.contains(&label))
+            .find_map(|line| metric_sum::<u64>(line, "hearth_store_verifications_total"));
+        sum += line.context("no such metric")?;
     }
     Ok(sum)
 }
@@ -95,32 +89,20 @@ async fn wait_quarantined(cluster: &Cluster, i: usize) -> Result<()> {
 /// Corrupts the memory of the leader or a follower, and checks that it stays quarantined while the
 /// others keep serving.
 async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()> {
-    let mut cluster = start(3).await?;
+    let mut cluster = start(3).await;
     let leader = cluster.leader().await?;
-    let corrupt = if corrupt_leader {
-        leader
-    } else {
-        (leader + 1) % 3
-    };
-    let healthy: Vec<usize> = (0..3).filter(|i| *i != corrupt).collect();
+    let corrupt = (leader + usize::from(!corrupt_leader)) % 3;
+    let healthy = other_nodes(corrupt);
     put_eventually(&cluster.node(leader).client, "damaged", VALUE).await;
     cluster.wait_converged().await?;
     ensure!(verify(&cluster, corrupt).await?.0 == ["equal"; 3]);
 
-    cluster
-        .node(corrupt)
-        .process()?
-        .corrupt_memory(VALUE.as_bytes())?;
-    let corrupted_at = Instant::now();
+    corrupt_memory(cluster.node(corrupt), VALUE);
     // No checks are requested manually, so one runs per interval. A check that is already in
     // progress may miss the corruption, but the next one must not. Their duration depends on the
     // machine.
     let equal_checks_before = count_verifications(&cluster, "equal").await?;
     wait_quarantined(&cluster, corrupt).await?;
-    println!(
-        "detected after {:?}, with a hash check every {INTERVAL:?}",
-        corrupted_at.elapsed()
-    );
     let missed = count_verifications(&cluster, "equal").await? - equal_checks_before;
     ensure!(
         missed <= 1,
@@ -142,7 +124,7 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
     }
     let leader = cluster.leader_among(&healthy).await?;
     for i in &healthy {
-        ensure!(cluster.node(*i).client.get_key("damaged").await?.as_deref() == Some(VALUE));
+        cluster.node(*i).client.assert_value("damaged", VALUE).await;
     }
     let (findings, response) = verify(&cluster, leader).await?;
     ensure!(
@@ -207,30 +189,27 @@ async fn leader_with_corrupt_memory_steps_down_and_is_permanently_quarantined() 
 async fn entries_only_on_quarantined_member_survive_leader_crash() {
     // More entries than a leader pipelines to an unresponsive member.
     const WRITES: u64 = 500;
-    let flags = ["--cluster-verify-interval=1s"];
-    let mut cluster = start_cluster(Options::default().flags(flags).simulated_network()).await;
-    let leader = cluster.leader().await.unwrap();
-    let [corrupt, healthy] = other_nodes(leader);
+
+    let mut cluster = start_cluster(
+        Options::default()
+            .flags([INTERVAL_FLAG])
+            .simulated_network(),
+    )
+    .await;
+    let [leader, corrupt, healthy] = leader_and_followers(&mut cluster).await;
     put_eventually(&cluster.node(leader).client, "damaged", VALUE).await;
     cluster.wait_converged().await.unwrap();
-    cluster
-        .node(corrupt)
-        .process()
-        .unwrap()
-        .corrupt_memory(VALUE.as_bytes())
-        .unwrap();
+    corrupt_memory(cluster.node(corrupt), VALUE);
     wait_quarantined(&cluster, corrupt).await.unwrap();
 
     cluster.block_replication(&[healthy]).unwrap();
-    let workload = Workload::start(&[cluster.node(leader).client.clone()], 1, "last");
+    let workload = Workload::start(&[cluster.client(leader)], 1, "last");
     workload.wait_acknowledged(&[0], WRITES).await.unwrap();
     cluster.kill(leader).unwrap();
     let write_history = workload.stop().await.unwrap();
     cluster.block_replication(&[]).unwrap();
 
-    let killed_at = Instant::now();
     cluster.leader_among(&[healthy]).await.unwrap();
-    println!("a new leader was elected after {:?}", killed_at.elapsed());
     put_eventually(&cluster.node(healthy).client, "after", "v").await;
     write_history
         .verify(&cluster.node(healthy).client)
@@ -241,15 +220,10 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/PID/mem")]
 async fn two_node_mismatch_identifies_corrupt_member_without_quarantine() {
-    let mut cluster = start(2).await.unwrap();
+    let mut cluster = start(2).await;
     put_eventually(&cluster.node(0).client, "damaged", VALUE).await;
     cluster.wait_converged().await.unwrap();
-    cluster
-        .node(1)
-        .process()
-        .unwrap()
-        .corrupt_memory(VALUE.as_bytes())
-        .unwrap();
+    corrupt_memory(cluster.node(1), VALUE);
     let (findings, response) = verify(&cluster, 0).await.unwrap();
     assert_eq!(findings, ["disputed"; 2], "{response}");
     let detail = |i: usize| response["members"][i]["detail"].as_str().unwrap();
@@ -265,7 +239,7 @@ async fn two_node_mismatch_identifies_corrupt_member_without_quarantine() {
 #[tokio::test]
 async fn healthy_members_never_differ() {
     const KILLS: usize = 5;
-    let mut cluster = start(3).await.unwrap();
+    let mut cluster = start(3).await;
     let clients = cluster.clients();
     let workload = Workload::start(&clients, 4, "equal");
     for i in (0..KILLS).map(|round| round % 3) {

@@ -452,7 +452,6 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
     }
     check_watch_events(client, &payloads).await?;
     let document = client.get_json("openapi.json").await?;
-    let mut sent = 0;
     for operation in operations(&document)? {
         for field in operation.fields() {
             for text in &payloads {
@@ -472,21 +471,14 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
                     continue;
                 };
                 check_reply(&reply, field.name(), text).with_context(describe_request)?;
-                sent += 1;
             }
         }
     }
-    println!("{sent} requests");
     ensure!(!marker.exists(), "a payload was executed by a shell");
     check_log(&node.log, log_format)
 }
 
 #[tokio::test]
-async fn payloads_are_inert_in_all_fields_and_json_log() {
-    check_all_fields("json").await.unwrap();
-}
-
-#[tokio::test]
-async fn payloads_are_inert_in_all_fields_and_text_log() {
-    check_all_fields("text").await.unwrap();
+async fn payloads_are_inert_in_all_fields_and_both_log_formats() {
+    tokio::try_join!(check_all_fields("json"), check_all_fields("text")).unwrap();
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use hearth_testing::Options;
 use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::http::Outcome;
 use hearth_testing::workload::put_until_acknowledged;
-use hearth_testing::{Options, wait};
 
-use crate::fixture::{leader_and_term, retry, start_cluster};
+use crate::fixture::{leader_and_term, other_nodes, retry, start_cluster, wait_until};
 
 /// Timeouts with which an unresponsive leader is replaced only after at least 30 s.
 const LONG_TIMEOUT_FLAGS: [&str; 3] = [
@@ -32,7 +32,7 @@ async fn crashed_leader_is_replaced_before_election_timeout() {
     for round in 0..3 {
         let leader = cluster.leader().await.unwrap();
         cluster.kill(leader).unwrap();
-        let client = cluster.node((leader + 1) % 3).client.clone();
+        let client = cluster.client((leader + 1) % 3);
         let key = format!("k{round}");
         put_until_acknowledged(&client, &key, "v", WAIT_TIMEOUT)
             .await
@@ -45,28 +45,22 @@ async fn crashed_leader_is_replaced_before_election_timeout() {
 /// vote is needed to replace it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_voter_helps_replace_crashed_leader() {
-    for (links, restart_first) in [(NetworkMode::Direct, true), (NetworkMode::Simulated, false)] {
+    for (network, restarted_position) in [(NetworkMode::Direct, 0), (NetworkMode::Simulated, 1)] {
         let mut cluster = start_cluster(Options {
-            network: links,
+            network,
             ..long_timeout_options()
         })
         .await;
         let leader = cluster.leader().await.unwrap();
         // Among voters with equal logs, the first one campaigns.
-        let (first, second) = match leader {
-            0 => (1, 2),
-            1 => (0, 2),
-            _ => (0, 1),
-        };
-        let (restarted, survivor) = if restart_first {
-            (first, second)
-        } else {
-            (second, first)
-        };
+        let mut followers = other_nodes(leader);
+        followers.sort_unstable();
+        followers.rotate_left(restarted_position);
+        let [restarted, survivor] = followers;
         cluster.kill(restarted).unwrap();
         cluster.kill(leader).unwrap();
         cluster.spawn(restarted).unwrap();
-        let client = cluster.node(survivor).client.clone();
+        let client = cluster.client(survivor);
         put_until_acknowledged(&client, "k", "v", WAIT_TIMEOUT)
             .await
             .unwrap();
@@ -82,7 +76,7 @@ async fn connection_resets_do_not_depose_leader() {
     retry(async |_| {
         let (leader, term) = leader_and_term(&mut cluster).await?;
         let name = cluster.node(leader).name.clone();
-        let client = cluster.node(leader).client.clone();
+        let client = cluster.client(leader);
         let network = cluster.network().unwrap();
         let before = network.disruptions();
         for number in 0..50 {
@@ -114,23 +108,13 @@ async fn quickly_restarted_leader_starts_new_term() {
         cluster.kill(leader).unwrap();
         cluster.restart(leader).await.unwrap();
         let new_leader = cluster.leader().await.unwrap();
-        let client = cluster.node(new_leader).client.clone();
+        let client = cluster.client(new_leader);
         let key = format!("n-{round}");
-        wait::until(
-            WAIT_TIMEOUT,
-            "an acknowledged append",
-            async || match client.put_age_idempotent("n", round, &key).await {
-                Outcome::Acknowledged => Ok(()),
-                other => Err(format!("{other:?}")),
-            },
-        )
-        .await
-        .unwrap();
+        wait_until("an acknowledged append", async || {
+            client.put_age_idempotent("n", round, &key).await == Outcome::Acknowledged
+        })
+        .await;
         let term_after = client.metric("hearth_raft_term").await.unwrap();
-        println!(
-            "leader {leader} restarted in term {term_before}; {new_leader} is leader in term \
-             {term_after}"
-        );
         assert!(
             term_after > term_before,
             "the restarted leader continued in term {term_before}"

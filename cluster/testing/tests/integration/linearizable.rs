@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_testing::http::{Client, Reply};
@@ -106,25 +106,16 @@ async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
         }
     }
     let mut random = seed::rng(0);
-    for round in 1..=ROUNDS {
+    for _ in 0..ROUNDS {
         wait_for_all_nodes(&observations).await.unwrap();
         let leader = cluster.leader().await.unwrap();
-        let started = Instant::now();
         if random.random_bool(0.5) {
             cluster.kill(leader).unwrap();
             cluster.spawn(leader).unwrap();
-            println!(
-                "round {round}: killed and restarted node {leader}; {:?}",
-                started.elapsed()
-            );
         } else {
             pause_with_queued_reads(&cluster, leader, &observations)
                 .await
                 .unwrap();
-            println!(
-                "round {round}: paused node {leader}; {:?}",
-                started.elapsed()
-            );
         }
         cluster.wait_ready().await.unwrap();
     }
@@ -133,7 +124,6 @@ async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
     while let Some(result) = load.join_next().await {
         result.unwrap().unwrap();
     }
-    println!("responses by node: {:?}", observations.responses());
 }
 
 /// Pauses `leader` until a new leader has acknowledged writes, queues reads at it, and resumes it.
@@ -155,10 +145,7 @@ async fn pause_with_queued_reads(
     .await?;
     let mut queued_reads = JoinSet::new();
     for _ in 0..QUEUED_READS {
-        let (client, observations) = (
-            cluster.node(leader).client.clone(),
-            Arc::clone(observations),
-        );
+        let (client, observations) = (cluster.client(leader), Arc::clone(observations));
         queued_reads.spawn(async move { read(&client, leader, &observations).await });
     }
     let address = cluster.node(leader).http;

@@ -15,13 +15,20 @@ const LOCK_WAIT: Duration = Duration::from_secs(2);
 const MARGIN: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelled_wait_is_never_granted() {
+async fn cancelled_wait_neither_gains_nor_releases_a_lock() {
+    let nodes = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
+    cancel_duplicate_after_grant(&nodes, "timeout", LOCK_WAIT).await;
+    cancel_duplicate_after_grant(&nodes, "disconnect", LONG_LOCK_WAIT).await;
+    cancel_during_partition(nodes).await;
+}
+
+async fn cancel_during_partition(nodes: ThreeNodes) {
     let ThreeNodes {
         cluster,
         leader,
         follower,
         follower_index,
-    } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
+    } = nodes;
     let first_holder = leader.acquire_lock("job").await;
     let (waiter, wait) = follower.spawn_lock_wait("job", LOCK_WAIT).await;
     cluster.partition(&[follower_index]).unwrap();
@@ -39,28 +46,18 @@ async fn cancelled_wait_is_never_granted() {
     assert_eq!(leader.lock_holder("job").await, holder);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn duplicate_wait_timeout_does_not_release_lock() {
-    cancel_duplicate_after_grant(LOCK_WAIT).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn duplicate_wait_disconnect_does_not_release_lock() {
-    cancel_duplicate_after_grant(LONG_LOCK_WAIT).await;
-}
-
-async fn cancel_duplicate_after_grant(wait: Duration) {
+async fn cancel_duplicate_after_grant(nodes: &ThreeNodes, lock: &str, wait: Duration) {
     let ThreeNodes {
         cluster,
         leader,
         follower,
         follower_index,
-    } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
-    let first_holder = leader.acquire_lock("job").await;
-    let (waiter, original) = leader.spawn_lock_wait("job", LONG_LOCK_WAIT).await;
+    } = nodes;
+    let first_holder = leader.acquire_lock(lock).await;
+    let (waiter, original) = leader.spawn_lock_wait(lock, LONG_LOCK_WAIT).await;
     let before = leader.revision().await;
     let client = follower.client.clone();
-    let path = format!("v1/locks/job?session={waiter}&wait={}s", wait.as_secs());
+    let path = format!("v1/locks/{lock}?session={waiter}&wait={}s", wait.as_secs());
     let duplicate = tokio::spawn(async move {
         client
             .send_and_disconnect(Method::PUT, &path, pending())
@@ -71,8 +68,8 @@ async fn cancel_duplicate_after_grant(wait: Duration) {
         follower.revision().await > before
     })
     .await;
-    cluster.block_replication(&[follower_index]).unwrap();
-    leader.release_lock("job", first_holder).await;
+    cluster.block_replication(&[*follower_index]).unwrap();
+    leader.release_lock(lock, first_holder).await;
 
     let reply = original.await.unwrap();
     // On a slow machine the duplicate can time out before the release, which cancels both requests.
@@ -84,7 +81,7 @@ async fn cancel_duplicate_after_grant(wait: Duration) {
     sleep(MARGIN).await;
     cluster.block_replication(&[]).unwrap();
     assert_eq!(
-        follower.lock_holder("job").await,
+        follower.lock_holder(lock).await,
         (reply.status == 200).then_some(waiter)
     );
 }

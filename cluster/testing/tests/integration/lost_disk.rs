@@ -5,15 +5,14 @@
 use std::time::Duration;
 
 use hearth_testing::data_files::copy_directory;
-use hearth_testing::http::Outcome;
 use hearth_testing::membership::{remove_member, wait_removed};
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
 
 use crate::fixture::{
-    assert_contains, other_nodes, put_eventually, read_log, start_cluster, wait_for,
-    wait_for_three_voters,
+    assert_contains, leader_and_followers, other_nodes, put_eventually, read_log, start_cluster,
+    wait_for, wait_for_three_voters,
 };
 
 /// Number of rounds that lose a disk during bootstrap.
@@ -113,10 +112,6 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
             .await
             .unwrap();
         let write_history = writes.stop().await.unwrap();
-        println!(
-            "{} acknowledged",
-            write_history.count(Outcome::Acknowledged)
-        );
         for node in [restarted, survivor] {
             write_history.verify(&clients[node]).await.unwrap();
         }
@@ -130,7 +125,7 @@ async fn rolled_back_data_directory_prevents_start() {
     // keep that leader stable even on a slow machine.
     let mut cluster = start_cluster(Options::stable_leader()).await;
     let leader = cluster.leader().await.unwrap();
-    let (victim, client) = ((leader + 1) % 3, cluster.node(leader).client.clone());
+    let (victim, client) = ((leader + 1) % 3, cluster.client(leader));
     let (data_dir, old) = (
         cluster.node(victim).data_dir.clone(),
         cluster.directory().join("old"),
@@ -148,9 +143,7 @@ async fn rolled_back_data_directory_prevents_start() {
     copy_directory(&old, &data_dir).unwrap();
     cluster.spawn(victim).unwrap();
     let exit = wait_for("the node exits", async || {
-        cluster
-            .exit_status(victim)
-            .ok_or_else(|| "still running".to_owned())
+        cluster.exit_status(victim).ok_or("still running")
     })
     .await;
     assert_eq!(exit.code(), Some(1));
@@ -158,7 +151,6 @@ async fn rolled_back_data_directory_prevents_start() {
     // The next start fails immediately.
     cluster.spawn(victim).unwrap();
     let error = startup_error(&mut cluster, victim).await.unwrap();
-    println!("{error}");
     assert_contains(&error, ["is missing entries", "--rejoin"]);
 
     let log = read_log(cluster.node(leader));
@@ -177,7 +169,7 @@ async fn rolled_back_data_directory_prevents_start() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_rejoins_as_new_member() {
     let mut cluster = start_cluster(Options::default()).await;
-    let removed = (cluster.leader().await.unwrap() + 1) % 3;
+    let [_, removed, _] = leader_and_followers(&mut cluster).await;
     let name = cluster.node(removed).name.clone();
     remove_member(&cluster.running_nodes(), &name, Some("even-voters"))
         .await

@@ -33,7 +33,7 @@ async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usiz
     let leader = cluster.leader().await?;
     cluster.wait_converged().await?;
     let [node, other] = other_nodes(leader);
-    let clients = [leader, other].map(|node| cluster.node(node).client.clone());
+    let clients = [leader, other].map(|node| cluster.client(node));
     let log = PeerLog::starting_now(cluster, leader, node)?;
     match outage {
         Outage::Killed => cluster.kill(node)?,
@@ -59,7 +59,6 @@ async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usiz
     let (lost, ()) = (lost?, recovered?);
     ensure!(lost.len() == 1, "{outage:?}:\n{}", lost.join("\n"));
     let lines = log.lines()?;
-    println!("{outage:?}:\n{}", lines.join("\n"));
     ensure!(lines.len() == 2, "{outage:?}:\n{}", lines.join("\n"));
     ensure!(
         cluster.leader().await? == leader,

@@ -7,24 +7,26 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use futures_util::{StreamExt, stream};
 use hearth_client::error::{Code, Error};
+use hearth_client::membership::MembershipChange::{
+    Add, Demote, Promote, Remove, TransferLeadership, Upgrade,
+};
 use hearth_client::membership::{MembershipChange, NewMember, NewRole};
 use hearth_testing::churn::Churn;
 use hearth_testing::cluster::options::local_program_lock_flag;
-use hearth_testing::http::{Client, Outcome};
+use hearth_testing::http::Outcome;
 use hearth_testing::membership::{
     change_membership, remove_member, status_from, status_from_leader, wait_for_members,
     wait_removed,
 };
 use hearth_testing::process::run_to_exit;
 use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, cli, seed, wait};
+use hearth_testing::{Cluster, Options, seed, wait};
 use rand::RngExt;
 use serde_json::json;
-use tokio::task::JoinSet;
 
 use crate::fixture::{
-    ApiClient, WAIT_TIMEOUT, assert_contains, other_nodes, put_eventually, retry, start_cluster,
-    stop_and_verify, wait_for,
+    ApiClient, WAIT_TIMEOUT, assert_contains, hearth, leader_and_followers, other_nodes,
+    put_eventually, retry, start_cluster, stop_and_verify, wait_for, wait_for_voters, wait_until,
 };
 
 /// Maximum election timeout of the nodes.
@@ -33,7 +35,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(600);
 /// Returns a change that reserves a member for a node that never starts.
 fn reserve_member(name: &str, peer: &str) -> MembershipChange {
     let (name, peer) = (name.to_owned(), peer.to_owned());
-    MembershipChange::Add(NewMember {
+    Add(NewMember {
         name,
         peer: Some(peer),
         http: None,
@@ -46,7 +48,6 @@ fn reserve_member(name: &str, peer: &str) -> MembershipChange {
 fn rejection_code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
     match result {
         Err(Error::Api(problem)) => {
-            println!("rejected: {problem}");
             assert!(!problem.detail.is_empty(), "{problem:?}");
             problem.code
         }
@@ -69,9 +70,7 @@ async fn replaces_dead_voter() {
     let writes = Workload::start(&cluster.clients()[..2], 2, "r");
     cluster.kill(2).unwrap();
     join_nodes(&mut cluster, &["n4"], &["--replace", "n3"]).await;
-    wait_for_members(&cluster, &["n1", "n2", "n4"], &[])
-        .await
-        .unwrap();
+    wait_for_voters(&cluster, &["n1", "n2", "n4"]).await;
 
     // The replaced node restarts with its old data, but is no longer a member.
     cluster.spawn(2).unwrap();
@@ -87,8 +86,7 @@ async fn replaces_dead_voter() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_reports_consistent_membership_during_change() {
     let mut cluster = start_cluster(Options::default()).await;
-    let leader = cluster.leader().await.unwrap();
-    let paused = (leader + 1) % 3;
+    let [leader, paused, _] = leader_and_followers(&mut cluster).await;
     let old = cluster.node(paused).name.clone();
     cluster.pause(paused).unwrap();
     let new = cluster.add_node("n4", &["--replace", &old]).unwrap();
@@ -134,15 +132,10 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     // The leader transfers leadership before it is removed.
     let leader = cluster.leader().await.unwrap();
     let name = cluster.node(leader).name.clone();
-    let started = Instant::now();
     let changed = remove_member(&cluster.running_nodes(), &name, None)
         .await
         .unwrap();
     let new_leader = changed.and_then(|changed| changed.after.leader);
-    println!(
-        "the leader was removed after {:?}; the new leader is {new_leader:?}",
-        started.elapsed()
-    );
     assert_ne!(new_leader.as_ref(), Some(&name));
     wait_removed(cluster.node(leader)).await.unwrap();
 
@@ -233,13 +226,8 @@ async fn learner_serves_full_api() {
     assert!(client.get_json("local_program").await.unwrap().is_u64());
 
     // The command fails unless the backup is complete.
-    let mut save = cli::command(&[learner.http.into()], &["backup", "save", "-o", "json"]).unwrap();
-    let saved = save
-        .arg(cluster.directory().join("backup"))
-        .output()
-        .unwrap();
-    assert!(saved.status.success(), "{saved:?}");
-    let header: serde_json::Value = serde_json::from_slice(&saved.stdout).unwrap();
+    let save = format!("backup save b -o json --endpoints {}", learner.http);
+    let header = hearth(&cluster, &save).expect_json(0);
     assert_eq!(header["keys"], 2, "{header}");
 }
 
@@ -250,13 +238,11 @@ async fn removes_only_dead_voter() {
         start_cluster(Options::new(5).flags(["--cluster-remove-dead-after", "6s"])).await;
     let survivors = ["n1", "n2", "n3", "n4"];
     cluster.kill(4).unwrap();
-    let killed = Instant::now();
-    wait_for_members(&cluster, &survivors, &[]).await.unwrap();
-    println!("n5 was removed after {:?}", killed.elapsed());
+    wait_for_voters(&cluster, &survivors).await;
     cluster.spawn(4).unwrap();
     wait_removed(cluster.node(4)).await.unwrap();
     cluster.retire(4).unwrap();
-    wait_for_members(&cluster, &survivors, &[]).await.unwrap();
+    wait_for_voters(&cluster, &survivors).await;
     put_eventually(&cluster.node(0).client, "k", "v").await;
 }
 
@@ -282,14 +268,13 @@ async fn concurrent_changes_are_serialized() {
         let status = status_from_leader(&cluster).await.unwrap();
         let mut members: Vec<_> = status
             .members
-            .into_iter()
-            .map(|entry| (entry.name, entry.peer))
+            .iter()
+            .map(|entry| format!("{}={}", entry.name, entry.peer))
             .collect();
         members.sort_unstable();
         // Skip the three initial members.
         members.split_off(3)
     };
-    let name_and_peer = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
 
     // Two changes request the same name.
     let (first, second) = tokio::join!(
@@ -302,16 +287,16 @@ async fn concurrent_changes_are_serialized() {
         ("127.0.0.1:2", first)
     };
     assert_eq!(rejection_code(rejected), "name_taken");
-    assert_eq!(members().await, [name_and_peer("n4", accepted)]);
+    assert_eq!(members().await, [format!("n4={accepted}")]);
 
     // Two independent changes.
     let (removed, added) = tokio::join!(
-        submit(leader, MembershipChange::Remove("n4".into())),
+        submit(leader, Remove("n4".into())),
         submit(leader, reserve_member("n5", "127.0.0.1:3"))
     );
     removed.unwrap();
     added.unwrap();
-    assert_eq!(members().await, [name_and_peer("n5", "127.0.0.1:3")]);
+    assert_eq!(members().await, ["n5=127.0.0.1:3"]);
 
     // The first change stalls because its entry is not replicated. The second is sent through
     // another node.
@@ -325,15 +310,11 @@ async fn concurrent_changes_are_serialized() {
     };
     let before = last_log_index().await.unwrap();
     let second = async {
-        wait_for(
-            "the first change is in progress",
-            async || match last_log_index().await {
-                Ok(index) if index > before => Ok(()),
-                other => Err(format!("the last log index is {other:?}, and was {before}")),
-            },
-        )
+        wait_until("the first change is in progress", async || {
+            last_log_index().await.is_ok_and(|index| index > before)
+        })
         .await;
-        let rejected = submit(followers[0], MembershipChange::Remove("n5".into())).await;
+        let rejected = submit(followers[0], Remove("n5".into())).await;
         cluster.block_replication(&[]).unwrap();
         rejected
     };
@@ -341,13 +322,7 @@ async fn concurrent_changes_are_serialized() {
         tokio::join!(submit(leader, reserve_member("n6", "127.0.0.1:4")), second);
     assert_eq!(rejection_code(rejected), "change_underway");
     accepted.unwrap();
-    assert_eq!(
-        members().await,
-        [
-            name_and_peer("n5", "127.0.0.1:3"),
-            name_and_peer("n6", "127.0.0.1:4")
-        ]
-    );
+    assert_eq!(members().await, ["n5=127.0.0.1:3", "n6=127.0.0.1:4"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -367,35 +342,28 @@ async fn rejects_invalid_and_unsafe_changes() {
         let key = format!("k{round}");
         cluster.node(leader).client.assert_put(&key, "v").await;
     }
+    let rejection = async |cluster: &Cluster, change, accepted_risk| {
+        rejection_code(change_membership(&cluster.running_nodes(), &change, accepted_risk).await)
+    };
     assert_eq!(
-        rejection_code(
-            change_membership(
-                &cluster.running_nodes(),
-                &MembershipChange::Promote("n4".into()),
-                None
-            )
-            .await
-        ),
+        rejection(&cluster, Promote("n4".into()), None).await,
         "not_caught_up"
     );
     cluster.block_replication(&[]).unwrap();
 
     for (requested, expected) in [
-        (MembershipChange::Remove("n9".into()), "member_not_found"),
-        (MembershipChange::Promote("n1".into()), "pointless_change"),
-        (MembershipChange::Demote("n4".into()), "pointless_change"),
+        (Remove("n9".into()), "member_not_found"),
+        (Promote("n1".into()), "pointless_change"),
+        (Demote("n4".into()), "pointless_change"),
+        (TransferLeadership(Some("n4".into())), "impossible_change"),
         (
-            MembershipChange::TransferLeadership(Some("n4".into())),
-            "impossible_change",
-        ),
-        (
-            MembershipChange::TransferLeadership(Some(cluster.node(leader).name.clone())),
+            TransferLeadership(Some(cluster.node(leader).name.clone())),
             "pointless_change",
         ),
-        (MembershipChange::Upgrade, "pointless_change"),
+        (Upgrade, "pointless_change"),
     ] {
         assert_eq!(
-            rejection_code(change_membership(&cluster.running_nodes(), &requested, None).await),
+            rejection(&cluster, requested.clone(), None).await,
             expected,
             "{requested:?}"
         );
@@ -406,11 +374,9 @@ async fn rejects_invalid_and_unsafe_changes() {
     let follower = (leader + 1) % 3;
     let other = cluster.node((leader + 2) % 3).name.clone();
     cluster.kill(follower).unwrap();
-    let requested = MembershipChange::Demote(other);
+    let requested = Demote(other);
     assert_eq!(
-        rejection_code(
-            change_membership(&cluster.running_nodes(), &requested, Some("even-voters")).await
-        ),
+        rejection(&cluster, requested, Some("even-voters")).await,
         "no_quorum"
     );
     cluster.node(leader).client.assert_put("k", "w").await;
@@ -437,7 +403,6 @@ async fn node_with_data_from_another_cluster_cannot_join() {
     .concat();
     let output = run_to_exit(&arguments, WAIT_TIMEOUT).await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    println!("{stderr}");
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     let last = stderr.lines().last().unwrap();
     assert_contains(&last, ["belongs to cluster", "data_dir"]);
@@ -494,8 +459,7 @@ async fn survives_change_of_all_addresses() {
     .await;
 }
 
-/// Writes must resume through a new election, not because the paused node resumes. The gap is
-/// printed but not asserted, because a busy machine may take arbitrarily long.
+/// Writes must resume through a new election, not because the paused node resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_while_transfer_target_is_paused() {
     let mut cluster = start_cluster(Options::default().simulated_network()).await;
@@ -505,24 +469,21 @@ async fn writes_resume_while_transfer_target_is_paused() {
     let round = wait::retry(10, async |_| {
         let leader = cluster.leader().await?;
         let [target, other] = other_nodes(leader);
-        let client = cluster.node(other).client.clone();
+        let client = cluster.client(other);
         let term = client.metric("hearth_raft_term").await?;
         // Make the target miss an entry, so that it cannot become leader before it is paused.
         cluster.block_replication(&[target])?;
         let put = client.put_key("k", "v").await;
-        let transfer =
-            MembershipChange::TransferLeadership(Some(cluster.node(target).name.clone()));
+        let transfer = TransferLeadership(Some(cluster.node(target).name.clone()));
         let via_leader = [cluster.node(leader)];
         let pause_after = Duration::from_millis(random.random_range(100..300));
-        let writes = longest_gap(&client, 4 * ELECTION_TIMEOUT);
         let pause_target = async {
             tokio::time::sleep(pause_after).await;
             cluster.pause(target).unwrap();
             client.metric("hearth_raft_term").await
         };
-        let (result, gap, term_at_pause) = tokio::join!(
+        let (result, term_at_pause) = tokio::join!(
             change_membership(&via_leader, &transfer, None),
-            writes,
             pause_target
         );
         let outcome = result
@@ -537,21 +498,16 @@ async fn writes_resume_while_transfer_target_is_paused() {
             && result.is_err_and(is_failed_transfer)
             && term_at_pause.is_ok_and(|term_at_pause| term_at_pause == term);
         if is_conclusive {
-            wait_for("a write without the paused node", async || {
-                let (put, current_term) = (
-                    client.put_key("k", "w").await,
-                    client.metric("hearth_raft_term").await,
-                );
-                let has_recovered = put == Outcome::Acknowledged
-                    && current_term
-                        .as_ref()
-                        .is_ok_and(|current_term| *current_term > term);
-                ensure!(
-                    has_recovered,
-                    "{put:?} in term {current_term:?}, previous term {term}"
-                );
-                Ok(())
-            })
+            wait_until(
+                "a write in a new term, without the paused node",
+                async || {
+                    client.put_key("k", "w").await == Outcome::Acknowledged
+                        && client
+                            .metric("hearth_raft_term")
+                            .await
+                            .is_ok_and(|current| current > term)
+                },
+            )
             .await;
         }
         cluster.resume(target).unwrap();
@@ -561,35 +517,9 @@ async fn writes_resume_while_transfer_target_is_paused() {
             is_conclusive,
             "paused after {pause_after:?}, in term {term}: {outcome}"
         );
-        println!("paused after {pause_after:?}: {outcome}");
-        Ok(gap)
+        Ok(())
     });
-    println!(
-        "no writes for {:?}; the maximum election timeout is {ELECTION_TIMEOUT:?}",
-        round.await.unwrap()
-    );
-}
-
-/// Returns the longest interval without an acknowledged write during `period`. Writes are sent at a
-/// fixed rate, regardless of earlier outcomes.
-async fn longest_gap(client: &Client, period: Duration) -> Duration {
-    let (started, mut writes) = (Instant::now(), JoinSet::new());
-    while started.elapsed() < period {
-        let client = client.clone();
-        writes.spawn(async move {
-            let outcome = client.put_key("k", "w").await;
-            (outcome == Outcome::Acknowledged).then(|| started.elapsed())
-        });
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let mut acknowledged: Vec<Duration> = writes.join_all().await.into_iter().flatten().collect();
-    acknowledged.extend([Duration::ZERO, period]);
-    acknowledged.sort_unstable();
-    acknowledged
-        .windows(2)
-        .map(|pair| pair[1] - pair[0])
-        .max()
-        .unwrap_or(period)
+    round.await.unwrap();
 }
 
 /// A short version of `chaos churn`.

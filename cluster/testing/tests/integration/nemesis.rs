@@ -7,7 +7,7 @@ use hearth_testing::nemesis::{CONTENDERS, Nemesis};
 use hearth_testing::{Options, seed};
 use tokio::time::sleep;
 
-use crate::fixture::start_cluster;
+use crate::fixture::start_authenticated;
 
 /// Maximum test duration. The test continues until enough kinds of faults have taken effect.
 const DURATION_MAX: Duration = Duration::from_secs(20 * 60);
@@ -18,13 +18,7 @@ const INEFFECTIVE_KINDS_MAX: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misbehaving_clients_break_no_guarantee() {
-    let options = Options {
-        authentication: true,
-        ..Options::default()
-            .flags([HEARTBEAT_FLAG])
-            .simulated_network()
-    };
-    let mut cluster = start_cluster(options).await;
+    let mut cluster = start_authenticated(Options::default().flags([HEARTBEAT_FLAG])).await;
     let clients = MisbehavingClients::start(&cluster, "test", &mut seed::rng(0));
     clients.wait_for_checks().await.unwrap();
 

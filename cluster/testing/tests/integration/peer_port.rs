@@ -51,8 +51,7 @@ async fn connect_as_absent_member(
 /// A short version of `chaos peer-fuzz`.
 #[tokio::test]
 async fn survives_fuzzed_frames() {
-    let report = peer_fuzz::run(5_000, seed::seed()).await.unwrap();
-    println!("{report:?}");
+    peer_fuzz::run(5_000, seed::seed()).await.unwrap();
 }
 
 #[tokio::test]

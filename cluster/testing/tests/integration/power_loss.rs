@@ -237,12 +237,11 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
         ..Options::new(1)
     };
     let mut cluster = start_cluster(options).await;
-    let client = cluster.node(0).client.clone();
+    let client = cluster.client(0);
     client.assert_put("before", "value").await;
     cluster
         .node(0)
-        .disk
-        .as_ref()
+        .simulated_disk()
         .unwrap()
         .fail_next_sync("00000001.wal");
     // Span several pages, because the next append rewrites the last one.

@@ -4,7 +4,9 @@ use anyhow::Context;
 use hearth_testing::Options;
 use hearth_testing::http::Client;
 
-use crate::fixture::{assert_error, other_nodes, put_eventually, start_cluster, wait_until};
+use crate::fixture::{
+    assert_error, leader_and_followers, put_eventually, start_cluster, wait_until,
+};
 
 /// Returns the staleness bound that the node reports for a local read, in milliseconds.
 async fn staleness_ms(client: &Client) -> anyhow::Result<u64> {
@@ -18,9 +20,8 @@ async fn staleness_ms(client: &Client) -> anyhow::Result<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_node_serves_only_stale_reads_and_reports_staleness() {
     let mut cluster = start_cluster(Options::default().flags(["--request-timeout=700ms"])).await;
-    let leader = cluster.leader().await.unwrap();
-    let [isolated, other] = other_nodes(leader);
-    let client = cluster.node(isolated).client.clone();
+    let [leader, isolated, other] = leader_and_followers(&mut cluster).await;
+    let client = cluster.client(isolated);
     put_eventually(&client, "k", "v").await;
 
     wait_until("a local read with low staleness", async || {

@@ -2,16 +2,14 @@
 //! node.
 
 use std::path::Path;
-use std::time::Duration;
 
-use hearth_testing::workload::{Workload, WriteHistory, WriteMix, put_until_acknowledged};
-use hearth_testing::{Cluster, Options, cli};
+use hearth_testing::workload::{Workload, WriteHistory, WriteMix};
+use hearth_testing::{Cluster, Options};
 
 use crate::fixture::{
-    assert_contains, corrupt_log, fatal_error, start_cluster, wait_for_three_voters,
+    assert_contains, corrupt_log, fatal_error, hearth_on_data_dir, leader_and_followers,
+    other_nodes, put_eventually, start_cluster, wait_for_three_voters,
 };
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovers_cluster_from_single_survivor() {
@@ -21,16 +19,8 @@ async fn recovers_cluster_from_single_survivor() {
     let last_index = cluster.wait_converged().await.unwrap();
     let last_revision = clients[0].revision().await.unwrap();
     let (_, hash) = clients[0].applied_index_and_hash().await.unwrap();
-    let recover = |data_dir: &Path, flags: &[&str]| {
-        let mut command = cli::command(&[], &["cluster", "recover", "--data-dir"]).unwrap();
-        command.arg(data_dir).args(flags).output().unwrap()
-    };
-    let running = recover(&cluster.node(0).data_dir, &["--yes"]);
-    let message = String::from_utf8(running.stderr).unwrap();
-    assert!(
-        !running.status.success() && message.contains("in use by another process"),
-        "{message}"
-    );
+    let recover = |cluster: &Cluster| hearth_on_data_dir(cluster, 0, "cluster recover --yes");
+    recover(&cluster).expect_error(["in use by another process"]);
     cluster.kill_all().unwrap();
     cluster.wait_data_dir_unlocked(0).unwrap();
     cluster.wipe_data_dir(1).unwrap();
@@ -39,50 +29,30 @@ async fn recovers_cluster_from_single_survivor() {
     let survivor = cluster.node(0).data_dir.clone();
     let read_identity = || std::fs::read(survivor.join("identity.json")).unwrap();
     let identity = read_identity();
-    let unconfirmed = recover(&survivor, &[]);
-    let message = String::from_utf8(unconfirmed.stderr).unwrap();
-    assert!(
-        !unconfirmed.status.success() && message.contains("Pass --yes"),
-        "{message}"
-    );
-    assert_contains(&message, ["with voters n1, n2, n3"]);
+    hearth_on_data_dir(&cluster, 0, "cluster recover")
+        .expect_error(["Pass --yes", "with voters n1, n2, n3"]);
     assert_eq!(read_identity(), identity, "the data changed without --yes");
 
-    let recovered = recover(&survivor, &["--yes"]);
-    let (stdout_text, report) = (
-        String::from_utf8(recovered.stdout).unwrap(),
-        String::from_utf8(recovered.stderr).unwrap(),
-    );
-    println!("{report}{stdout_text}");
+    let recovered = recover(&cluster);
+    let report = recovered.expect_code(0);
     // A leader elected in the meantime may have appended an entry.
-    let end = report
+    let end = recovered
+        .stderr
         .split_once("ends at index ")
         .and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
     assert!(
-        recovered.status.success() && end.is_some_and(|end: u64| end >= last_index),
+        end.is_some_and(|end: u64| end >= last_index),
         "{last_index}: {report}"
     );
-    let old_data_dir = stdout_text
-        .lines()
-        .last()
-        .unwrap()
-        .rsplit(' ')
-        .next()
-        .unwrap()
-        .to_owned();
+    let old_data_dir = recovered.stdout.split_whitespace().last().unwrap();
     assert_eq!(
-        std::fs::read(Path::new(&old_data_dir).join("identity.json")).unwrap(),
+        std::fs::read(Path::new(old_data_dir).join("identity.json")).unwrap(),
         identity
     );
 
     // A second run changes nothing.
     let identity = read_identity();
-    let again = recover(&survivor, &["--yes"]);
-    let stdout_text = String::from_utf8(again.stdout).unwrap();
-    assert!(
-        again.status.success() && stdout_text.contains("nothing was changed"),
-        "{stdout_text}"
-    );
+    assert_contains(&recover(&cluster).expect_code(0), ["nothing was changed"]);
     assert_eq!(
         read_identity(),
         identity,
@@ -110,7 +80,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     let clients = cluster.clients();
     let write_history = write_varied_data(&cluster).await;
     cluster.wait_converged().await.unwrap();
-    let victim = (cluster.leader().await.unwrap() + 1) % 3;
+    let [_, victim, _] = leader_and_followers(&mut cluster).await;
     let data_dir = cluster.node(victim).data_dir.clone();
 
     // No other node is running, so this may be the last copy of the data.
@@ -127,7 +97,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
 
     // The node rejoins once a quorum is running.
     cluster.add_flag(victim, "--rejoin");
-    for other in (0..3).filter(|i| *i != victim) {
+    for other in other_nodes(victim) {
         cluster.spawn(other).unwrap();
     }
     cluster.wait_ready().await.unwrap();
@@ -136,9 +106,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     write_history.verify(&clients[victim]).await.unwrap();
     let aside = std::fs::read_dir(&data_dir)
         .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let aside = aside
-        .into_iter()
+        .map(|entry| entry.unwrap().path())
         .find(|path| path.to_str().unwrap().contains("/aside-"))
         .unwrap();
     assert_eq!(
@@ -150,9 +118,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     wait_for_three_voters(&cluster).await;
     cluster.kill(victim).unwrap();
     cluster.restart(victim).await.unwrap();
-    put_until_acknowledged(&clients[victim], "after", "value", WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    put_eventually(&clients[victim], "after", "value").await;
 }
 
 async fn write_varied_data(cluster: &Cluster) -> WriteHistory {

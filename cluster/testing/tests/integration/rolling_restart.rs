@@ -11,7 +11,7 @@ use crate::fixture::start_cluster;
 /// clients' readiness probes.
 const STOP_DELAY: Duration = Duration::from_secs(2);
 const CLIENTS: usize = 8;
-const ROUNDS: usize = 2;
+const RESTARTS: usize = 6;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restart_causes_no_failed_requests() {
@@ -23,27 +23,18 @@ async fn rolling_restart_causes_no_failed_requests() {
     ]))
     .await;
     let clients = BalancedLoad::start(&cluster, CLIENTS);
-    let mut successes_per_restart = Vec::new();
-    for round in 0..ROUNDS {
-        // Always restart the current leader, so that every stop transfers leadership.
-        for _ in 0..cluster.nodes().len() {
-            let leader = cluster.leader().await.unwrap();
-            let before = clients.successes();
-            assert!(cluster.terminate(leader).await.unwrap().success());
-            cluster.restart(leader).await.unwrap();
-            successes_per_restart.push(clients.successes() - before);
-            println!(
-                "round {round}: restarted node {leader}; successful requests per restart: \
-                 {successes_per_restart:?}"
-            );
+    // Always restart the current leader, so that every stop transfers leadership.
+    for _ in 0..RESTARTS {
+        let leader = cluster.leader().await.unwrap();
+        let before = clients.successes();
+        assert!(cluster.terminate(leader).await.unwrap().success());
+        cluster.restart(leader).await.unwrap();
+        if clients.successes() == before {
+            // A client stops at its first failure, which is then the cause.
+            panic!("no request succeeded: {:?}", clients.stop().await);
         }
     }
     let closed = clients.closed_connections();
-    let successes = clients.stop().await.unwrap();
-    println!("{successes} requests, none failed; {closed} connections closed gracefully");
-    assert!(
-        successes_per_restart.iter().all(|successes| *successes > 0),
-        "{successes_per_restart:?}"
-    );
+    clients.stop().await.unwrap();
     assert!(closed > 0, "no node announced a connection close");
 }

@@ -25,7 +25,7 @@ use hearth_workload::load::http1::Connection;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
-use crate::fixture::{retry, wait_for};
+use crate::fixture::{Printed, retry, wait_for, wait_for_count};
 
 /// Maximum time for a token's creation or revocation to take effect on every node.
 const TOKEN_PROPAGATION_MAX: Duration = Duration::from_secs(1);
@@ -55,14 +55,12 @@ impl SecureCluster {
         };
         cluster.init("first").await;
         let mut bootstrap = cli::command(&[], &["cluster", "bootstrap", "--data-dir"]).unwrap();
-        assert!(
+        Printed::new(
             bootstrap
                 .arg(cluster.node_dir("first", 0).join("data"))
-                .output()
-                .unwrap()
-                .status
-                .success()
-        );
+                .output(),
+        )
+        .expect_code(0);
         let program = binary::hearthd().unwrap();
         for i in 0..3 {
             let config = cluster
@@ -133,11 +131,7 @@ impl SecureCluster {
             let before = reload_count();
             step(&self.node_dir("first", i), &self.node_dir("second", i));
             self.processes[i].signal(Signal::HUP).unwrap();
-            wait_for("the node reloads its files", async || {
-                ensure!(reload_count() > before, read_text(&log));
-                Ok(())
-            })
-            .await;
+            wait_for_count("the node reloads its files", before + 1, reload_count).await;
         }
     }
 }
@@ -229,33 +223,10 @@ impl BackgroundLoad {
 
     /// Stops the load and asserts that no request failed.
     async fn stop(self) {
-        let before = self.written.load(Ordering::Relaxed);
-        wait_for("more writes", async || {
-            ensure!(
-                self.written.load(Ordering::Relaxed) > before + 10,
-                "no progress"
-            );
-            Ok(())
-        })
-        .await;
+        let written = || self.written.load(Ordering::Relaxed);
+        wait_for_count("more writes", written() + 11, written).await;
         self.is_stopping.store(true, Ordering::Relaxed);
-        let errors: Vec<String> = self
-            .writers
-            .join_all()
-            .await
-            .into_iter()
-            .flatten()
-            .collect();
-        assert_eq!(
-            errors,
-            [""; 0],
-            "failures among {} writes",
-            self.written.load(Ordering::Relaxed)
-        );
-        println!(
-            "{} writes and as many reads",
-            self.written.load(Ordering::Relaxed)
-        );
+        assert_eq!(self.writers.join_all().await.concat(), [""; 0]);
     }
 }
 
@@ -325,10 +296,6 @@ async fn rotates_all_credentials_without_client_errors() {
             .revoke_token(&other.name)
             .await?;
         let rejected_after = wait_for_read_access(&others, false).await;
-        println!(
-            "all nodes accepted the token after {accepted_after:.1?}, and rejected it after \
-             {rejected_after:.1?}"
-        );
         ensure!(
             accepted_after.max(rejected_after) < TOKEN_PROPAGATION_MAX,
             "{accepted_after:?}, {rejected_after:?}"

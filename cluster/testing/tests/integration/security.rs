@@ -22,7 +22,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::fixture::{
     WAIT_TIMEOUT, other_nodes, put_eventually, read_log, retry, start_cluster, stop_and_verify,
-    wait_for, wait_for_text,
+    wait_for_count, wait_for_text,
 };
 
 const OLD_SECRET: &str = "the old secret, which has enough characters";
@@ -154,25 +154,15 @@ async fn rejects_peers_without_secret() {
 async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) {
     let leader = cluster.leader().await.unwrap();
     let [restarted, last] = other_nodes(leader);
-    let clients = [leader, last].map(|i| cluster.node(i).client.clone());
+    let clients = [leader, last].map(|i| cluster.client(i));
     let writes = Workload::start(&clients, 1, "s");
     for number in 0..3 {
         for i in [leader, restarted, last] {
             let before = reload_count(cluster, i);
             step(number, i);
-            cluster
-                .node(i)
-                .process()
-                .unwrap()
-                .signal(Signal::HUP)
-                .unwrap();
-            wait_for("the node reloads its files", async || {
-                ensure!(
-                    reload_count(cluster, i) > before,
-                    "n{} has not reloaded its files",
-                    i + 1
-                );
-                Ok(())
+            cluster.signal(i, Signal::HUP).unwrap();
+            wait_for_count("the node reloads its files", before + 1, || {
+                reload_count(cluster, i)
             })
             .await;
             if i == restarted {
@@ -183,13 +173,8 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
     }
     writes.wait_acknowledged(&[0, 1], 5).await.unwrap();
     let write_history = writes.stop().await.unwrap();
-    assert_eq!(
-        (
-            write_history.count(Outcome::NotApplied),
-            write_history.count(Outcome::Unknown)
-        ),
-        (0, 0)
-    );
+    let failed = [Outcome::NotApplied, Outcome::Unknown];
+    assert_eq!(failed.map(|outcome| write_history.count(outcome)), [0, 0]);
     // Some connections predate the rotation. Restart all nodes to re-establish them.
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hearth_testing::{Cluster, Options};
 
-use crate::fixture::{put_eventually, start_cluster, wait_for};
+use crate::fixture::{leader_and_followers, put_eventually, start_cluster, wait_for};
 
 /// One-way delay. The heartbeat interval is 100 ms.
 const DELAY: Duration = Duration::from_millis(75);
@@ -13,11 +13,8 @@ const DELAY: Duration = Duration::from_millis(75);
 /// them without a preceding write.
 async fn read_and_write_on_all_nodes(cluster: &Cluster, value: &str) {
     for node in cluster.running_nodes() {
-        wait_for("a read", async || match node.client.get("v1/kv/k").await {
-            Ok(reply) if reply.status == 200 => Ok(()),
-            other => Err(format!("{}: {other:?}", node.name)),
-        })
-        .await;
+        let read = wait_for("a read", async || node.client.get_key("k").await).await;
+        assert!(read.is_some(), "{}", node.name);
     }
     for node in cluster.running_nodes() {
         put_eventually(&node.client, "k", value).await;
@@ -36,7 +33,7 @@ async fn works_when_round_trip_exceeds_heartbeat_interval() {
     cluster.network().unwrap().set_delays(delays);
     read_and_write_on_all_nodes(&cluster, "as before").await;
 
-    let follower = (cluster.leader().await.unwrap() + 1) % 3;
+    let [_, follower, _] = leader_and_followers(&mut cluster).await;
     cluster.kill(follower).unwrap();
     cluster.restart(follower).await.unwrap();
     read_and_write_on_all_nodes(&cluster, "with a follower that was away").await;

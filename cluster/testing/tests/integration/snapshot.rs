@@ -7,14 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_testing::data_files::{incoming_directory, list_files, value_files};
-use hearth_testing::http::Client;
-use hearth_testing::workload::{Workload, WriteHistory};
-use hearth_testing::{Options, seed, wait};
+use hearth_testing::http::{Client, Outcome};
+use hearth_testing::workload::Workload;
+use hearth_testing::{Options, seed};
 use rand::RngExt;
 
-use crate::fixture::{put_concurrently, start_cluster, wait_until};
+use crate::fixture::{leader_and_followers, put_concurrently, start_cluster, wait_for, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Flags with which a node that misses a few dozen writes needs a snapshot.
 const PURGE_FLAGS: [&str; 2] = [
     "--raft-log-keep-bytes=0",
@@ -25,9 +24,7 @@ const PURGE_FLAGS: [&str; 2] = [
 async fn follower_catches_up_by_snapshot_under_load() {
     let mut cluster = start_cluster(Options::default().flags(PURGE_FLAGS)).await;
     let clients = cluster.clients();
-    let leader = cluster.leader().await.unwrap();
-    let lagging = (leader + 1) % 3;
-    let others = [leader, (leader + 2) % 3];
+    let [leader, lagging, other] = leader_and_followers(&mut cluster).await;
 
     let writes = Workload::start(&clients, 4, "away");
     writes.wait_acknowledged(&[0, 1, 2], 10).await.unwrap();
@@ -37,7 +34,10 @@ async fn follower_catches_up_by_snapshot_under_load() {
         .metric("hearth_raft_last_log_index")
         .await
         .unwrap();
-    cluster.wait_purged_past(&others, last_index).await.unwrap();
+    cluster
+        .wait_purged_past(&[leader, other], last_index)
+        .await
+        .unwrap();
 
     cluster.restart(lagging).await.unwrap();
     writes.wait_acknowledged(&[0, 1, 2], 20).await.unwrap();
@@ -48,49 +48,18 @@ async fn follower_catches_up_by_snapshot_under_load() {
     assert!(installs >= 1, "caught up without a snapshot");
 
     let write_history = writes.stop().await.unwrap();
-    let applied = cluster.wait_converged().await.unwrap();
-    println!(
-        "killed at log index {last_index} or earlier, caught up to {applied}, {installs} \
-         snapshots installed"
-    );
-    let values = local_values(&clients[lagging], &write_history)
-        .await
-        .unwrap();
     assert!(
-        values.iter().flatten().count() > 50,
-        "too few keys for a meaningful comparison"
+        write_history.count(Outcome::Acknowledged) > 50,
+        "too few writes for a meaningful comparison"
     );
-    for other in others {
-        assert!(
-            local_values(&clients[other], &write_history).await.unwrap() == values,
-            "the replicas differ"
-        );
-    }
+    cluster.wait_replicas_equal().await.unwrap();
     write_history.verify(&clients[lagging]).await.unwrap();
 
     // The data from the snapshot is durable.
     cluster.kill(lagging).unwrap();
     cluster.restart(lagging).await.unwrap();
-    cluster.wait_converged().await.unwrap();
-    assert!(
-        local_values(&clients[lagging], &write_history)
-            .await
-            .unwrap()
-            == values,
-        "the restart lost data from the snapshot"
-    );
-}
-
-/// Reads every key in `write_history` from the node's local state.
-async fn local_values(
-    client: &Client,
-    write_history: &WriteHistory,
-) -> Result<Vec<Option<String>>> {
-    let mut values = Vec::with_capacity(write_history.keys.len());
-    for write in &write_history.keys {
-        values.push(client.get_key_local(&write.key).await?);
-    }
-    Ok(values)
+    cluster.wait_replicas_equal().await.unwrap();
+    write_history.verify(&clients[lagging]).await.unwrap();
 }
 
 const KILLS: usize = 9;
@@ -110,8 +79,7 @@ async fn snapshot_install_is_atomic_under_kills() {
     let mut cluster = start_cluster(Options::default().flags(PURGE_FLAGS)).await;
     let clients = cluster.clients();
     let mut random = seed::rng(7);
-    let leader = cluster.leader().await.unwrap();
-    let lagging = (leader + 1) % 3;
+    let [leader, lagging, _] = leader_and_followers(&mut cluster).await;
     // State hashes by log index, from all nodes.
     let mut hashes = BTreeMap::new();
     let value =
@@ -120,8 +88,7 @@ async fn snapshot_install_is_atomic_under_kills() {
     put_all(&clients[leader], &mut hashes, |number| value(number, 0))
         .await
         .unwrap();
-    let (mut old_starts, mut new_starts, mut kills_while_receiving, mut kills_after_install) =
-        (0, 0, 0, 0);
+    let (mut old_starts, mut kills_while_receiving) = (0, 0);
     let (mut round, mut max_kill_delay_ms) = (0, KILL_DELAY_MS_MAX / 16);
     cluster.wait_converged().await.unwrap();
     let mut old_state = clients[lagging].applied_index_and_hash().await.unwrap();
@@ -140,8 +107,11 @@ async fn snapshot_install_is_atomic_under_kills() {
         }
         let incoming = incoming_directory(&cluster.node(lagging).data_dir);
         cluster.spawn(lagging).unwrap();
-        let started = Instant::now();
-        let recovered = first_reported_state(&clients[lagging]).await.unwrap();
+        // The node may not know the membership yet.
+        let recovered = wait_for("the node responds", async || {
+            clients[lagging].applied_index_and_hash().await
+        })
+        .await;
         let responded = Instant::now();
         // The follower may restart slightly before its previous applied index, because it learns
         // the commit index from the leader.
@@ -154,53 +124,29 @@ async fn snapshot_install_is_atomic_under_kills() {
             let before = hashes.entry(*index).or_insert_with(|| hash.clone());
             assert_eq!(before, hash, "two different states at log index {index}");
         }
-        let state_kind = if recovered.0 <= old_state.0 {
-            "old"
-        } else {
-            "new"
-        };
-        if recovered.0 <= old_state.0 {
-            old_starts += 1
-        } else {
-            new_starts += 1
-        }
+        let is_old = recovered.0 <= old_state.0;
+        old_starts += usize::from(is_old);
         if kill % 3 == 2 {
             // Let this transfer finish.
             cluster.wait_ready().await.unwrap();
             old_state = cluster.wait_replicas_equal().await.unwrap();
-            println!("caught up in {} ms", started.elapsed().as_millis());
             continue;
         }
         // Kill at a random moment after the transfer starts. A node that has the new state needs no
         // transfer.
-        while recovered.0 <= old_state.0
-            && !incoming.exists()
-            && responded.elapsed() < TRANSFER_START_TIMEOUT
-        {
+        while is_old && !incoming.exists() && responded.elapsed() < TRANSFER_START_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let delay_ms = random.random_range(0..max_kill_delay_ms);
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-        let killed_after = started.elapsed();
         cluster.kill(lagging).unwrap();
-        let phase = if incoming.exists() {
+        if incoming.exists() {
             kills_while_receiving += 1;
             max_kill_delay_ms = (max_kill_delay_ms * 4).min(KILL_DELAY_MS_MAX);
-            "while receiving the snapshot"
         } else {
-            kills_after_install += 1;
             max_kill_delay_ms = (max_kill_delay_ms / 4).max(1);
-            "after installing the snapshot"
-        };
-        println!(
-            "kill {kill}: started with the {state_kind} state, killed after {} ms, {phase}",
-            killed_after.as_millis()
-        );
+        }
     }
-    println!(
-        "{old_starts} starts with the old state, {new_starts} with a newer state; \
-         {kills_while_receiving} kills while receiving, {kills_after_install} after installing"
-    );
     assert!(
         old_starts > 0 && kills_while_receiving > 0,
         "no kill interrupted a snapshot transfer"
@@ -284,15 +230,4 @@ async fn put_all(
         hashes.extend([client.applied_index_and_hash().await?]);
     }
     Ok(())
-}
-
-/// Returns the first state that a node reports after starting. Polls, because the node may not know
-/// the membership yet.
-async fn first_reported_state(client: &Client) -> Result<(u64, String)> {
-    wait::until(
-        WAIT_TIMEOUT,
-        "the node responds after starting",
-        async || client.applied_index_and_hash().await,
-    )
-    .await
 }

@@ -1,6 +1,6 @@
 //! Stalled disks, simulated by frozen file systems on which every write and fsync blocks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
 use hearth_testing::http::Outcome;
@@ -10,7 +10,8 @@ use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
 
 use crate::fixture::{
-    leader_and_term, other_nodes, read_log, retry, start_cluster, wait_for_text, wait_unready,
+    leader_and_term, other_nodes, read_log, retry, start_cluster, stop_and_verify, wait_for_text,
+    wait_unready,
 };
 
 const MIB: u64 = 1 << 20;
@@ -58,16 +59,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         let leader = cluster.leader().await.unwrap();
         let others = other_nodes(leader);
         let mut frozen = freeze(&cluster, leader);
-        let started = Instant::now();
         let new_leader = cluster.leader_among(&others).await.unwrap();
-        let failover_time = started.elapsed();
-        writes.wait_acknowledged(&others, 1).await.unwrap();
-        println!(
-            "leader disk stall: new leader after {} ms, both other nodes acknowledged writes \
-             after {} ms",
-            failover_time.as_millis(),
-            started.elapsed().as_millis()
-        );
         writes.wait_acknowledged(&others, 20).await.unwrap();
         wait_unready(&clients[leader], "fsync").await.unwrap();
         let stalled = clients[leader].metric("hearth_raft_fsync_stalled").await?;
@@ -99,17 +91,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
     });
     let leader = replaced.await.unwrap();
     writes.wait_acknowledged(&[0, 1, 2], 20).await.unwrap();
-    let write_history = writes.stop().await.unwrap();
-    cluster.wait_converged().await.unwrap();
-    println!(
-        "{} acknowledged, {} not applied, {} unknown",
-        write_history.count(Outcome::Acknowledged),
-        write_history.count(Outcome::NotApplied),
-        write_history.count(Outcome::Unknown)
-    );
-    for client in &clients {
-        write_history.verify(client).await.unwrap();
-    }
+    stop_and_verify(writes, &mut cluster).await;
     let log = read_log(cluster.node(leader));
     assert!(
         log.contains("transferring leadership because of a disk stall"),
@@ -127,18 +109,13 @@ async fn node_with_stalled_disk_still_shuts_down() {
         ..Options::new(1).flags(["--storage-disk-free-min=8MiB", "--shutdown-timeout=2s"])
     };
     let mut cluster = start_cluster(options).await;
-    let client = cluster.node(0).client.clone();
+    let client = cluster.client(0);
     let writes = Workload::start(std::slice::from_ref(&client), 2, "stop");
     writes.wait_acknowledged(&[0], 20).await.unwrap();
     let mut frozen = freeze(&cluster, 0);
     wait_unready(&client, "fsync").await.unwrap();
 
-    cluster
-        .node(0)
-        .process()
-        .unwrap()
-        .signal(Signal::TERM)
-        .unwrap();
+    cluster.signal(0, Signal::TERM).unwrap();
     wait_for_text(&cluster.node(0).log, "the store did not close within 2s").await;
     assert!(
         !frozen.has_expired().unwrap(),

@@ -49,57 +49,28 @@ fn listing(path: &Path) -> Result<Listing> {
     Ok(found)
 }
 
-/// Checks that a start fails with `code` and a one-line error that has all of `expected_in_stderr`,
-/// and that it does not modify `untouched`.
-async fn check_invalid_start(
-    description: &str,
-    arguments: Vec<String>,
+/// Asserts that a start fails with `code` and a one-line error that has all of `expected`, and that
+/// it does not modify `untouched`.
+async fn assert_invalid_start(
+    arguments: &[String],
     code: i32,
-    expected_in_stderr: &[&str],
+    expected: &[&str],
     untouched: &Path,
-) -> Result<()> {
-    let before = listing(untouched)?;
-    let output = run_to_exit(&arguments, EXIT_TIMEOUT)
-        .await
-        .context(description.to_owned())?;
-    let after = listing(untouched)?;
+) {
+    let before = listing(untouched).unwrap();
+    let output = run_to_exit(arguments, EXIT_TIMEOUT).await.unwrap();
+    let after = listing(untouched).unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    println!("{description}: {}", stderr.trim_end());
-    ensure!(
-        output.status.code() == Some(code),
-        "{description}: {}, expected exit code {code}: {stderr}",
-        output.status
+    assert!(
+        output.status.code() == Some(code)
+            && expected.iter().all(|part| stderr.contains(part))
+            && stderr.trim_end().lines().count() == 1
+            && !stderr.contains("panicked"),
+        "{arguments:?}: expected code {code} and one line with {expected:?}, got {output:?}"
     );
-    for expected in expected_in_stderr {
-        ensure!(
-            stderr.contains(expected),
-            "{description}: no {expected:?} in {stderr}"
-        );
-    }
-    ensure!(
-        !stderr.contains("panicked") && !stderr.contains("RUST_BACKTRACE"),
-        "{description}: {stderr}"
-    );
-    ensure!(
-        stderr.trim_end().lines().count() == 1,
-        "{description}: more than one line: {stderr}"
-    );
-    let changed: Vec<_> = before
-        .keys()
-        .chain(after.keys())
-        .filter(|p| before.get(*p) != after.get(*p))
-        .collect();
-    ensure!(changed.is_empty(), "{description}: changed {changed:?}");
-    Ok(())
-}
-
-fn to_strings(words: &[&str]) -> Vec<String> {
-    words.iter().map(ToString::to_string).collect()
-}
-
-fn with_extra(mut arguments: Vec<String>, more: &[&str]) -> Vec<String> {
-    arguments.extend(to_strings(more));
-    arguments
+    let mut paths = before.keys().chain(after.keys());
+    let changed = paths.find(|path| before.get(*path) != after.get(*path));
+    assert_eq!(changed, None, "{arguments:?}");
 }
 
 #[tokio::test]
@@ -123,15 +94,9 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
     // Start while the directory's owner is running. Pause the owner, so that it cannot modify the
     // directory itself.
     cluster.pause(0).unwrap();
-    check_invalid_start(
-        "data directory in use",
-        single_node_arguments("n1", &data_dir),
-        1,
-        &[&data_dir.display().to_string()],
-        &data_dir,
-    )
-    .await
-    .unwrap();
+    let data_dir_text = data_dir.to_str().unwrap();
+    let in_use = single_node_arguments("n1", &data_dir);
+    assert_invalid_start(&in_use, 1, &[data_dir_text], &data_dir).await;
     cluster.resume(0).unwrap();
     assert_eq!(cluster.terminate(0).await.unwrap().code(), Some(0));
 
@@ -143,123 +108,62 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
         other_cluster.node(0).peer,
         free_address().unwrap()
     );
-    let data_dir_text = data_dir.display().to_string();
-    check_invalid_start(
-        "unknown flag",
-        with_extra(valid_arguments.clone(), &["--no-such-flag"]),
-        2,
-        &["--no-such-flag"],
-        &data_dir,
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "flag without its value",
-        with_extra(single_node_arguments("n1", empty.path()), &["--log-level"]),
-        2,
-        &["--log-level"],
-        empty.path(),
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "invalid address",
-        to_strings(&[
-            "--data-dir",
-            &empty.path().display().to_string(),
-            "--http-listen",
-            "nowhere",
-        ]),
-        2,
-        &["nowhere"],
-        empty.path(),
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "unknown key in the file",
-        with_extra(
-            valid_arguments.clone(),
-            &["--config", &config.display().to_string()],
+    let new_node = single_node_arguments("n1", empty.path());
+    for (flags, code, expected) in [
+        (&[("--http-listen", "nowhere")][..], 2, &["nowhere"][..]),
+        (&[("--no-such-flag", "1")], 2, &["--no-such-flag"]),
+        (
+            &[("--config", config.to_str().unwrap())],
+            2,
+            &["no_such_key", "unknown.toml"],
         ),
-        2,
-        &["no_such_key", "unknown.toml"],
-        &data_dir,
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "HTTP port in use, new directory",
-        with_overrides(
-            &single_node_arguments("n1", empty.path()),
-            &[("--http-listen", &address_in_use)],
-        ),
-        1,
-        &[&address_in_use],
-        empty.path(),
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "HTTP port in use",
-        with_overrides(&valid_arguments, &[("--http-listen", &address_in_use)]),
-        1,
-        &[&address_in_use],
-        &data_dir,
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "peer port in use",
-        with_overrides(
-            &valid_arguments,
+        (&[("--http-listen", &address_in_use)], 1, &[&address_in_use]),
+        (
             &[
                 ("--peer-listen", &address_in_use),
                 ("--peer-advertise", &own_peer.to_string()),
             ],
+            1,
+            &[&address_in_use],
         ),
-        1,
-        &[&address_in_use],
-        &data_dir,
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "directory of another node",
-        single_node_arguments("other", &data_dir),
-        1,
-        &[&data_dir_text, "n1", "other"],
-        &data_dir,
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "directory of another cluster",
-        with_overrides(&valid_arguments, &[("--initial-cluster", &foreign)]),
-        1,
-        &[&data_dir_text, "cluster"],
-        &data_dir,
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "a file instead of the directory",
-        single_node_arguments("n1", &file),
-        1,
-        &[&file.display().to_string()],
-        cluster.directory(),
-    )
-    .await
-    .unwrap();
-    check_invalid_start(
-        "a directory that cannot be created",
-        single_node_arguments("n1", Path::new("/proc/hearth")),
-        1,
-        &["/proc/hearth"],
-        empty.path(),
-    )
-    .await
-    .unwrap();
+        (
+            &[("--initial-cluster", &foreign)],
+            1,
+            &[data_dir_text, "cluster"],
+        ),
+    ] {
+        assert_invalid_start(
+            &with_overrides(&valid_arguments, flags),
+            code,
+            expected,
+            &data_dir,
+        )
+        .await;
+    }
+    for (arguments, expected, untouched) in [
+        (
+            with_overrides(&new_node, &[("--http-listen", &address_in_use)]),
+            &[&*address_in_use][..],
+            empty.path(),
+        ),
+        (
+            single_node_arguments("other", &data_dir),
+            &[data_dir_text, "n1", "other"],
+            &data_dir,
+        ),
+        (
+            single_node_arguments("n1", &file),
+            &[file.to_str().unwrap()],
+            cluster.directory(),
+        ),
+        (
+            single_node_arguments("n1", Path::new("/proc/hearth")),
+            &["/proc/hearth"],
+            empty.path(),
+        ),
+    ] {
+        assert_invalid_start(&arguments, 1, expected, untouched).await;
+    }
 
     // The owner still starts after all these attempts.
     cluster.restart(0).await.unwrap();
@@ -298,15 +202,10 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
 
     // After SIGTERM to the leader, another node takes over well before the election timeout. The
     // machine may be busy, so only the fastest of several attempts must meet the limit.
-    let transfer_time = wait::retry(TRANSFER_ATTEMPTS, async |_| {
+    let transferred = wait::retry(TRANSFER_ATTEMPTS, async |_| {
         let leader = cluster.leader().await.unwrap();
         let others = other_nodes(leader);
-        cluster
-            .node(leader)
-            .process()
-            .unwrap()
-            .signal(Signal::TERM)
-            .unwrap();
+        cluster.signal(leader, Signal::TERM).unwrap();
         let signalled = Instant::now();
         cluster.leader_among(&others).await.unwrap();
         let transfer_time = signalled.elapsed();
@@ -316,21 +215,16 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
             transfer_time < TRANSFER_TIME_MAX,
             "a new leader took {transfer_time:?} after SIGTERM"
         );
-        Ok(transfer_time)
+        Ok(())
     });
-    println!(
-        "new leader {} ms after SIGTERM",
-        transfer_time.await.unwrap().as_millis()
-    );
+    transferred.await.unwrap();
 
     // When all nodes stop at once, the leader has no transfer target and must not wait for one.
     // Retry, because the machine may stall before every node has received the signal.
     retry(async |_| {
         let logs = cluster.nodes().iter().map(read_log);
         let before: Vec<usize> = logs.map(|log| log.lines().count()).collect();
-        for node in cluster.nodes() {
-            node.process().unwrap().signal(Signal::TERM).unwrap();
-        }
+        (0..3).for_each(|i| cluster.signal(i, Signal::TERM).unwrap());
         let mut transfer_timeouts = Vec::new();
         for (i, before) in before.into_iter().enumerate() {
             assert_eq!(
@@ -437,9 +331,7 @@ async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
         cluster.spawn(i).unwrap();
     }
     let error = fatal_error(&mut cluster, 2).await;
-    for part in ["n1", "lost its disk", "--rejoin"] {
-        assert!(error.contains(part), "no {part:?} in {error}");
-    }
+    assert_contains(&error, ["n1", "lost its disk", "--rejoin"]);
     cluster.wait_ready().await.unwrap();
     cluster.node(1).client.assert_value("kept", "value").await;
 

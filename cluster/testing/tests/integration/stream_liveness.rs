@@ -25,41 +25,34 @@ async fn session_expires_while_history_is_compacted() {
         join_all((0..12).map(|_| admin.open_session())).await;
         admin.client.compact().await.unwrap();
         sleep(Duration::from_millis(200)).await;
-        admin
-            .send(&format!("GET /v1/sessions/{session}"), &[], "")
-            .await
-            .status
-            == 404
+        admin.status(&format!("GET /v1/sessions/{session}")).await == 404
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_and_waits_survive_a_burst_of_writes() {
-    assert_streams_survive_burst(false).await;
+async fn streams_and_waits_survive_a_burst_of_writes_and_its_compaction() {
+    let nodes = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
+    assert_streams_survive_burst(&nodes, "kept", false).await;
+    assert_streams_survive_burst(&nodes, "compacted", true).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lock_waits_and_elections_survive_compaction_of_their_events() {
-    assert_streams_survive_burst(true).await;
-}
-
-async fn assert_streams_survive_burst(is_compacted: bool) {
+async fn assert_streams_survive_burst(nodes: &ThreeNodes, lock: &str, is_compacted: bool) {
     let ThreeNodes {
         cluster,
         leader,
         follower,
         follower_index,
-    } = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
-    let holder = leader.acquire_lock("job").await;
-    let (waiter, wait) = follower.spawn_lock_wait("job", LONG_LOCK_WAIT).await;
+    } = nodes;
+    let holder = leader.acquire_lock(lock).await;
+    let (waiter, wait) = follower.spawn_lock_wait(lock, LONG_LOCK_WAIT).await;
     let mut watch = follower.client.watch("config", "").await.unwrap();
-    let mut election = follower.observe_election("job").await;
+    let mut election = follower.observe_election(lock).await;
     // The follower applies these writes together when it catches up.
-    cluster.block_replication(&[follower_index]).unwrap();
+    cluster.block_replication(&[*follower_index]).unwrap();
     let (burst, release) = (
         ["PUT /v1/kv/config", "PUT /v1/kv/other"].repeat(8),
-        format!("DELETE /v1/locks/job?session={holder}"),
+        format!("DELETE /v1/locks/{lock}?session={holder}"),
     );
     for line in [&burst[..], &[&release], &burst].concat() {
         leader.send_ok(line, "").await;
@@ -88,13 +81,8 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
     for batch in 0..KEYS_MAX / 1000 {
         let put = |i| json!({ "op": "put", "key": format!("bulk/{batch}/{i}"), "text": "" });
         let operations: Vec<_> = (0..1000).map(put).collect();
-        assert_eq!(
-            admin
-                .send("POST /v1/batch", &[], json!({ "operations": operations }))
-                .await
-                .status,
-            200
-        );
+        let body = json!({ "operations": operations });
+        assert_eq!(admin.send("POST /v1/batch", &[], body).await.status, 200);
     }
     admin.send_ok("PUT /v1/kv/bulk/extra", "").await;
     let before = admin.metric("hearth_raft_last_log_index").await;
@@ -201,14 +189,8 @@ async fn assert_streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
     assert_error(&reply, 503, "wait_interrupted");
     assert_eq!(reply.json().unwrap()["outcome"], "unknown");
 
-    let resumed = async {
-        loop {
-            if let WatchUpdate::Event(event) = resumable_watch.next().await.unwrap() {
-                return event;
-            }
-        }
-    };
-    assert_eq!(timeout(WAIT_TIMEOUT, resumed).await.unwrap().key, "missed");
+    let resumed = timeout(WAIT_TIMEOUT, resumable_watch.next_event()).await;
+    assert_eq!(resumed.unwrap().unwrap().key, "missed");
     leader.release_lock("job", holder).await;
     leader
         .send_ok(&format!("PUT /v1/locks/job?session={waiter}"), "")

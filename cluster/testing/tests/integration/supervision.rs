@@ -5,10 +5,11 @@ use std::io::{self, Write};
 use std::os::fd::{BorrowedFd, FromRawFd};
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::process::{ExitStatus, Output};
+use std::process::ExitStatus;
 use std::ptr::null_mut;
 use std::time::Duration;
 
+use anyhow::Context;
 use hearth_client::batch::Operation;
 use hearth_client::client::Client;
 use hearth_client::locks::LockRequest;
@@ -20,7 +21,7 @@ use rustix::process::{
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::fixture::{WAIT_TIMEOUT, start_cluster, wait_for, wait_for_text};
+use crate::fixture::{Printed, WAIT_TIMEOUT, start_cluster, wait_for, wait_for_text};
 
 /// Starts a child and a daemon that ignore SIGTERM, and records all process IDs in `pids`.
 const PROCESS_TREE_SCRIPT: &str = r#"
@@ -126,11 +127,12 @@ impl Fixture {
         (command.env("JOB", job).spawn().unwrap(), master)
     }
 
-    async fn run(&self, script: &str) -> Output {
-        timeout(WAIT_TIMEOUT, self.shell(script).output())
-            .await
-            .unwrap()
-            .unwrap()
+    async fn run(&self, script: &str) -> Printed {
+        Printed::new(
+            timeout(WAIT_TIMEOUT, self.shell(script).output())
+                .await
+                .unwrap(),
+        )
     }
 
     /// Waits until a file contains `expected`, and returns its contents.
@@ -178,18 +180,11 @@ impl Fixture {
 
     /// Waits until `job` has a waiter, and returns the first waiter's session ID.
     async fn wait_for_waiter(&self) -> u64 {
-        let first = async || {
-            let lock = self
-                .client
-                .get_lock("job")
-                .await
-                .map_err(|error| error.to_string())?;
-            lock.waiting
-                .first()
-                .map(|entry| entry.session)
-                .ok_or(format!("{lock:?}"))
-        };
-        wait_for("a waiter", first).await
+        wait_for("a waiter", async || {
+            let lock = self.client.get_lock("job").await?;
+            anyhow::Ok(lock.waiting.first().context("none")?.session)
+        })
+        .await
     }
 }
 
@@ -452,9 +447,12 @@ async fn exit_codes_and_messages() {
             "no endpoint is reachable",
         ),
     ] {
-        let output = fixture.run(&format!(r#""$CLI" lock {arguments}"#)).await;
-        let stderr = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(code), "{arguments}: {stderr}");
+        let Printed {
+            code: actual,
+            stderr,
+            ..
+        } = fixture.run(&format!(r#""$CLI" lock {arguments}"#)).await;
+        assert_eq!(actual, Some(code), "{arguments}: {stderr}");
         assert!(
             stderr.contains(message) && stderr.is_empty() == message.is_empty(),
             "{arguments}: {stderr}"
@@ -512,13 +510,10 @@ async fn every_write_honours_the_fence() {
     ] {
         let stale = format!(r#"HEARTH_FENCE=job/{} "$CLI" {write}"#, token - 1);
         let output = fixture.run(&stale).await;
-        let is_rejected = String::from_utf8_lossy(&output.stderr).contains("lock_lost");
-        assert!(
-            is_rejected && output.status.code() == Some(1),
-            "{write}: {output:?}"
-        );
+        let is_rejected = output.stderr.contains("lock_lost");
+        assert!(is_rejected && output.code == Some(1), "{write}: {output:?}");
         let output = fixture.run(&format!("{stale} --fence job/{token}")).await;
-        assert!(output.status.success(), "{write}: {output:?}");
+        assert_eq!(output.code, Some(0), "{write}: {output:?}");
     }
     for (script, code) in [
         (r#"HEARTH_FENCE=job "$CLI" kv put k v"#, 2),
@@ -531,7 +526,7 @@ async fn every_write_honours_the_fence() {
         ),
     ] {
         let output = fixture.run(script).await;
-        assert_eq!(output.status.code(), Some(code), "{script}: {output:?}");
+        assert_eq!(output.code, Some(code), "{script}: {output:?}");
     }
 }
 
@@ -544,7 +539,7 @@ async fn transactions_and_batches_attach_keys_to_sessions() {
     let output = fixture
         .run(&format!(r#"echo '{txn}' | "$CLI" kv txn"#))
         .await;
-    assert!(output.status.success(), "{output:?}");
+    output.expect_code(0);
     fixture
         .client
         .batch(&[Operation::put("b", "").session(session)], None)

@@ -7,7 +7,7 @@ use hearth_testing::{Cluster, Options, wait};
 use hyper::Method;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
-use crate::fixture::{WAIT_TIMEOUT, start_cluster};
+use crate::fixture::{WAIT_TIMEOUT, leader_and_followers, start_cluster};
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 
@@ -35,15 +35,11 @@ async fn wait_for_spans(collector: &Collector, trace: &str, names: &[&str]) -> R
 async fn traces_write_from_follower_to_leader_disk() {
     let collector = Collector::start().await.unwrap();
     let mut cluster = start(3, &collector, "0").await;
-    let leader = cluster.leader().await.unwrap();
-    let follower = (leader + 1) % 3;
+    let [leader, follower, _] = leader_and_followers(&mut cluster).await;
     let name = |i: usize| cluster.node(i).name.clone();
     let client = &cluster.node(follower).client;
 
-    let untraced = client
-        .request(Method::PUT, "v1/kv/secret-key", &[], "0")
-        .await
-        .unwrap();
+    let untraced = client.put_key_reply("secret-key", "0").await.unwrap();
     assert_eq!(untraced.header("traceresponse"), "");
     let traceparent = format!("00-{TRACE_ID}-b7ad6b7169203331-01");
     let headers = [
@@ -109,7 +105,7 @@ async fn traces_write_from_follower_to_leader_disk() {
 async fn flushes_spans_on_shutdown() {
     let collector = Collector::start().await.unwrap();
     let mut cluster = start(1, &collector, "100").await;
-    let client = cluster.node(0).client.clone();
+    let client = cluster.client(0);
     let unknown_method = Method::from_bytes(b"MADEUP").unwrap();
     assert_eq!(
         client

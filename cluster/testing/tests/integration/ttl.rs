@@ -8,7 +8,9 @@ use hearth_testing::http::Client;
 use hearth_testing::{Options, binary, wall_clock};
 use hyper::Method;
 
-use crate::fixture::{assert_contains, other_nodes, retry, start_cluster, wait_for, wait_until};
+use crate::fixture::{
+    Printed, assert_contains, other_nodes, retry, start_cluster, wait_for, wait_until,
+};
 
 /// Maximum median delay in expiring a key while there is a leader.
 const MEDIAN_LATENESS_MAX: Duration = Duration::from_secs(1);
@@ -104,7 +106,6 @@ async fn keys_expire_on_time_on_every_node() {
             }
         }
         delays.sort_unstable();
-        println!("with a leader, late by {delays:?}");
         ensure!(delays[delays.len() / 2] < MEDIAN_LATENESS_MAX, "{delays:?}");
         Ok(())
     })
@@ -115,7 +116,7 @@ async fn keys_expire_on_time_on_every_node() {
         // Allow time for a second put, and more in each retry.
         let ttl = Duration::from_secs(5 * round as u64);
         let leader = cluster.leader().await?;
-        let client = cluster.node(leader).client.clone();
+        let client = cluster.client(leader);
         let mut kept = Vec::new();
         for (name, query) in [("cleared", ""), ("longer", "?ttl=1h")] {
             let expiring = put(&client, &format!("{name}-{round}"), ttl).await;
@@ -158,8 +159,8 @@ async fn ttls_survive_failover_and_restart() {
         retry(async |round| {
             cluster.restart_all().await?;
             let leader = cluster.leader().await?;
-            let reader = cluster.node((leader + 1) % 3).client.clone();
-            let writer = cluster.node(leader).client.clone();
+            let reader = cluster.client((leader + 1) % 3);
+            let writer = cluster.client(leader);
             let ttl = Duration::from_secs(LONG_TTL_S * round as u64);
             let long_lived = put(&writer, &format!("{scenario}-later-{round}"), ttl).await;
             let short_lived =
@@ -175,7 +176,7 @@ async fn ttls_survive_failover_and_restart() {
             }
             // From here on there is a leader.
             let elected_at = Instant::now();
-            let short_ttl_lateness = ExpiringKey {
+            ExpiringKey {
                 deadline: elected_at.max(short_lived.deadline),
                 ..short_lived
             }
@@ -185,11 +186,7 @@ async fn ttls_survive_failover_and_restart() {
                 elected_at < long_lived.earliest_expiry,
                 "{scenario} took too long, so the round is inconclusive"
             );
-            let long_ttl_lateness = long_lived.wait_for_expiry(&reader).await;
-            println!(
-                "{scenario}: the short TTL expired {short_ttl_lateness:?} after the election, and \
-                 the long TTL {long_ttl_lateness:?} late; the limit is {LATENESS_MAX:?}"
-            );
+            long_lived.wait_for_expiry(&reader).await;
             Ok(())
         })
         .await;
@@ -252,10 +249,6 @@ async fn ttls_ignore_skewed_wall_clocks() {
     cluster.restart_all().await.unwrap();
     cluster.leader().await.unwrap();
     let full_restart_margin_ms = ttl_margin_ms(&cluster.node(first).client, &expiring).await;
-    println!(
-        "expiry delayed by {rolling_restart_margin_ms} ms after a rolling restart, and by \
-         {full_restart_margin_ms} ms after a full restart"
-    );
     for margin_ms in [rolling_restart_margin_ms, full_restart_margin_ms] {
         assert!((0..=LATENESS_MS_MAX).contains(&margin_ms), "{margin_ms} ms");
     }
@@ -273,7 +266,7 @@ async fn ttls_ignore_skewed_wall_clocks() {
 #[cfg_attr(not(target_env = "gnu"), ignore = "needs Linux: LD_PRELOAD with glibc")]
 async fn wall_clock_ahead_at_a_restart_loses_nothing() {
     let mut cluster = start_cluster(Options::new(1)).await;
-    let client = cluster.node(0).client.clone();
+    let client = cluster.client(0);
     let expiring = put(&client, "lease", Duration::from_secs(3600)).await;
     let boot_anchor = cluster.node(0).data_dir.join("clock-boot");
     wait_until("the anchor is written", async || boot_anchor.exists()).await;
@@ -303,12 +296,9 @@ async fn restore_distrusts_a_wall_clock_far_ahead() {
             .arg(&backup)
             .arg("--data-dir")
             .arg(&target);
-        command.args(flags).envs(skew.clone()).output().unwrap()
+        Printed::new(command.args(flags).envs(skew.clone()).output())
     };
-    let refused = restore(&[]);
-    let error = String::from_utf8_lossy(&refused.stderr);
-    assert_contains(&error, ["days after the data was saved"]);
-    assert!(!refused.status.success() && !target.exists());
-    let report = restore(&["--trust-clock"]).stdout;
-    assert!(String::from_utf8_lossy(&report).contains("expired keys 1,"));
+    restore(&[]).expect_error(["days after the data was saved"]);
+    assert!(!target.exists());
+    assert_contains(&restore(&["--trust-clock"]).stdout, ["expired keys 1,"]);
 }

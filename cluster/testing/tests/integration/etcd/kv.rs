@@ -2,25 +2,19 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
 use hearth_etcd::Code;
 use hearth_etcd::proto::{
     CompactionRequest, Compare, CompareTarget, DeleteRangeRequest, LeaseGrantRequest, Operand,
     PutRequest, RangeRequest, RequestOp, TxnRequest, TxnRequestOp, TxnResponseOp,
 };
-use hearth_testing::cli;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::{delete_range, range, start};
-use crate::fixture::{assert_contains, next_event};
+use super::{delete_range, put_request, range, start, txn};
+use crate::fixture::{hearth, next_event};
 
 fn put(key: &[u8], value: &[u8]) -> PutRequest {
-    PutRequest {
-        key: Bytes::copy_from_slice(key),
-        value: Bytes::copy_from_slice(value),
-        ..PutRequest::default()
-    }
+    put_request(key.to_vec(), value.to_vec(), 0)
 }
 
 /// The transaction with which Kubernetes updates an object.
@@ -115,15 +109,10 @@ async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
         prev_kv,
     };
     let revision = cluster.node(0).client.revision().await.unwrap();
-    let past_read = TxnRequest {
-        success: vec![RequestOp {
-            request: Some(TxnRequestOp::Range(RangeRequest {
-                revision: revision.cast_signed(),
-                ..range("a", "d")
-            })),
-        }],
-        ..TxnRequest::default()
-    };
+    let past_read = txn([TxnRequestOp::Range(RangeRequest {
+        revision: revision.cast_signed(),
+        ..range("a", "d")
+    })]);
     let errors = [
         (client.txn(past_read).await.err(), "more than 4194304 bytes"),
         (
@@ -149,11 +138,7 @@ async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
     assert_eq!(internal.unwrap().count, 0);
     let deleted = client.delete_range(delete_all(false)).await.unwrap();
     assert_eq!(deleted.deleted, 3);
-    let attached = PutRequest {
-        lease: 7,
-        ..put(b"a", b"")
-    };
-    client.put(attached).await.unwrap();
+    client.put(put_request("a", "", 7)).await.unwrap();
 }
 
 #[tokio::test]
@@ -198,14 +183,9 @@ async fn http_api_identifies_binary_keys_exactly() {
         keys.reverse();
     }
 
-    let export = cli::command(&cluster.endpoints(), &["kv", "export"]).unwrap();
-    let export = tokio::process::Command::from(export)
-        .output()
-        .await
-        .unwrap();
-    let error = String::from_utf8(export.stderr).unwrap();
-    assert!(!export.status.success() && export.stdout.is_empty());
-    assert_contains(&error, [r"p/\x80a", "hearth backup save"]);
+    let export = hearth(&cluster, "kv export");
+    export.expect_error([r"p/\x80a", "hearth backup save"]);
+    assert_eq!(export.stdout, "");
 
     let delete = delete_range(keys[1], "");
     clients[0].delete_range(delete).await.unwrap();

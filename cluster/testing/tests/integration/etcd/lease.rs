@@ -1,18 +1,16 @@
 //! The Lease service, and leases as seen through the HTTP API.
 
-use bytes::Bytes;
 use futures_util::stream;
 use hearth_etcd::proto::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, TxnRequestOp,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, TxnRequestOp,
 };
 use hearth_etcd::{Client, Code, Status};
 use hearth_testing::Options;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 
-use super::{range, start, start_with};
-use crate::fixture::{ApiClient, assert_contains, other_nodes, wait_until};
+use super::{put_request, range, start, start_with, txn};
+use crate::fixture::{ApiClient, other_nodes, wait_until};
 
 async fn grant(client: &Client, id: i64, ttl: i64) -> Result<(i64, i64), Status> {
     let granted = client.lease_grant(LeaseGrantRequest { id, ttl }).await?;
@@ -33,14 +31,6 @@ async fn renew(client: &Client, ids: Vec<i64>) -> Result<Vec<(i64, i64)>, Status
         renewed.push((response.id, response.ttl));
     }
     Ok(renewed)
-}
-
-fn attach(key: impl Into<Bytes>, lease: i64) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        lease,
-        ..PutRequest::default()
-    }
 }
 
 async fn count_keys(client: &Client) -> i64 {
@@ -74,31 +64,22 @@ async fn lease_with_chosen_id_is_a_session() {
 
     let keys: Vec<String> = (0..1200).map(|number| format!("k{number:04}")).collect();
     for keys in keys.rchunks(100) {
-        let put = |key: &String| RequestOp {
-            request: Some(TxnRequestOp::Put(attach(key.clone(), -7))),
-        };
-        let txn = TxnRequest {
-            success: keys.iter().map(put).collect(),
-            ..TxnRequest::default()
-        };
-        client.txn(txn).await.unwrap();
+        let put = |key: &String| TxnRequestOp::Put(put_request(key.clone(), "", -7));
+        client.txn(txn(keys.iter().map(put))).await.unwrap();
     }
-    let http = async |method: &str, path: &str| {
-        let (http, method) = (&cluster.node(0).client, method.parse().unwrap());
-        let path = path.replace("ID", &(-7_i64).cast_unsigned().to_string());
-        let reply = http.request(method, &path, &[], String::new()).await;
-        let reply = reply.unwrap();
-        assert!(reply.status < 300, "{path}: {reply}");
-        reply.text()
-    };
-    http("PUT", "/v1/locks/hidden?session=ID").await;
+    let (http, id) = (ApiClient::admin(cluster.node(0)), (-7_i64).cast_unsigned());
+    http.send_ok(&format!("PUT /v1/locks/hidden?session={id}"), "")
+        .await;
     let lease = inspect(client, -7).await.unwrap();
     assert_eq!(lease.granted_ttl, YEAR);
     assert_eq!(lease.keys, keys);
-    let session = http("GET", "/v1/sessions/ID").await;
-    assert_contains(&session, [r#""keys":1200"#]);
-    http("POST", "/v1/sessions/ID/keepalive").await;
-    http("DELETE", "/v1/sessions/ID").await;
+    assert_eq!(
+        http.send_ok(&format!("GET /v1/sessions/{id}"), "").await["keys"],
+        1200
+    );
+    http.send_ok(&format!("POST /v1/sessions/{id}/keepalive"), "")
+        .await;
+    http.send_ok(&format!("DELETE /v1/sessions/{id}"), "").await;
 
     let ended = inspect(client, -7).await.unwrap();
     assert_eq!((ended.ttl, count_keys(client).await), (-1, 0));
@@ -141,13 +122,13 @@ async fn only_the_latest_ttl_of_an_id_applies_also_after_a_failover() {
         assert_eq!(status.code(), Code::NotFound);
     }
     grant(client, 9, 3600).await.unwrap();
-    client.put(attach("stays", 9)).await.unwrap();
+    client.put(put_request("stays", "", 9)).await.unwrap();
     grant(client, 8, 3).await.unwrap();
     wait_expired(8).await;
     assert_eq!(count_keys(client).await, 1);
 
     grant(client, 8, 4).await.unwrap();
-    client.put(attach("expires", 8)).await.unwrap();
+    client.put(put_request("expires", "", 8)).await.unwrap();
     cluster.kill(leader).unwrap();
     cluster.leader_among(&survivors).await.unwrap();
     wait_expired(8).await;
@@ -173,16 +154,16 @@ async fn restricted_client_reaches_no_foreign_lease_or_key() {
         .map(|token| clients[0].clone().with_token(token.unwrap()).unwrap());
     grant(&admin, 1, 600).await.unwrap();
     grant(&app, 200, 600).await.unwrap();
-    app.put(attach("app/key", 200)).await.unwrap();
+    app.put(put_request("app/key", "", 200)).await.unwrap();
     assert_eq!(inspect(&app, 200).await.unwrap().keys, ["app/key"]);
     let listed = app.lease_leases(LeaseLeasesRequest {}).await.unwrap();
     assert!(listed.leases.iter().map(|lease| lease.id).eq([200]));
 
-    admin.put(attach("secret", 200)).await.unwrap();
+    admin.put(put_request("secret", "", 200)).await.unwrap();
     let revoke = |id| app.lease_revoke(LeaseRevokeRequest { id });
     let denials = [
         renew(&app, vec![1]).await.unwrap_err(),
-        app.put(attach("app/key", 1)).await.unwrap_err(),
+        app.put(put_request("app/key", "", 1)).await.unwrap_err(),
         inspect(&app, 1).await.unwrap_err(),
         inspect(&app, 200).await.unwrap_err(),
         revoke(1).await.unwrap_err(),

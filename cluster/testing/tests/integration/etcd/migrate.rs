@@ -3,16 +3,17 @@
 use bytes::Bytes;
 use hearth_etcd::proto::{
     ImportRequest, KeyValue, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, PutRequest,
+    LeaseTimeToLiveRequest,
 };
 use hearth_etcd::{Client, Code};
 use hearth_testing::process::{Process, log_tail};
-use hearth_testing::{Cluster, Options, binary, cli};
+use hearth_testing::{Cluster, Options, binary};
 use rustix::process::Signal;
-use serde_json::Value;
 
-use super::{delete_range, range};
-use crate::fixture::{WAIT_TIMEOUT, assert_contains, start_cluster, wait_for_text};
+use super::{delete_range, put_request, range};
+use crate::fixture::{
+    Printed, WAIT_TIMEOUT, assert_contains, hearth_command, start_cluster, wait_for_text,
+};
 
 /// A cluster of one node.
 struct Store {
@@ -33,12 +34,7 @@ impl Store {
 
     /// Returns the revision of the write.
     async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> i64 {
-        let request = PutRequest {
-            key: key.into(),
-            value: value.into(),
-            lease,
-            ..PutRequest::default()
-        };
+        let request = put_request(key, value, lease);
         let response = self.client.put(request).await.unwrap();
         response.header.unwrap().revision
     }
@@ -117,19 +113,10 @@ impl Follower {
     }
 }
 
-/// Runs a migration into `target`. Returns its JSON summary, or its stderr if it fails.
-async fn migrate(target: &Cluster, from: &str, flags: &[&str]) -> Result<Value, String> {
-    let arguments = [&["-o", "json", "migrate", "etcd", "--from", from], flags].concat();
-    let command = cli::command(&target.endpoints(), &arguments).unwrap();
-    let output = tokio::process::Command::from(command)
-        .output()
-        .await
-        .unwrap();
-    if output.status.success() {
-        Ok(serde_json::from_slice(&output.stdout).unwrap())
-    } else {
-        Err(String::from_utf8(output.stderr).unwrap())
-    }
+/// Runs `hearth migrate etcd ARGUMENTS` into `target`, without blocking the runtime.
+async fn migrate(target: &Cluster, arguments: &str) -> Printed {
+    let command = hearth_command(target, &format!("-o json migrate etcd {arguments}"));
+    Printed::new(tokio::process::Command::from(command).output().await)
 }
 
 #[tokio::test]
@@ -150,8 +137,8 @@ async fn copies_keys_leases_and_revisions_and_overwrites_only_on_request() {
     source.delete("deleted").await;
 
     // The first endpoint is down.
-    let from = format!("127.0.0.1:1,{}", source.address());
-    let summary = migrate(&target.cluster, &from, &[]).await.unwrap();
+    let from = format!("--from 127.0.0.1:1,{}", source.address());
+    let summary = migrate(&target.cluster, &from).await.expect_json(0);
     assert_eq!(summary["keys"], 44);
     assert!(summary["copied_revision"].as_i64().unwrap() >= revision);
     target.assert_equals(&source).await;
@@ -165,21 +152,19 @@ async fn copies_keys_leases_and_revisions_and_overwrites_only_on_request() {
     source.grant(-7, 700).await;
     source.put("reused lease", "", -7).await;
     let before = target.keys().await;
-    for (from, flags, expected) in [
-        (&from, &[][..], "the target is not empty"),
-        (&from, &["--overwrite"][..], "pass --yes"),
-        (
-            &target.address(),
-            &["--overwrite", "--yes"][..],
-            "same cluster",
-        ),
+    let to = target.address();
+    for (arguments, expected) in [
+        (from.clone(), "the target is not empty"),
+        (format!("{from} --overwrite"), "pass --yes"),
+        (format!("--from {to} --overwrite --yes"), "same cluster"),
     ] {
-        let error = migrate(&target.cluster, from, flags).await.unwrap_err();
-        assert_contains(&error, [expected]);
+        migrate(&target.cluster, &arguments)
+            .await
+            .expect_error([expected]);
     }
     assert!(target.keys().await == before);
-    let flags = ["--overwrite", "--yes", "--to", &target.address()];
-    migrate(&target.cluster, &from, &flags).await.unwrap();
+    let arguments = format!("{from} --overwrite --yes --to {to}");
+    migrate(&target.cluster, &arguments).await.expect_json(0);
     target.assert_equals(&source).await;
 }
 
@@ -239,9 +224,9 @@ async fn keeps_a_verified_key_whose_lease_ends_after_the_copied_revision() {
             source.revoke(lease - 1).await;
         }
     };
-    let from = source.address();
+    let from = format!("--from {}", source.address());
     let summary = tokio::select! {
-        summary = migrate(&target.cluster, &from, &[]) => summary.unwrap(),
+        summary = migrate(&target.cluster, &from) => summary.expect_json(0),
         () = move_key => unreachable!(),
     };
     assert_eq!(summary["keys"], 1);
@@ -267,10 +252,10 @@ async fn verification_names_the_keys_that_differ() {
 
 #[tokio::test]
 async fn target_without_the_etcd_api_is_refused() {
-    let options = Options::new(1);
-    let target = start_cluster(options).await;
-    let error = migrate(&target, "127.0.0.1:1", &[]).await.unwrap_err();
-    assert_contains(&error, ["--etcd-listen"]);
+    let target = start_cluster(Options::new(1)).await;
+    migrate(&target, "--from 127.0.0.1:1")
+        .await
+        .expect_error(["--etcd-listen"]);
 }
 
 #[tokio::test]

@@ -9,7 +9,9 @@ mod watch;
 
 use bytes::Bytes;
 use hearth_etcd::Client;
-use hearth_etcd::proto::{DeleteRangeRequest, RangeRequest};
+use hearth_etcd::proto::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnRequestOp,
+};
 use hearth_testing::cluster::Cluster;
 use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
 
@@ -48,5 +50,25 @@ fn delete_range(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> DeleteRan
         key: key.into(),
         range_end: range_end.into(),
         prev_kv: false,
+    }
+}
+
+fn put_request(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> PutRequest {
+    PutRequest {
+        key: key.into(),
+        value: value.into(),
+        lease,
+        ..PutRequest::default()
+    }
+}
+
+/// Returns a transaction without conditions.
+fn txn(operations: impl IntoIterator<Item = TxnRequestOp>) -> TxnRequest {
+    let success = operations
+        .into_iter()
+        .map(|op| RequestOp { request: Some(op) });
+    TxnRequest {
+        success: success.collect(),
+        ..TxnRequest::default()
     }
 }

@@ -19,15 +19,13 @@ use hearth_testing::http::raw;
 use http::{Method, Request};
 use serde_json::Value;
 
-use super::{range, start, start_with};
-use crate::fixture::{ApiClient, assert_contains, read_log, wait_for, wait_until};
+use super::{put_request, range, start, start_with};
+use crate::fixture::{
+    ApiClient, assert_contains, leader_and_followers, read_log, wait_for, wait_until,
+};
 
 fn put(key: &'static str, value_bytes: usize) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        value: vec![b'x'; value_bytes].into(),
-        ..PutRequest::default()
-    }
+    put_request(key, vec![b'x'; value_bytes], 0)
 }
 
 /// Opens a stream that watches `key`, and whose request body stays open.
@@ -69,15 +67,9 @@ async fn reports_members_moves_the_leader_and_ends_streams() {
             .member_list(MemberListRequest::default())
             .await
             .unwrap();
-        match list
-            .members
-            .iter()
-            .map(|member| &member.client_urls)
-            .eq(&urls)
-        {
-            true => Ok(list),
-            false => Err(format!("{list:?}")),
-        }
+        let found = list.members.iter().map(|member| &member.client_urls);
+        ensure!(found.eq(&urls), "{list:?}");
+        Ok(list)
     };
     let list = wait_for("all client URLs", list_members).await;
     let header = list.header.unwrap();
@@ -94,7 +86,7 @@ async fn reports_members_moves_the_leader_and_ends_streams() {
         .unwrap();
     assert_eq!(overview["etcd_url"], urls[0][0]);
 
-    let target = (cluster.leader().await.unwrap() + 1) % 3;
+    let [_, target, _] = leader_and_followers(&mut cluster).await;
     let target_id = list.members[target].id;
     // The second call finds that the target already leads.
     for _ in 0..2 {
@@ -227,13 +219,15 @@ async fn unread_stream_is_closed_by_the_write_timeout() {
     let (cluster, clients) = start_with(single_node(&["--http-write-timeout=2s"])).await;
     let node = cluster.node(0);
     let mut unread = watch(&clients[0], "a").await;
-    let write_until_dropped = async || {
-        let written = node.client.put_key_reply("a", &"x".repeat(500_000)).await;
-        assert!(written.unwrap().status < 300);
-        let dropped = node.client.metric("hearth_watch_dropped_total").await;
-        (dropped.unwrap() > 0).then_some(()).ok_or_else(String::new)
-    };
-    wait_for("the stream is dropped", write_until_dropped).await;
+    wait_until("the stream is dropped", async || {
+        node.client.assert_put("a", &"x".repeat(500_000)).await;
+        node.client
+            .metric("hearth_watch_dropped_total")
+            .await
+            .unwrap()
+            > 0
+    })
+    .await;
     // The client learns that its stream is incomplete.
     while let Ok(message) = unread.message().await {
         assert!(message.is_some(), "the stream ended without an error");

@@ -1,12 +1,9 @@
 //! The Watch service.
 
-use std::time::Duration;
-
 use futures_util::stream;
 use hearth_etcd::proto::{
-    CompactionRequest, EventType, FilterType, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    TxnRequestOp, WatchCancelRequest, WatchCommand, WatchCreateRequest, WatchProgressRequest,
-    WatchRequest, WatchResponse,
+    CompactionRequest, EventType, FilterType, TxnRequestOp, WatchCancelRequest, WatchCommand,
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use hearth_etcd::{Client, Code, Status, Streaming};
 use hearth_testing::cluster::options::Options;
@@ -14,11 +11,9 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{delete_range, start_with};
-use crate::fixture::{ApiClient, assert_contains, other_nodes};
+use super::{delete_range, put_request, start_with, txn};
+use crate::fixture::{ApiClient, WAIT_TIMEOUT, assert_contains, other_nodes};
 
-/// Maximum time to wait for a response that must arrive.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRESS: WatchCommand = WatchCommand::Progress(WatchProgressRequest {});
 
 /// Both directions of a watch stream.
@@ -45,7 +40,7 @@ impl Stream {
     }
 
     async fn try_next(&mut self) -> Result<WatchResponse, Status> {
-        let next = timeout(RESPONSE_TIMEOUT, self.responses.message()).await;
+        let next = timeout(WAIT_TIMEOUT, self.responses.message()).await;
         Ok(next.unwrap()?.expect("the stream ended without an error"))
     }
 
@@ -128,18 +123,16 @@ fn single_node(flag: &str) -> Options {
 
 /// Writes `keys` in one revision, and returns it.
 async fn put(client: &Client, keys: impl IntoIterator<Item = impl ToString>, value: &str) -> i64 {
-    let put = |key: String| RequestOp {
-        request: Some(TxnRequestOp::Put(PutRequest {
-            key: key.into(),
-            value: value.to_owned().into(),
-            ..PutRequest::default()
-        })),
-    };
-    let txn = TxnRequest {
-        success: keys.into_iter().map(|key| put(key.to_string())).collect(),
-        ..TxnRequest::default()
-    };
-    client.txn(txn).await.unwrap().header.unwrap().revision
+    let puts = keys
+        .into_iter()
+        .map(|key| put_request(key.to_string(), value.to_owned(), 0));
+    client
+        .txn(txn(puts.map(TxnRequestOp::Put)))
+        .await
+        .unwrap()
+        .header
+        .unwrap()
+        .revision
 }
 
 async fn delete(client: &Client, key: &'static str, range_end: &'static str) -> i64 {
@@ -346,10 +339,7 @@ async fn progress_is_exact_under_writes_and_watches_resume_after_the_leader_is_k
     let check_progress = async {
         let mut progress = 0;
         for _ in 0..30 {
-            let read = clients[leader].range(RangeRequest {
-                key: "k".into(),
-                ..RangeRequest::default()
-            });
+            let read = clients[leader].range(super::range("k", ""));
             let read_revision = read.await.unwrap().header.unwrap().revision;
             stream.send(PROGRESS);
             progress = loop {
