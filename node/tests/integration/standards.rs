@@ -1,5 +1,7 @@
 //! Conformance to the server requirements of RFC 9110 and RFC 9112, tested over raw sockets.
-//! `docs/reference/http.md` lists the same cases, and a test keeps the two in sync.
+//! These cases depend on `Date`, `Connection` or the framing of responses, which transcripts omit.
+//! The others are in `src/http/transcripts/standards.txt`. `docs/reference/http.md` lists both
+//! sets, and a test keeps it in sync.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
@@ -30,106 +32,6 @@ macro_rules! then_another {
 
 const CASES: &[Case] = &[
     (
-        "9112, 2.2",
-        "An empty line before a request is ignored",
-        "\r\nGET /livez HTTP/1.1\r\nHost: x\r\n\r\n",
-        &[200],
-        &[],
-        &[],
-    ),
-    (
-        "9112, 2.2",
-        "Whitespace before the first header is rejected",
-        then_another!("GET /livez HTTP/1.1\r\n X: a\r\nHost: x\r\n\r\n"),
-        &[400],
-        &[],
-        &[],
-    ),
-    (
-        "9112, 2.2",
-        "A bare carriage return is rejected",
-        then_another!("GET /livez HTTP/1.1\r\nHost: x\r\nX: a\rb\r\n\r\n"),
-        &[400],
-        &[],
-        &[],
-    ),
-    (
-        "9112, 3.2",
-        "An HTTP/1.1 request without `Host` returns 400",
-        "GET /livez HTTP/1.1\r\n\r\n",
-        &[400],
-        &["Host: missing"],
-        &[],
-    ),
-    (
-        "9112, 3.2",
-        "A duplicate `Host` returns 400",
-        "GET /livez HTTP/1.1\r\nHost: x\r\nHost: x\r\n\r\n",
-        &[400],
-        &["Host: specified more than once"],
-        &[],
-    ),
-    (
-        "9112, 3.2",
-        "An invalid `Host` returns 400",
-        "GET /livez HTTP/1.1\r\nHost: a b\r\n\r\n",
-        &[400],
-        &["Host: expected a host name"],
-        &[],
-    ),
-    (
-        "9112, 3.2.2",
-        "An absolute-form target is accepted and overrides `Host`",
-        "GET http://127.0.0.1/livez HTTP/1.1\r\nHost: other.example\r\n\r\n",
-        &[200],
-        &[],
-        &[],
-    ),
-    (
-        "9112, 3.2.4",
-        "`OPTIONS *` applies to the server as a whole",
-        "OPTIONS * HTTP/1.1\r\nHost: x\r\n\r\n",
-        &[204],
-        &["allow: "],
-        &[],
-    ),
-    (
-        "9112, 5.1",
-        "Whitespace between a header name and the colon returns 400",
-        then_another!("GET /livez HTTP/1.1\r\nHost : x\r\n\r\n"),
-        &[400],
-        &[],
-        &[],
-    ),
-    (
-        "9112, 5.2",
-        "Obsolete line folding is rejected",
-        then_another!("GET /livez HTTP/1.1\r\nHost: x\r\nX: a\r\n b\r\n\r\n"),
-        &[400],
-        &[],
-        &[],
-    ),
-    (
-        "9112, 6.1",
-        "A chunked body is accepted",
-        "PUT /v1/kv/c HTTP/1.1\r\n\
-         Host: x\r\n\
-         Transfer-Encoding: chunked\r\n\
-         \r\n\
-         3\r\n\
-         abc\r\n\
-         2\r\n\
-         de\r\n\
-         0\r\n\
-         \r\n\
-         GET /v1/kv/c HTTP/1.1\r\n\
-         Host: x\r\n\
-         \r\n",
-        &[201, 200],
-        &["\r\n\r\nabcde"],
-        &[],
-    ),
-    (
         "9112, 6.1",
         "A request with both `Content-Length` and `Transfer-Encoding` closes the connection",
         then_another!(
@@ -143,21 +45,6 @@ const CASES: &[Case] = &[
         ),
         &[201],
         &["connection: close"],
-        &[],
-    ),
-    (
-        "9112, 6.1",
-        "An HTTP/1.0 request with a transfer coding closes the connection",
-        then_another!(
-            "PUT /v1/kv/t HTTP/1.0\r\n\
-             Connection: keep-alive\r\n\
-             Transfer-Encoding: chunked\r\n\
-             \r\n\
-             0\r\n\
-             \r\n"
-        ),
-        &[400],
-        &[],
         &[],
     ),
     (
@@ -207,21 +94,6 @@ const CASES: &[Case] = &[
         &[],
     ),
     (
-        "9112, 7.1.1",
-        "Unknown chunk extensions are ignored",
-        "PUT /v1/kv/e HTTP/1.1\r\n\
-         Host: x\r\n\
-         Transfer-Encoding: chunked\r\n\
-         \r\n\
-         1;a=\"b\"\r\n\
-         x\r\n\
-         0\r\n\
-         \r\n",
-        &[201],
-        &[],
-        &[],
-    ),
-    (
         "9112, 7.1",
         "A chunk size that overflows is rejected",
         then_another!(
@@ -239,43 +111,11 @@ const CASES: &[Case] = &[
         &[],
     ),
     (
-        "9112, 7.1.2",
-        "Trailer fields are ignored",
-        "PUT /v1/kv/l HTTP/1.1\r\n\
-         Host: x\r\n\
-         Transfer-Encoding: chunked\r\n\
-         \r\n\
-         1\r\n\
-         x\r\n\
-         0\r\n\
-         If-Match: \"1\"\r\n\
-         \r\n",
-        &[201],
-        &[],
-        &[],
-    ),
-    (
-        "9112, 9.3",
-        "An HTTP/1.0 connection closes after the response unless keep-alive is requested",
-        then_another!("GET /livez HTTP/1.0\r\n\r\n"),
-        &[200],
-        &[],
-        &[],
-    ),
-    (
         "9112, 9.6",
         "Requests after `Connection: close` are not processed",
         then_another!("GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"),
         &[200],
         &["connection: close"],
-        &[],
-    ),
-    (
-        "9110, 5.5",
-        "A header containing a NUL byte is rejected",
-        then_another!("GET /livez HTTP/1.1\r\nHost: x\r\nX: a\0b\r\n\r\n"),
-        &[400],
-        &[],
         &[],
     ),
     (
@@ -292,56 +132,6 @@ const CASES: &[Case] = &[
         "hello\r\n\r\n",
         &[400],
         &["\r\ndate: "],
-        &[],
-    ),
-    (
-        "9110, 7.8",
-        "An unsupported upgrade is ignored",
-        "GET /livez HTTP/1.1\r\n\
-         Host: x\r\n\
-         Connection: Upgrade, HTTP2-Settings\r\n\
-         Upgrade: h2c\r\n\
-         HTTP2-Settings: AAMAAABk\r\n\
-         \r\n",
-        &[200],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 8.6",
-        "A 204 response has no `Content-Length`",
-        "DELETE /age/nobody HTTP/1.1\r\nHost: x\r\n\r\n",
-        &[204],
-        &[],
-        &["content-length", "transfer-encoding"],
-    ),
-    (
-        "9110, 9.3.2",
-        "HEAD returns the same response as GET, without the body",
-        "PUT /v1/kv/h HTTP/1.1\r\n\
-         Host: x\r\n\
-         Content-Length: 7\r\n\
-         \r\n\
-         contentHEAD /v1/kv/h HTTP/1.1\r\n\
-         Host: x\r\n\
-         \r\n",
-        &[201, 200],
-        &["content-length: 7\r\n"],
-        &["\r\n\r\ncontent"],
-    ),
-    (
-        "9110, 9.3.4",
-        "PUT returns 201 if it creates the resource, and 200 otherwise",
-        "PUT /v1/kv/p HTTP/1.1\r\n\
-         Host: x\r\n\
-         Content-Length: 1\r\n\
-         \r\n\
-         xPUT /v1/kv/p HTTP/1.1\r\n\
-         Host: x\r\n\
-         Content-Length: 1\r\n\
-         \r\ny",
-        &[201, 200],
-        &["etag: "],
         &[],
     ),
     (
@@ -365,130 +155,11 @@ const CASES: &[Case] = &[
         &[],
     ),
     (
-        "9110, 15.2",
-        "An HTTP/1.0 request gets no interim response",
-        "PUT /v1/kv/y HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\nx",
-        &[201],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.1.1",
-        "A request whose `If-Match` fails is not applied",
-        "PUT /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Match: \"1\"\r\nContent-Length: 1\r\n\r\nz",
-        &[412],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.1.1",
-        "Deviation: `If-Match` accepts a tag that a compressing proxy has made weak",
-        "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Match: W/\"$REVISION\"\r\n\r\n",
-        &[200],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.1.2",
-        "`If-None-Match` uses weak comparison and returns 304 for a read",
-        "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-None-Match: \"a,b\", W/\"$REVISION\"\r\n\r\n",
-        &[304],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.1.2",
-        "`If-None-Match` returns 412 for other methods",
-        "DELETE /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-None-Match: \"$REVISION\"\r\n\r\n",
-        &[412],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.1.3",
-        "`If-Modified-Since` is ignored if there is no modification date",
-        "GET /v1/kv/p HTTP/1.1\r\n\
-         Host: x\r\n\
-         If-Modified-Since: Fri, 18 Dec 2099 18:00:00 GMT\r\n\
-         \r\n",
-        &[200],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.1.3",
-        "`If-Modified-Since` is ignored if `If-None-Match` is present",
-        "GET /v1/kv/p HTTP/1.1\r\n\
-         Host: x\r\n\
-         If-None-Match: \"1\"\r\n\
-         If-Modified-Since: Fri, 18 Dec 2099 18:00:00 GMT\r\n\
-         \r\n",
-        &[200],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.1.4",
-        "`If-Unmodified-Since` is ignored if `If-Match` is present",
-        "DELETE /v1/kv/h HTTP/1.1\r\n\
-         Host: x\r\n\
-         If-Match: *\r\n\
-         If-Unmodified-Since: Fri, 18 Dec 1998 18:00:00 GMT\r\n\
-         \r\n",
-        &[204],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.2.1",
-        "OPTIONS ignores preconditions",
-        "OPTIONS /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-Match: \"1\"\r\n\r\n",
-        &[204],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.2.1",
-        "A precondition does not mask another error",
-        "GET /v1/kv/nothing HTTP/1.1\r\nHost: x\r\nIf-Match: \"1\"\r\n\r\n",
-        &[404],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 13.2.2",
-        "`If-Match` is evaluated before `If-None-Match`",
-        "GET /v1/kv/p HTTP/1.1\r\n\
-         Host: x\r\n\
-         If-Match: \"1\"\r\n\
-         If-None-Match: \"$REVISION\"\r\n\
-         \r\n",
-        &[412],
-        &[],
-        &[],
-    ),
-    (
-        "9110, 14.2",
-        "An unsupported range is ignored",
-        "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nRange: lines=1-2\r\n\r\n",
-        &[200],
-        &[],
-        &[],
-    ),
-    (
         "9110, 15.4.5",
         "A 304 response has the same caching headers as a 200",
         "GET /v1/kv/p HTTP/1.1\r\nHost: x\r\nIf-None-Match: *\r\n\r\n",
         &[304],
         &["\r\ndate: ", "\r\netag: ", "\r\ncache-control: no-cache"],
-        &[],
-    ),
-    (
-        "9110, 15.5.6",
-        "A 405 response lists the allowed methods",
-        "TRACE /livez HTTP/1.1\r\nHost: x\r\n\r\n",
-        &[405],
-        &["\r\nallow: GET, HEAD, OPTIONS\r\n"],
         &[],
     ),
     (
@@ -514,15 +185,10 @@ fn statuses(responses: &str) -> Vec<u16> {
 #[test]
 fn responses_conform_to_rfcs() {
     let node = TestNode::start_ready(&[]);
+    assert_status(&node.put_key("p", "x"), 201);
     let mut failures = String::new();
     for (section, rule, request, expected, required, forbidden) in CASES {
-        let revision = node.get("/v1/kv/p");
-        let revision = revision
-            .split("etag: \"")
-            .nth(1)
-            .and_then(|rest| rest.split('"').next());
-        let request = request.replace("$REVISION", revision.unwrap_or("0"));
-        let mut stream = node.send(&request);
+        let mut stream = node.send(request);
         let is_incomplete =
             |received: &[u8]| statuses(&String::from_utf8_lossy(received)).len() < expected.len();
         let mut responses = raw::read_while(&mut stream, is_incomplete).unwrap();
@@ -590,7 +256,7 @@ fn sends_100_continue_before_reading_body() {
     assert_status(&raw::read_to_end(&mut stream).unwrap(), 201);
 }
 
-/// The table in `docs/reference/http.md` lists exactly these cases.
+/// The table in `docs/reference/http.md` lists exactly these cases and those of the transcript.
 #[test]
 fn the_documentation_lists_each_case() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/http.md");
@@ -598,14 +264,19 @@ fn the_documentation_lists_each_case() {
     let documented: BTreeSet<(&str, &str)> = text
         .lines()
         .filter_map(|line| {
-            line.strip_suffix(" | `standards.rs` |")?
+            line.strip_suffix(" | `standards.rs` |")
+                .or_else(|| line.strip_suffix(" | transcript `standards.txt` |"))?
                 .strip_prefix("| ")?
                 .split_once(" | ")
         })
         .collect();
+    let transcribed = include_str!("../../src/http/transcripts/standards.txt")
+        .lines()
+        .filter_map(|line| line.strip_prefix("# RFC ")?.split_once(": "));
     let tested: BTreeSet<(&str, &str)> = CASES
         .iter()
         .map(|(section, rule, ..)| (*section, *rule))
+        .chain(transcribed)
         .collect();
     let differing: Vec<_> = documented.symmetric_difference(&tested).collect();
     assert!(

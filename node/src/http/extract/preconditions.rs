@@ -383,38 +383,6 @@ mod tests {
     }
 
     #[test]
-    fn evaluates_read_preconditions() {
-        use PreconditionResult::{Failed, NotModified, Passed};
-
-        let evaluate = |pairs: &[_], revision| {
-            ReadPreconditions::new(&headers(pairs))
-                .unwrap()
-                .evaluate(revision)
-        };
-        assert_eq!(evaluate(&[], Some(5)), Passed);
-        for (name, tags, expected) in [
-            (IF_NONE_MATCH, r#""4", W/"5""#, NotModified),
-            (IF_NONE_MATCH, "\"5-zstd\"", NotModified),
-            (IF_NONE_MATCH, "*", NotModified),
-            (IF_NONE_MATCH, r#""4", "abc""#, Passed),
-            (IF_MATCH, r#""4", W/"5""#, Passed),
-            (IF_MATCH, "*", Passed),
-            (IF_MATCH, r#""4", "4-gzip""#, Failed),
-        ] {
-            assert_eq!(evaluate(&[(name, tags)], Some(5)), expected, "{tags}");
-        }
-        // RFC 9110, section 13.2.2: If-Match comes first.
-        for (tag, expected) in [("\"4\"", Failed), ("\"5\"", NotModified)] {
-            assert_eq!(
-                evaluate(&[(IF_MATCH, tag), (IF_NONE_MATCH, "\"5\"")], Some(5)),
-                expected
-            );
-        }
-        assert_eq!(evaluate(&[(IF_MATCH, "*")], None), Failed);
-        assert_eq!(evaluate(&[(IF_NONE_MATCH, "*")], None), Passed);
-    }
-
-    #[test]
     fn rejects_unsupported_preconditions() {
         let (none, all) = (&[], &[Input::EntityTags, Input::WriteHeaders]);
         for (method, name, is_rejected) in [
