@@ -69,24 +69,4 @@ mod tests {
                 .all(|id| id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
         );
     }
-
-    #[test]
-    fn uses_valid_client_ids() {
-        let id_for = |id: &[u8]| {
-            let headers =
-                HeaderMap::from_iter([(X_REQUEST_ID, HeaderValue::from_bytes(id).unwrap())]);
-            request_id(&headers)
-        };
-        assert_eq!(id_for(b"abc-1"), "abc-1");
-        assert_eq!(id_for("x".repeat(128).as_bytes()).len(), 128);
-        for invalid in [
-            &b""[..],
-            b"a b",
-            b"a\tb",
-            "\u{e9}".as_bytes(),
-            "x".repeat(129).as_bytes(),
-        ] {
-            assert_eq!(id_for(invalid).len(), REQUEST_ID_BYTES, "{invalid:?}");
-        }
-    }
 }

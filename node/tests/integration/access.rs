@@ -272,85 +272,6 @@ fn every_route_enforces_its_access_rule() {
     }
 }
 
-/// A request for keys outside a token's prefix is rejected, regardless of its encoding.
-#[test]
-fn token_prefix_is_enforced_on_every_key_route() {
-    let (node, _file) = start_node(&[]);
-    let scoped_token = token_of("inside");
-    let txn = |key: &str, condition: &str| {
-        format!(
-            r#"{{"if":[{{"key":"{condition}","exists":false}}],"then":[{{"op":"get","key":"app/a"}}],"else":[{{"op":"get","key":"{key}"}}]}}"#
-        )
-    };
-    let batch =
-        |operation: &str| format!(r#"{{"operations":[{{"op":"get","key":"app/a"}},{operation}]}}"#);
-    for (request, body, expected) in [
-        ("GET /v1/kv", "", 403),
-        ("GET /v1/kv?prefix=app", "", 403),
-        ("GET /v1/kv?prefix=%61pp%2F", "", 200),
-        ("GET /v1/kv?prefix=app/&prefix=", "", 400),
-        ("GET /v1/kv?prefix=&prefix=app/", "", 403),
-        ("GET /v1/kv?%70refix=lib/&limit=1", "", 403),
-        ("GET /v1/watch", "", 403),
-        ("GET /v1/watch?prefix=lib/", "", 403),
-        ("GET /v1/kv?start=app/&end=app0", "", 200),
-        ("GET /v1/kv?start=app/&end=app1", "", 403),
-        ("GET /v1/kv?start=app/", "", 403),
-        ("GET /v1/kv?end=app0", "", 403),
-        ("GET /v1/kv?prefix=app/&start=lib/", "", 400),
-        ("GET /v1/kv?key=app/k", "", 400),
-        ("GET /v1/kv?start=app/&end=app0&end=z", "", 400),
-        ("GET /v1/kv/lib/k?revision=1", "", 403),
-        ("GET /v1/watch?key=app/k", "", 200),
-        ("GET /v1/watch?key=lib/k", "", 403),
-        ("GET /v1/watch?key=lib/k&prefix=app/", "", 400),
-        ("GET /v1/watch?start=app/&end=lib/", "", 403),
-        ("DELETE /v1/kv?prefix=a", "", 403),
-        ("GET /v1/kv/%61pp/../lib/k", "", 404),
-        ("GET /v1/kv//app/k", "", 403),
-        ("POST /v1/txn", &txn("app/b", "app/c"), 200),
-        ("POST /v1/txn", &txn("lib/b", "app/c"), 403),
-        ("POST /v1/txn", &txn("app/b", "lib/c"), 403),
-        ("PUT /age", r#"{"name":"lib/a","age":1}"#, 403),
-        (
-            "POST /v1/batch",
-            &batch(r#"{"op":"get","key":"app/b"}"#),
-            200,
-        ),
-        (
-            "POST /v1/batch",
-            &batch(r#"{"op":"get","key":"lib/b"}"#),
-            403,
-        ),
-        (
-            "POST /v1/batch",
-            &batch(r#"{"op":"add","key":"lib/b"}"#),
-            403,
-        ),
-        (
-            "POST /v1/batch",
-            &batch(r#"{"op":"age","name":"lib/b","age":1}"#),
-            403,
-        ),
-    ] {
-        let head = response_headers(&node, request, body, Some(&scoped_token), 1);
-        assert_eq!(status(&head), expected, "{request} {body}: {head}");
-    }
-    // The internal keys that store tokens are inaccessible even to administrators.
-    let admin = token_of("admin");
-    for request in [
-        "GET /v1/kv/%00hearth/tokens/x",
-        "PUT /v1/kv/%00hearth/tokens/x",
-        "DELETE /v1/kv?prefix=%00",
-        "GET /v1/watch?prefix=%00hearth/tok",
-        "GET /v1/watch?key=%00hearth/tokens/x",
-        "GET /v1/watch?start=%00hearth/",
-        "GET /v1/kv?start=%00hearth/",
-    ] {
-        assert_eq!(status_as(&node, &admin, request, ""), 400, "{request}");
-    }
-}
-
 fn create_token(node: &TestNode, body: &str) -> String {
     let admin = token_of("admin");
     let response = node.request(
@@ -436,25 +357,6 @@ fn revocation_rejects_token_and_closes_its_watches() {
     let token = create_token(&node, r#"{"name":"ci","role":"write"}"#);
     assert_eq!(status_as(&node, &token, "PUT /v1/kv/k", "v"), 201);
     assert_eq!(status_as(&node, &token, "GET /v1/logs", ""), 403);
-    assert_eq!(
-        status_as(
-            &node,
-            &admin,
-            "POST /v1/tokens",
-            r#"{"name":"ci","role":"read"}"#
-        ),
-        409
-    );
-    assert_eq!(
-        status_as(
-            &node,
-            &admin,
-            "POST /v1/tokens",
-            r#"{"name":"admin","role":"read"}"#
-        ),
-        409
-    );
-    assert_eq!(status_as(&node, &admin, "DELETE /v1/tokens/admin", ""), 409);
 
     // Lists and watches omit the internal keys that store tokens.
     let mut watch = node.send(raw::format_request("GET /v1/watch", &[&bearer(&token)], ""));

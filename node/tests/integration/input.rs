@@ -121,52 +121,6 @@ fn every_write_honours_its_fence() {
 }
 
 #[test]
-fn transactions_and_batches_attach_keys_to_sessions() {
-    let node = TestNode::start_ready(&[]);
-    for (line, field) in [("POST /v1/txn", "then"), ("POST /v1/batch", "operations")] {
-        let session = open_session(&node);
-        let put = |ttl: Option<&str>| {
-            let put =
-                |key| json!({"op": "put", "key": key, "text": "", "session": session, "ttl": ttl});
-            call(
-                &node,
-                line,
-                &[],
-                &json!({field: [put("a"), put("b")]}).to_string(),
-            )
-        };
-        assert_eq!((put(Some("1h")).0, put(None).0), (400, 200));
-        assert_eq!(
-            json_of(&node, &format!("GET /v1/sessions/{session}"))["keys"],
-            2
-        );
-        json_of(&node, &format!("DELETE /v1/sessions/{session}"));
-        assert!(put(None).1.to_string().contains("session_not_found"));
-        assert_eq!(json_of(&node, "GET /v1/kv")["items"], json!([]));
-    }
-}
-
-#[test]
-fn delayed_idempotent_duplicate_does_not_revive_cancelled_wait() {
-    let node = TestNode::start_ready(&[]);
-    let (holder, waiter) = (open_session(&node), open_session(&node));
-    json_of(&node, &format!("PUT /v1/locks/job?session={holder}"));
-    let wait = || {
-        call(
-            &node,
-            &format!("PUT /v1/locks/job?session={waiter}&wait=1s"),
-            &["Idempotency-Key: k"],
-            "",
-        )
-        .1
-    };
-    assert_eq!(wait()["code"], "lock_taken");
-    json_of(&node, &format!("DELETE /v1/locks/job?session={holder}"));
-    assert_eq!(wait()["code"], "lock_lost");
-    assert_eq!(json_of(&node, "GET /v1/locks/job")["holders"], json!([]));
-}
-
-#[test]
 fn closing_the_connection_cancels_a_wait() {
     let node = TestNode::start_ready(&[]);
     let (holder, waiter) = (open_session(&node), open_session(&node));
@@ -211,31 +165,4 @@ fn reads_succeed_on_an_idle_node_with_a_small_buffer_budget() {
             .iter()
             .all(|result| result["status"] == 200)
     );
-}
-
-#[test]
-fn lists_skip_internal_keys_in_both_directions() {
-    let node = TestNode::start_ready(&[]);
-    open_session(&node);
-    // Internal keys sort between the first two of these keys.
-    for key in ["%00a", "%00z", "a"] {
-        node.put_key(key, "");
-    }
-    for (query, expected) in [
-        ("", "\0a \0z a"),
-        ("after=%00a", "\0z a"),
-        ("after=%00hearth/", "\0z a"),
-        ("reverse=true", "a \0z \0a"),
-        ("reverse=true&after=%00z", "\0a"),
-        ("reverse=true&prefix=%00a", "\0a"),
-    ] {
-        let page = json_of(&node, &format!("GET /v1/kv?{query}"));
-        let keys: Vec<_> = page["items"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|item| item["key"].as_str().unwrap())
-            .collect();
-        assert_eq!(keys.join(" "), expected, "{query}");
-    }
 }

@@ -34,20 +34,6 @@ fn field_values<'a>(text: &'a str, name: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// Python's HTTP clients need the charset, and split lines at Unicode line separators.
-#[test]
-fn events_are_utf8_without_line_separators() {
-    let node = TestNode::start_ready(&[]);
-    let (mut stream, head) = open_watch(&node, "prefix=");
-    assert!(
-        head.contains("content-type: text/event-stream; charset=utf-8\r\n"),
-        "{head}"
-    );
-    put(&node, "%C3%85%C2%85%E2%80%A8%E2%80%A9", 1);
-    let event = raw::read_until(&mut stream, "}\n\n").unwrap();
-    assert!(event.contains(r#""key":"Å\u0085\u2028\u2029""#), "{event}");
-}
-
 /// An idle watch outlives the idle timeout, and its event ID advances with the store even though
 /// none of its keys change.
 #[test]

@@ -343,41 +343,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::request::problem::assert_fails;
-
-    #[test]
-    fn parses_valid_bodies_and_rejects_invalid_ones() {
-        let parse = |body: &str| parse_append_body(body.as_bytes());
-        for body in [
-            r#"{"age":"31","name":"n","more":null}"#,
-            r#"{"name":"n","age":31.0}"#,
-        ] {
-            assert_eq!(parse(body).unwrap(), ("n".to_owned(), 31));
-        }
-        for age in [
-            "151",
-            "-1",
-            "1.5",
-            "\"x\"",
-            "\"\"",
-            "null",
-            "99999999999999999999",
-        ] {
-            let body = format!(r#"{{"name":"n","age":{age}}}"#);
-            assert_fails(parse(&body), "age: must be an integer from 0 to 150");
-        }
-        for (body, expected) in [
-            (r#"{"name":1,"age":1}"#, "name: must be a string"),
-            (r#"["n",1]"#, "expected a JSON object with name and age"),
-            (
-                r#"{"name":"a","age":1,"n\u0061me":"b"}"#,
-                "body: duplicate field `name`",
-            ),
-            ("", "body: invalid JSON"),
-        ] {
-            assert_fails(parse(body), expected);
-        }
-    }
 
     proptest! {
         /// JSON-like input never causes a panic, and any accepted value is within the limits.

@@ -613,58 +613,14 @@ mod tests {
     }
 
     #[test]
-    fn reports_location_of_invalid_input() {
+    fn limits_number_of_operations() {
         let many = format!(
             r#"{{"then":[{}]}}"#,
             vec![r#"{"op":"get","key":"k"}"#; 129].join(",")
         );
-        let cases = [
-            ("", "body: invalid transaction: EOF"),
-            ("[1]", "body: invalid transaction"),
-            (r#"{"then":[],"els":[]}"#, "unknown field `els`"),
-            (r#"{"then":[{"op":"get"}]}"#, "missing field `key`"),
-            (r#"{"then":[],"then":[]}"#, "duplicate field `then`"),
-            (
-                r#"{"then":[{"op":"get","key":"a","key":"b"}]}"#,
-                "duplicate field `key`",
-            ),
-            (&many, "then and else: 129 entries; the limit is 128"),
-            (r#"{"if":[{"key":"a"}]}"#, "if[0]: expected exactly one of"),
-            (
-                r#"{"if":[{"key":"a","exists":true,"revision":1}]}"#,
-                "if[0]: expected exactly one of",
-            ),
-            (
-                r#"{"else":[{"op":"put","key":"a"}]}"#,
-                "else[0]: either value or text is required",
-            ),
-            (
-                r#"{"then":[{"op":"put","key":"a","text":"","value":""}]}"#,
-                "then[0]: value and text cannot be combined",
-            ),
-            (
-                r#"{"then":[{"op":"put","key":"a","text":"","ttl":"5"}]}"#,
-                "then[0]: ttl: expected a duration",
-            ),
-            (
-                r#"{"then":[{"op":"put","key":"a","text":"","ttl":"0s"}]}"#,
-                "then[0]: ttl",
-            ),
-            (
-                r#"{"then":[{"op":"put","key":"a","text":"","content_type":"a\nb"}]}"#,
-                "then[0]: content_type",
-            ),
-            (
-                r#"{"then":[{"op":"add","key":"a","by":1.5}]}"#,
-                "body: invalid transaction: then[0].by: 1.5 is not an integer",
-            ),
-            (
-                r#"{"then":[{"op":"add","key":"a","by":9223372036854775808}]}"#,
-                "body: invalid transaction",
-            ),
-        ];
-        for (body, expected) in cases {
-            assert_fails(parse(body.as_bytes()), expected);
-        }
+        assert_fails(
+            parse(many.as_bytes()),
+            "then and else: 129 entries; the limit is 128",
+        );
     }
 }

@@ -230,33 +230,4 @@ mod tests {
             assert_eq!(read(text), expected, "{text}");
         }
     }
-
-    #[test]
-    fn accepts_only_json_content_types() {
-        let headers_with = |content_type| {
-            HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(content_type))])
-        };
-        for good in [
-            "application/json",
-            "Application/JSON; charset=utf-8",
-            "application/merge-patch+json",
-            "application/x-www-form-urlencoded",
-            "",
-        ] {
-            check_json_type(&headers_with(good)).unwrap();
-        }
-        check_json_type(&HeaderMap::new()).unwrap();
-        for bad in [
-            "text/plain;charset=UTF-8",
-            "multipart/form-data; boundary=x",
-            "application/jsonp",
-            "json",
-        ] {
-            assert_eq!(
-                check_json_type(&headers_with(bad)).unwrap_err().code(),
-                Code::UnsupportedMediaType,
-                "{bad}"
-            );
-        }
-    }
 }

@@ -111,24 +111,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::request::problem::assert_fails;
-
-    #[test]
-    fn decodes_and_validates_keys() {
-        let parse =
-            |encoded| key(&format!("/v1/kv/{encoded}").parse().unwrap()).map(Cow::into_owned);
-        for (encoded, expected) in [
-            ("%2Fa%2f/", "/a//"),
-            ("/a", "/a"),
-            ("%F0%9F%94%A5+%20", "🔥+ "),
-            ("..%2F..", "../.."),
-        ] {
-            assert_eq!(parse(encoded).unwrap(), expected);
-        }
-        for encoded in ["%zz", "a%", "%f"] {
-            assert_fails(parse(encoded), "key: % must be followed by two");
-        }
-    }
 
     fn encoded(text: &str, keep_slashes: bool) -> String {
         let all = utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();

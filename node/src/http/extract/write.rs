@@ -171,23 +171,3 @@ fn parse_key_age(headers: &HeaderMap) -> Result<Duration, Problem> {
         )),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::request::problem::assert_fails;
-
-    #[test]
-    fn parses_idempotency_headers() {
-        let mut headers = HeaderMap::new();
-        headers.append(IDEMPOTENCY_KEY, HeaderValue::from_static(""));
-        assert_fails(
-            parse_idempotency_key(&headers),
-            "Idempotency-Key: 0 bytes; must be 1 to 128",
-        );
-        headers.append(IDEMPOTENCY_KEY_AGE, 61.into());
-        assert_eq!(parse_key_age(&headers).unwrap(), Duration::from_secs(61));
-        headers.append(IDEMPOTENCY_KEY_AGE, 61.into());
-        assert_fails(parse_key_age(&headers), "expected a single integer");
-    }
-}

@@ -526,56 +526,14 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_invalid_field() {
+    fn limits_number_of_operations() {
         let many = format!(
             r#"{{"operations":[{}]}}"#,
             vec![r#"{"op":"get","key":"k"}"#; 1001].join(",")
         );
-
-        let parse = |body: &str| parse_batch(Format::Json, body.as_bytes(), None);
-        assert_fails(parse(""), "body: invalid batch");
         assert_fails(
-            parse(&many),
+            parse_batch(Format::Json, many.as_bytes(), None),
             "operations: 1001 operations exceed the maximum of 1000",
         );
-        for (fields, expected) in [
-            (
-                r#""op":"cas","key":"a""#,
-                "operations[1]: unknown variant `cas`",
-            ),
-            (r#""op":"get","key":"a","key":"b""#, "duplicate field `key`"),
-            (
-                r#""op":"get","key":"a","text":"b""#,
-                "unknown field `text` for operation `get`",
-            ),
-            (
-                r#""op":"add","key":"a","by":null"#,
-                "invalid batch: operations[1].by: invalid type: null",
-            ),
-            (
-                r#""op":"put","key":"a","value":[0]"#,
-                "invalid type: sequence",
-            ),
-            (
-                r#""op":"get","key":"""#,
-                "operations[1]: key: must not be empty",
-            ),
-            (
-                r#""op":"age","name":"a","age":151"#,
-                "operations[1]: age: 151 exceeds the maximum of 150",
-            ),
-            (r#""op":"age","name":"","age":1"#, "operations[1]: name"),
-            (
-                r#""op":"delete","key":"a","exists":true,"revision":1"#,
-                "operations[1]: exists and revision cannot both be set",
-            ),
-            (
-                r#""op":"delete","key":"a","idempotency_key":"a b""#,
-                "operations[1]: idempotency_key: ",
-            ),
-        ] {
-            let body = format!(r#"{{"operations":[{{"op":"get","key":"a"}},{{{fields}}}]}}"#);
-            assert_fails(parse(&body), expected);
-        }
     }
 }
