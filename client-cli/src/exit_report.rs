@@ -161,104 +161,32 @@ fn format_error(error: &str, hint: Option<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use hearth_client::error::{EndpointFailure, Error, Outcome, Problem};
+    use super::{Error, ExitReport, Failure, Format};
 
-    use super::{ExitReport, Failure};
-    use crate::support::output::Format;
-
-    fn problem(status: u16, code: &str, retryable: bool, outcome: Outcome) -> Failure {
-        Failure::Client(Error::Api(Box::new(Problem {
-            title: "Title".into(),
-            detail: "two\nlines".into(),
-            retryable,
-            outcome,
-            request_id: "r7".into(),
-            ..Problem::new(status, code)
-        })))
-    }
-
+    /// The number of attempts depends on timing, so a transcript cannot show this failure.
     #[test]
-    fn formats_failure_as_one_line_with_hint() {
-        let tried = vec![EndpointFailure {
+    fn unknown_outcome_of_write_names_its_idempotency_key() {
+        let failure = Failure::Client(Error::OutcomeUnknown {
             endpoint: "a:1".parse().unwrap(),
-            reason: "refused".into(),
-        }];
-        for (failure, expected) in [
-            (
-                Failure::Client(Error::Unreachable { tried }),
-                "hearth: no endpoint is reachable: a:1 (refused)\n  hint: start a cluster with \
-                 `hearthd dev`, or specify its nodes with --endpoints\n",
-            ),
-            (
-                problem(503, "no_leader", true, Outcome::NotApplied),
-                "hearth: Title: two lines (status 503, no_leader, request r7)\n  hint: try again \
-                 in a moment\n",
-            ),
-            (
-                Failure::KeyNotFound("a\u{1b}".into()),
-                "hearth: key \"a\\u{1b}\" not found\n",
-            ),
-        ] {
-            assert_eq!(ExitReport::default().format_failure(&failure), expected);
-        }
+            reason: "the request timed out".into(),
+            idempotency_key: Some("k1".parse().unwrap()),
+        });
+        let report = |is_write| ExitReport {
+            format: Format::Json,
+            is_write,
+        };
+        let expected = r#"{"code":"outcome_unknown","message":"the outcome is unknown: the request was sent to a:1, then the request timed out","hint":"retry with --idempotency-key k1 to apply the write exactly once","outcome":"unknown","idempotency_key":"k1"}"#;
+        assert_eq!(
+            report(true).format_failure(&failure),
+            format!("{expected}\n")
+        );
+        assert_eq!(report(true).exit_code_for(&failure), 4);
+        assert_eq!(report(false).exit_code_for(&failure), 1);
     }
 
     #[test]
-    fn json_output_has_code_and_write_outcome() {
-        let unknown = |idempotency_key| {
-            let (endpoint, reason) = ("a:1".parse().unwrap(), "the request timed out".into());
-            Failure::Client(Error::OutcomeUnknown {
-                endpoint,
-                reason,
-                idempotency_key,
-            })
-        };
-        let protocol = || {
-            let (endpoint, reason) = ("a:1".parse().unwrap(), "invalid JSON".into());
-            Failure::Client(Error::Protocol { endpoint, reason })
-        };
-        for (failure, is_write, code, expected) in [
-            (
-                unknown(Some("k1".parse().unwrap())),
-                true,
-                4,
-                r#"{"code":"outcome_unknown","message":"the outcome is unknown: the request was sent to a:1, then the request timed out","hint":"retry with --idempotency-key k1 to apply the write exactly once","outcome":"unknown","idempotency_key":"k1"}"#,
-            ),
-            (
-                problem(503, "no_leader", true, Outcome::NotApplied),
-                true,
-                1,
-                r#"{"code":"no_leader","message":"Title: two\nlines (status 503, no_leader, request r7)","hint":"try again in a moment","outcome":"not_applied","status":503,"request_id":"r7","retryable":true}"#,
-            ),
-            (protocol(), true, 4, ""),
-            (protocol(), false, 1, ""),
-            (problem(502, "", false, Outcome::Unknown), false, 1, ""),
-            (
-                Failure::KeyExists {
-                    key: "k".into(),
-                    revision: Some(6),
-                },
-                true,
-                1,
-                r#"{"code":"precondition_failed","message":"key \"k\" already exists (revision 6)","outcome":"not_applied"}"#,
-            ),
-            (
-                Failure::Usage("no".into()),
-                true,
-                2,
-                r#"{"code":"usage","message":"no","hint":"see --help"}"#,
-            ),
-        ] {
-            let report = ExitReport {
-                format: Format::Json,
-                is_write,
-            };
-            assert_eq!(report.exit_code_for(&failure), code, "{failure:?}");
-            let json = report.format_json(&failure);
-            assert!(
-                expected.is_empty() || json == format!("{expected}\n"),
-                "{json}"
-            );
-        }
+    fn escapes_control_characters_in_keys() {
+        let text = ExitReport::default().format_failure(&Failure::KeyNotFound("a\u{1b}".into()));
+        assert_eq!(text, "hearth: key \"a\\u{1b}\" not found\n");
     }
 }

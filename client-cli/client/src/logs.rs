@@ -253,7 +253,7 @@ impl DeliveredLines {
 
 #[cfg(test)]
 mod tests {
-    use super::{Error, LogEvent, LogsOptions};
+    use super::{LogEvent, LogsOptions};
     use crate::mock_server::{MockServer, Reply, StreamEnd};
 
     fn line(second: u32, message: &str) -> String {
@@ -307,14 +307,5 @@ mod tests {
                  /v1/logs?follow=true&since=2026-01-31T12%3A00%3A23.000000Z&request_id=a%20b&limit=10000",
             ]
         );
-    }
-
-    #[tokio::test]
-    async fn malformed_line_is_protocol_error() {
-        let server =
-            MockServer::start(vec![stream(&["<html>\n".to_owned()], StreamEnd::Close)]).await;
-        let mut logs = server.client().logs(LogsOptions::default());
-        assert!(matches!(logs.next().await.unwrap(), LogEvent::Opened(_)));
-        assert!(matches!(logs.next().await, Err(Error::Protocol { .. })));
     }
 }

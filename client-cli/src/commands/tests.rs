@@ -1,6 +1,7 @@
 //! End-to-end tests of argument parsing and command output, and shared test helpers.
 
 use std::fmt::Write;
+use std::fs;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser};
@@ -88,6 +89,8 @@ pub(crate) struct Transcript {
     pub(crate) contexts_path: Option<PathBuf>,
     /// The directory that `DIR` stands for in commands and their output.
     pub(crate) directory: Option<String>,
+    /// Names of the request headers to record for the next command.
+    pub(crate) headers: Vec<String>,
 }
 
 impl Transcript {
@@ -113,9 +116,44 @@ impl Transcript {
         )
     }
 
+    /// Runs the script in the file `path`, and compares the result with the same file.
+    ///
+    /// These lines are input, and all others are expected output. In a body or a file, `%XX` is
+    /// a byte in hexadecimal.
+    ///
+    /// - `$ hearth LINE` runs a command.
+    /// - `< STATUS | HEADER | … | BODY` adds a reply for the next command. The body is JSON unless
+    ///   a header gives another type.
+    /// - `? NAME` records a request header of the next command.
+    /// - `+ NAME CONTENTS` writes the file `DIR/NAME`.
+    /// - `# TEXT` is a comment.
+    pub(crate) async fn replay(mut self, path: &str) {
+        let mut replies = Vec::new();
+        for line in fs::read_to_string(golden_path(path)).unwrap().lines() {
+            if let Some(command) = line.strip_prefix("$ hearth ") {
+                self.add(command, std::mem::take(&mut replies)).await;
+                continue;
+            }
+            match line.split_once(' ') {
+                Some(("<", reply)) => replies.push(parse_reply(reply)),
+                Some(("?", name)) => self.headers.push(name.to_owned()),
+                Some(("+", file)) => {
+                    let (name, contents) = file.split_once(' ').unwrap_or((file, ""));
+                    let directory = self.directory.as_ref().unwrap();
+                    fs::write(format!("{directory}/{name}"), unescape(contents)).unwrap();
+                }
+                Some(("#", _)) => {}
+                _ => continue,
+            }
+            writeln!(self.text, "{line}").unwrap();
+        }
+        self.assert_matches_golden(path);
+    }
+
     /// Runs `hearth LINE` against a server that sends `replies`, and records the result.
     pub(crate) async fn add(&mut self, line: &str, replies: Vec<Reply>) {
         let server = MockServer::start(replies).await;
+        let headers = std::mem::take(&mut self.headers);
         let directory = self.directory.as_deref().unwrap_or("DIR");
         let mut entry = format!("$ hearth {line}\n");
         match parse_line(&line.replace("DIR", directory)) {
@@ -139,8 +177,17 @@ impl Transcript {
                 let report = ExitReport::new(&cli);
                 let (stdout, notes, result) = run_parsed(cli).await;
                 for request in server.requests() {
-                    let body = String::from_utf8_lossy(&request.body);
+                    let body = String::from_utf8(request.body)
+                        .unwrap_or_else(|binary| binary.as_bytes().escape_ascii().to_string());
                     writeln!(entry, "> {} {body}", request.line).unwrap();
+                }
+                for name in headers {
+                    writeln!(
+                        entry,
+                        "> {name}: {}",
+                        server.header_values(&name).join(", ")
+                    )
+                    .unwrap();
                 }
                 entry += &(stdout + &notes);
                 if let Err(failure) = result {
@@ -153,17 +200,45 @@ impl Transcript {
         writeln!(self.text, "{}", entry.replace(directory, "DIR")).unwrap();
     }
 
-    /// Compares the transcript with the file `path`, which is relative to this directory.
+    /// Compares the transcript with the file `path`.
     pub(crate) fn assert_matches_golden(self, path: &str) {
-        let path = format!("{}/src/commands/{path}", env!("CARGO_MANIFEST_DIR"));
+        let path = golden_path(path);
         let lines: Vec<_> = self.text.lines().map(str::trim_end).collect();
         let actual = lines.join("\n") + "\n";
         if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") {
-            std::fs::write(path, &actual).unwrap();
+            fs::write(path, &actual).unwrap();
         } else {
-            assert!(actual == std::fs::read_to_string(path).unwrap(), "{actual}");
+            assert!(actual == fs::read_to_string(path).unwrap(), "{actual}");
         }
     }
+}
+
+/// Resolves a path that is relative to this directory.
+fn golden_path(path: &str) -> String {
+    format!("{}/src/commands/{path}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Parses a reply in the syntax of [`Transcript::replay`].
+fn parse_reply(text: &str) -> Reply {
+    let mut parts: Vec<_> = text.split(" | ").map(str::to_owned).collect();
+    let status = parts.remove(0).parse().unwrap();
+    let body = unescape(&parts.pop().unwrap());
+    if !text.contains("Content-Type:") {
+        let subtype = if status < 400 { "json" } else { "problem+json" };
+        parts.push(format!("Content-Type: application/{subtype}"));
+    }
+    Reply::Response(status, parts, body)
+}
+
+/// Replaces each `%XX` with its byte.
+fn unescape(text: &str) -> Vec<u8> {
+    let mut parts = text.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap());
+    for part in parts {
+        bytes.push(u8::from_str_radix(&part[..2], 16).unwrap());
+        bytes.extend(part[2..].bytes());
+    }
+    bytes
 }
 
 /// Removes the global connection options from a help text.
@@ -175,6 +250,18 @@ fn strip_connection_options(help: &str) -> String {
         "{before}\n{}",
         rest.split_once("\n\n").map_or("", |(_, after)| after)
     )
+}
+
+#[tokio::test]
+async fn scripts_match_their_transcripts() {
+    for file in fs::read_dir(golden_path("transcripts/scripts")).unwrap() {
+        let path = format!(
+            "transcripts/scripts/{}",
+            file.unwrap().file_name().to_str().unwrap()
+        );
+        let (transcript, _dir) = Transcript::with_directory();
+        transcript.replay(&path).await;
+    }
 }
 
 const REFERENCE_HEADER: &str = "\

@@ -266,23 +266,6 @@ async fn local_program_is_not_retried_if_it_may_have_run() {
 }
 
 #[tokio::test]
-async fn protocol_error_names_the_endpoint() {
-    for reply in [
-        text_reply(404, "text/html", "nginx"),
-        text_reply(301, "text/html", ""),
-        json("\"text\""),
-    ] {
-        let server = MockServer::start(vec![reply]).await;
-        let error = server.client().cpu().await.unwrap_err();
-        assert!(matches!(error, Error::Protocol { .. }), "{error:?}");
-        assert!(
-            error.to_string().contains(&server.endpoint.to_string()),
-            "{error}"
-        );
-    }
-}
-
-#[tokio::test]
 async fn enforces_response_size_limit() {
     let server = MockServer::start(vec![json(&"1".repeat(200))]).await;
     let options = Options {

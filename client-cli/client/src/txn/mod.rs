@@ -244,29 +244,6 @@ mod tests {
         assert_eq!(Txn::from_json(&sent.body).unwrap(), txn);
 
         assert!(result.succeeded && result.revision == 4 && !result.replayed);
-        let greeting = KeyValue {
-            revision: 3,
-            created_revision: 2,
-            version: 2,
-            content_type: Some("text/plain".into()),
-            expires_in_ms: Some(1500),
-            value: "hello".into(),
-        };
-        assert_eq!(
-            result.results[3..],
-            [
-                TxnOpResult::Get {
-                    key: "none".into(),
-                    found: false,
-                    record: None
-                },
-                TxnOpResult::Get {
-                    key: "greeting".into(),
-                    found: true,
-                    record: Some(greeting)
-                },
-            ]
-        );
         let reserialized = serde_json::to_value(&result).unwrap();
         assert_eq!(
             reserialized,

@@ -7,7 +7,7 @@ use std::path::Path;
 use hearth_client::mock_server::{MockServer, response, sample_backup};
 
 use crate::commands;
-use crate::commands::tests::{Run, hearth, parse_line, run};
+use crate::commands::tests::{Run, Transcript, parse_line, run};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
@@ -25,42 +25,20 @@ state hash: cd
 ";
 
 #[tokio::test]
-async fn inspect_prints_summary_and_rejects_invalid_files() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("b");
-    let file = file.to_str().unwrap();
-    let inspect = format!("backup inspect {file}");
-    fs::write(file, sample_backup(1)).unwrap();
-    assert_eq!(hearth(&inspect).await.0, SUMMARY);
-    let (json, _) = hearth(&format!("{inspect} -o json")).await;
-    assert!(
-        json.starts_with(r#"{"hearth":"0.1.0","cluster_id":"ab","node":"n2","revision":9,"#),
-        "{json}"
-    );
-
+async fn inspect_matches_transcript() {
+    let (transcript, dir) = Transcript::with_directory();
     let good = sample_backup(1);
     let mut flipped = good.clone();
     flipped[100] ^= 1;
-    for (bytes, expected) in [
-        (&flipped, " is damaged: its checksum does not match"),
-        (
-            &good[..90].to_vec(),
-            " is truncated: it ends after 90 bytes without a final checksum",
-        ),
-        (
-            &sample_backup(3),
-            " has backup format 3, but this version supports up to 2: use a newer version of \
-             Hearth",
-        ),
-        (&b"text\n".to_vec(), " is not a Hearth backup"),
+    for (name, bytes) in [
+        ("good", &good[..]),
+        ("flipped", &flipped),
+        ("truncated", &good[..90]),
+        ("newer", &sample_backup(3)),
     ] {
-        fs::write(file, bytes).unwrap();
-        let (text, result) = hearth(&inspect).await;
-        assert_eq!(
-            (text.as_str(), result.unwrap_err().to_string()),
-            ("", format!("{file}{expected}"))
-        );
+        fs::write(dir.path().join(name), bytes).unwrap();
     }
+    transcript.replay("backup/transcript.txt").await;
 }
 
 /// Runs `hearth backup save` against a server that responds with `body`.

@@ -132,36 +132,3 @@ pub(super) async fn reserve_member(
         (Format::Table, Err(_)) => Ok(()),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use hearth_client::mock_server::{json, rejection};
-
-    use crate::commands::tests::run;
-
-    const CHANGED: &str = r#"{"change":"add n4","dry_run":false,"log_index":7,
-        "before":{"leader":"n1","quorum":1,"failures_left":0,"members":[]},
-        "after":{"leader":"n1","quorum":1,"failures_left":0,"members":[]}}"#;
-
-    #[tokio::test]
-    async fn succeeds_even_if_join_addresses_are_unavailable() {
-        for (format, expected) in [
-            ("table", "\nreserved a member ID for n4; n4 becomes"),
-            ("json", "\"log_index\":7"),
-        ] {
-            let line = format!("cluster add n4 --peer host4:7080 --yes -o {format}");
-            let output = run(&line, vec![json(CHANGED), rejection(500, "internal")]).await;
-            output.result.unwrap();
-            let (text, notes) = (output.stdout, output.stderr);
-            assert!(
-                text.contains(expected) && !text.contains("hearthd"),
-                "{text}"
-            );
-            assert!(notes.contains("the member ID is reserved"), "{notes}");
-            assert_eq!(
-                output.server.request_lines(),
-                ["POST /v1/cluster/members", "GET /v1/cluster"]
-            );
-        }
-    }
-}

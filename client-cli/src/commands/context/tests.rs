@@ -12,32 +12,11 @@ use crate::support::context_file::Contexts;
 async fn output_matches_transcript() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("hearth/contexts.toml");
-    let mut transcript = Transcript {
+    let transcript = Transcript {
         contexts_path: Some(file.clone()),
         ..Transcript::default()
     };
-    for line in [
-        "context add -h",
-        "context list",
-        "context use prod",
-        "context add prod",
-        "context add prod --endpoints host1:8080 --token s3cret",
-        "context add prod --endpoints https://host1:8080 --ca /missing.crt",
-        "context add prod --endpoints host1:8080,[::1]:8080 --ca /missing.crt",
-        "context add prod --endpoints host2:8080",
-        "context add test --endpoints host2:8080 -o json",
-        "context list",
-        "context list -o json",
-        "context use test",
-        "context use other",
-        "context remove test",
-        "context remove test",
-        "context remove prod -o json",
-        "context add last --endpoints host2:8080",
-    ] {
-        transcript.add(line, Vec::new()).await;
-    }
-    transcript.assert_matches_golden("context/transcript.txt");
+    transcript.replay("context/transcript.txt").await;
 
     let text = fs::read_to_string(&file).unwrap();
     assert_eq!(

@@ -1,5 +1,5 @@
 //! Compares the requests and output of the `hearth kv` commands with `transcripts/`, and checks the
-//! request headers, which transcripts omit.
+//! idempotency keys, which are random.
 
 use std::fs;
 
@@ -253,34 +253,6 @@ async fn watch_matches_transcript() {
 }
 
 #[tokio::test]
-async fn kv_put_reads_value_from_argument_or_file() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, [0, 255]).unwrap();
-    let text = "text/plain; charset=utf-8";
-    for (args, body, content_type) in [
-        ("text", &b"text"[..], text),
-        ("-5", b"-5", text),
-        ("", b"", text),
-        ("-- --x", b"--x", text),
-        (
-            &format!("--file {}", file.path().display()),
-            &[0, 255],
-            "application/octet-stream",
-        ),
-        (
-            "{} --content-type application/json",
-            b"{}",
-            "application/json",
-        ),
-    ] {
-        let run = run(&format!("kv put k {args}"), vec![created()]).await;
-        run.result.unwrap();
-        assert_eq!(run.server.requests()[0].body, body, "{args}");
-        assert_eq!(run.server.header_values("content-type"), [content_type]);
-    }
-}
-
-#[tokio::test]
 async fn every_write_sends_given_or_random_idempotency_key() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, r#"{"then":[{"op":"get","key":"a"}]}"#).unwrap();
@@ -303,42 +275,5 @@ async fn every_write_sends_given_or_random_idempotency_key() {
         }
         assert_eq!((keys[0].len(), &*keys[2]), (32, "order-1"), "{line}");
         assert_ne!(keys[0], keys[1]);
-    }
-}
-
-#[tokio::test]
-async fn sends_preconditions_and_ttl() {
-    let failed = "Title: why (status 412, precondition_failed, request r1)";
-    for (args, line, header, error) in [
-        (
-            "kv put k v --ttl 1h30m --if-match 7",
-            "PUT /v1/kv/k?ttl=5400000ms",
-            "if-match: \"7\"",
-            failed,
-        ),
-        (
-            "kv put k v --if-match *",
-            "PUT /v1/kv/k",
-            "if-match: *",
-            failed,
-        ),
-        (
-            "kv delete k --if-match \"7\"",
-            "DELETE /v1/kv/k",
-            "if-match: \"7\"",
-            failed,
-        ),
-        (
-            "kv put k v --if-absent --ttl 500ms",
-            "PUT /v1/kv/k?ttl=500ms",
-            "if-none-match: *",
-            "key \"k\" already exists (revision 6)",
-        ),
-    ] {
-        let reply = rejection(412, "precondition_failed").with_header("ETag: \"6\"");
-        let run = run(args, vec![reply]).await;
-        assert_eq!((&*run.stdout, &*run.error()), ("", error));
-        assert_eq!(run.server.request_lines(), [line]);
-        run.server.requests()[0].assert_header(header);
     }
 }

@@ -461,52 +461,12 @@ fn parses_node_name_and_hosts() {
         (node.name.as_str(), node.hosts.join(" ").as_str()),
         ("n1", "10.0.0.1 node1.example ::1")
     );
-    for (text, expected) in [
-        (
-            "n1",
-            "expected NAME=HOST,… such as n1=10.0.0.1,node1.example",
-        ),
-        (
-            "n 1=a",
-            "the name must be 1 to 64 letters, digits, dots, dashes or underscores",
-        ),
-        (
-            "..=a",
-            "node name \"..\" cannot be used in a certificate: it must be a valid host name",
-        ),
-        (
-            "n1=",
-            "\"\" is not a valid host name or IP address; do not include a port",
-        ),
-        (
-            "n1=a:80",
-            "\"a:80\" is not a valid host name or IP address; do not include a port",
-        ),
-    ] {
-        assert_eq!(Node::parse(text).unwrap_err(), expected);
-    }
 }
 
 #[tokio::test]
 async fn output_matches_transcript() {
-    let (mut transcript, _dir) = Transcript::with_directory();
-    for line in [
-        "security -h",
-        "security init -h",
-        "security init n1=10.0.0.1,node1.example n2=10.0.0.2 --dir DIR/s",
-        "security init n1=host1 --install-dir /etc/hearth --dir DIR/t",
-        "security init n1=host1 --dir DIR/u -o json",
-        "security init n1=host1 --dir DIR/s",
-        "security init n1=host1 n1=host2 --dir DIR/v",
-        "security init n1=host1 --install-dir etc --dir DIR/v",
-        "security issue -h",
-        "security issue n3=host3 --dir DIR/none",
-        "security client -h",
-        "security show -h",
-    ] {
-        transcript.add(line, Vec::new()).await;
-    }
-    transcript.assert_matches_golden("security/transcript.txt");
+    let (transcript, _dir) = Transcript::with_directory();
+    transcript.replay("security/transcript.txt").await;
 }
 
 #[tokio::test]

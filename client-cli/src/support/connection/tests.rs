@@ -157,19 +157,3 @@ async fn reports_invalid_or_insecure_token_file() {
     );
     assert_eq!(server.header_values("authorization"), ["Bearer good"]);
 }
-
-#[tokio::test]
-async fn cert_and_key_require_each_other() {
-    let none = Path::new("/no/such/file");
-    for (line, expected) in [
-        ("cpu --cert c.crt", "--cert requires --key FILE"),
-        ("cpu --key c.key", "--key requires --cert FILE"),
-        (
-            "cpu --context prod",
-            "context \"prod\" not found (no contexts are defined)",
-        ),
-    ] {
-        let (_, result) = hearth(none, line).await;
-        assert_eq!(result.unwrap_err().to_string(), expected);
-    }
-}

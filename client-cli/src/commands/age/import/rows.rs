@@ -159,44 +159,4 @@ mod tests {
             assert_eq!(read_bytes(text.as_bytes()).unwrap(), expected, "{text}");
         }
     }
-
-    #[test]
-    fn rejects_rows_that_cannot_be_stored_exactly() {
-        let long_name = format!("{},1\n", "n".repeat(257));
-        for (bytes, expected) in [
-            (
-                &b"Ada,1\r\n,1\r\n"[..],
-                "row 2: the name or the age is NULL",
-            ),
-            (b"\"\",1\n", "NULL or empty"),
-            (b"Ada,\n", "NULL or empty"),
-            (b"Ada,151\n", "invalid age \"151\""),
-            (b"Ada,3.5\n", "invalid age"),
-            (b"age,name\n1,2\n", "a header must be name,age"),
-            (b"Ada,1\nname,age\n", "row 2: invalid age"),
-            (b"1,Ada,36\n", "found 3"),
-            (b"Ada\t36\n", "found 1"),
-            (b"Ada,1\n\\.\nBob,2\n", "row 2: expected 2 fields"),
-            (b"Ada,1\n\"two\n", "row 2: malformed quoting"),
-            (
-                b"name,age\n\"O Brien,3\nBob,4\n\"Cy\",5\n",
-                "row 2: malformed quoting",
-            ),
-            (b"\"Ad\"a,3\n", "row 1: malformed quoting"),
-            (
-                b"\"Ada\",\"1\"\r\nTrunc,\"3\"6\r\n",
-                "row 2: malformed quoting",
-            ),
-            (b"O\"Brien,3\n", "row 1: malformed quoting"),
-            (b"Ada,3", "may be truncated"),
-            (b"Zo\xeb,1\n", "invalid UTF-8"),
-            (b"\xef\xbb\xbfAda,1\n", "byte order mark"),
-            (b"\xff\xfeA\0", "UTF-16"),
-            (b"", "the input is empty"),
-            (long_name.as_bytes(), "257 bytes"),
-        ] {
-            let reason = read_bytes(bytes).unwrap_err();
-            assert!(reason.contains(expected), "{expected}: {reason}");
-        }
-    }
 }

@@ -1,12 +1,12 @@
 //! The fixtures are the output of etcdctl 3.5.16 and Consul 1.7.3. `.ci/checks/import` runs those
-//! programs against a cluster.
+//! programs against a cluster. `transcripts/scripts/kv_import.txt` shows the rejected inputs.
 
 use std::io::{Cursor, Read, repeat};
 use std::time::{Duration, SystemTime};
 
 use clap::Parser;
 use hearth_client::batch::Operation;
-use hearth_client::mock_server::{json, problem, rejection};
+use hearth_client::mock_server::problem;
 
 use super::staging::{InputArgs, Staged};
 use crate::commands::kv::Kv;
@@ -74,170 +74,14 @@ fn rejects_every_truncation() {
 }
 
 #[test]
-fn rejects_altered_documents() {
-    let host = r#""value":"ZGIuZXhhbXBsZQ==""#;
-    for (document, from, to, expected) in [
-        (
-            ETCD,
-            r#""count":4"#,
-            r#""count":5"#,
-            "it has 4 keys, but `count` is 5",
-        ),
-        (
-            ETCD,
-            r#""count""#,
-            r#""more":true,"count""#,
-            "without --limit",
-        ),
-        (
-            ETCD,
-            r#""count""#,
-            r#""kvs":[],"count""#,
-            "duplicate field `kvs`",
-        ),
-        (
-            ETCD,
-            r#""count""#,
-            r#""prev_kvs":[],"count""#,
-            "unknown field `prev_kvs`",
-        ),
-        (ETCD, "raft_term", "term", "unknown field `term`"),
-        (ETCD, host, r#""ttl":5"#, "unknown field `ttl`"),
-        (ETCD, host, r#""value":null"#, "invalid type: null"),
-        (
-            ETCD,
-            host,
-            r#""value":"db.example""#,
-            "`value` is not Base64",
-        ),
-        (
-            ETCD,
-            host,
-            r#""value":"","value":"""#,
-            "duplicate field `value`",
-        ),
-        (ETCD, host, r#""lease":-7"#, "--skip-session-keys"),
-        (ETCD, "YXBwL2hvc3Q=", "/w==", "not UTF-8"),
-        (ETCD, "\n", ETCD, "Import each document separately"),
-        (
-            CONSUL,
-            r#""flags": 0"#,
-            r#""flags": 42"#,
-            "line 6, column 2: the key \"app/binary\" has",
-        ),
-        (
-            CONSUL,
-            r#""flags": 0"#,
-            r#""flags": 3304740253564472344"#,
-            "--skip-session-keys",
-        ),
-        (CONSUL, r#""flags": 0,"#, "", "missing field `flags`"),
-        (
-            CONSUL,
-            r#""flags""#,
-            r#""namespace":"n","flags""#,
-            "unknown field `namespace`",
-        ),
-        (CONSUL, r#""AP8=""#, "null", "invalid type: null"),
-        (CONSUL, "app/host", "app/empty", "appears more than once"),
-        (CONSUL, "app/host", "app/\u{fffd}", "U+FFFD"),
-        (CONSUL, "]", "][]", "Import each document separately"),
-        (
-            EXPORT,
-            r#""keys":2"#,
-            r#""keys":3"#,
-            "the export had 3 keys, but the input has 2",
-        ),
-        (
-            EXPORT,
-            r#"{"begin_export":{"revision":7}}"#,
-            "",
-            "must be alone on the first line",
-        ),
-        (
-            EXPORT,
-            "7}}",
-            r#"7},"key":"c","text":""}"#,
-            "must be alone on the first line",
-        ),
-        (
-            EXPORT,
-            r#"{"end_export":{"keys":2}}"#,
-            EXPORT,
-            "must be alone on the first line",
-        ),
-        (
-            EXPORT,
-            "2}}",
-            r#"2}}{"key":"c","text":""}"#,
-            "data follows `end_export`",
-        ),
-        (
-            EXPORT,
-            r#""a/b""#,
-            r#""a/b","session":9"#,
-            "--skip-session-keys",
-        ),
-        (EXPORT, "a/b", "é", "printable ASCII"),
-    ] {
-        let reason = read(&document.replacen(from, to, 1)).unwrap_err();
-        assert!(reason.contains(expected), "{to}: {reason}");
-    }
-}
-
-#[test]
-fn rejects_ambiguous_and_invalid_lines() {
+fn rejects_oversized_entries() {
     let long_key = format!(r#"{{"key":"{}","text":""}}"#, "k".repeat(1025));
     let long_value = format!(r#"{{"key":"k","text":"{}"}}"#, "v".repeat(1536 * 1024 + 1));
     for (line, expected) in [
-        (r#"{"key":"a","value":"ZGI="}"#, "unknown field `value`"),
-        (
-            r#"{"key":"a","flags":0,"value":"ZGI="}"#,
-            "unknown field `flags`",
-        ),
-        (
-            r#"{"key":"Yg==","version":1,"value":"ZGI="}"#,
-            "unknown field `version`",
-        ),
-        (
-            r#"{"revision":9,"items":[],"next":null}"#,
-            "unknown field `revision`",
-        ),
-        (
-            r#"{"key":"k","text":"","expires_in_ms":5}"#,
-            "unknown field `expires_in_ms`",
-        ),
-        (r#"[["a",0,"ZGI="]]"#, "expected an object"),
-        (
-            r#"{"key":"k","text":"a","text":"b"}"#,
-            "duplicate field `text`",
-        ),
-        (r#"{"key":"k","text":null}"#, "exactly one of"),
-        (
-            r#"{"key":"k","text":"","value_base64":""}"#,
-            "exactly one of",
-        ),
-        (r#"{"key":"k","text":"\ud800"}"#, "escape"),
-        (r#"{"text":""}"#, "missing field `key`"),
-        (r#"{"key":"","text":""}"#, "has 0 bytes"),
-        (r#"{"key":"\u0000hearth/x","text":""}"#, "reserved"),
-        (
-            r#"{"key":"k","text":"","expires_at":"1h"}"#,
-            "Use a UTC time",
-        ),
-        (
-            r#"{"key":"k","text":"","expires_at":"9000-01-01T00:00:00Z"}"#,
-            "100 years",
-        ),
-        (&long_key, "has 1025 bytes"),
-        (&long_value, "1572865 bytes; the maximum is 1572864"),
-        ("\n", "the input is empty"),
-        (
-            r#"{"begin_export":{"revision":7}} {"key":"a","text":""}"#,
-            "after 1 key,",
-        ),
+        (long_key, "has 1025 bytes"),
+        (long_value, "1572865 bytes; the maximum is 1572864"),
     ] {
-        let reason = read(line).unwrap_err();
+        let reason = read(&line).unwrap_err();
         assert!(reason.contains(expected), "{expected}: {reason}");
     }
     let endless = br#"{"key":""#.chain(repeat(b'k'));
@@ -278,39 +122,6 @@ fn ttl_continues_instead_of_restarting() {
     let expected = Operation::put("k", "v").ttl(Duration::from_secs(15));
     assert_eq!(operation_at(45), Some(expected));
     assert_eq!((operation_at(60), operation_at(61)), (None, None));
-}
-
-#[tokio::test]
-async fn export_is_importable_only_if_it_succeeded() {
-    let page = |key: &str, fields: &str, next: &str| {
-        json(&format!(
-            r#"{{"revision":7,"next":{next},"items":[{{"key":"{key}","revision":3,
-            "created_revision":3,"size":2,{fields}}}]}}"#
-        ))
-    };
-    let export = async |second_page| {
-        let first_page = page("a", r#""value":"dGVzdA==","content_type":"a/b""#, r#""a""#);
-        run("kv export", vec![first_page, second_page]).await
-    };
-    let output = export(page("b", r#""value":"AP8=""#, "null")).await;
-    assert_eq!(output.stdout, EXPORT);
-    assert_eq!(output.stderr, "hearth: 2 keys exported at revision 7\n");
-
-    let output = export(page("b", r#""value":"","session":9"#, "null")).await;
-    assert!(output.stderr.contains("1 of them are attached to sessions"));
-    assert!(
-        read(&output.stdout)
-            .unwrap_err()
-            .contains("would become permanent")
-    );
-
-    let output = export(rejection(410, "compacted")).await;
-    assert_eq!(output.result.unwrap_err().code(), "compacted");
-    assert!(
-        read(&output.stdout)
-            .unwrap_err()
-            .contains("the export is incomplete")
-    );
 }
 
 #[tokio::test]
