@@ -5,8 +5,8 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -316,7 +316,7 @@ fn serve_clients(
             body_timeout: options.request_limits.body_timeout,
             has_admin_listener: listeners.admin.is_some(),
             stopped: stopped.clone(),
-            member_urls: Mutex::default(),
+            member_urls: parking_lot::Mutex::default(),
         };
         let service = etcd::server::service(state, etcd_metrics);
         tasks.push(serve(listener, service, client_limit.clone())?);

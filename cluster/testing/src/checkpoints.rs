@@ -1,9 +1,10 @@
 //! Observes the checkpoints of nodes through their metrics.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::http::{Client, metric_sum};
@@ -39,10 +40,7 @@ impl CheckpointMonitor {
     /// Returns the durations of all checkpoints that have completed so far.
     #[must_use]
     pub fn completed(&self) -> Vec<Duration> {
-        self.completed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.completed.lock().clone()
     }
 
     /// Waits until every node has a checkpoint that covers all of its applied entries.
@@ -91,10 +89,7 @@ async fn poll_metrics(client: Client, completed: Arc<Mutex<Vec<Duration>>>) {
         {
             let duration =
                 Duration::try_from_secs_f64(seconds - seconds_before).unwrap_or_default();
-            completed
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push(duration);
+            completed.lock().push(duration);
         }
         previous = Some((count, seconds));
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Result;
 use http::{Request, Response, StatusCode};
@@ -17,6 +17,7 @@ use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode as SpanStatus;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -93,7 +94,7 @@ impl Collector {
     /// Returns the spans received so far, optionally only those of one trace.
     #[must_use]
     pub fn spans(&self, trace_id: Option<&str>) -> Vec<Span> {
-        let spans = self.spans.lock().unwrap_or_else(PoisonError::into_inner);
+        let spans = self.spans.lock();
         spans
             .iter()
             .filter(|span| trace_id.is_none_or(|id| span.trace_id == id))
@@ -117,10 +118,7 @@ async fn handle_export(
     let mut response = Response::new(String::new());
     match ExportTraceServiceRequest::decode(body) {
         Ok(export) if is_expected => {
-            spans
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .extend(extract_spans(export));
+            spans.lock().extend(extract_spans(export));
         }
         _ => *response.status_mut() = StatusCode::BAD_REQUEST,
     }

@@ -5,9 +5,10 @@
 //! clone the line pointers, never to copy or search text.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus::{IntCounter, Registry};
 use serde_json::Value;
 use tracing::Level;
@@ -119,8 +120,7 @@ impl RecentLogs {
     }
 
     fn ring(&self) -> MutexGuard<'_, Ring> {
-        // Nothing in this file panics while it holds the lock.
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ring.lock()
     }
 
     /// Appends one line, including its trailing newline.

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 use std::ops::Deref;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_etcd::proto::ResponseHeader;
 use hearth_raft::{CommittedWrite, KeyRange, Op, View};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::etcd::error::{Error, EtcdError};
@@ -125,7 +125,7 @@ impl Call {
 
     /// Keeps memory reserved until the next response of this call has been sent.
     pub(super) fn hold(&self, reservation: Reservation) {
-        match &mut *lock(&self.reservation) {
+        match &mut *self.reservation.lock() {
             Some(held) => held.merge(reservation),
             empty => *empty = Some(reservation),
         }
@@ -133,7 +133,7 @@ impl Call {
 
     /// Ties the memory from [`Call::hold`] to an encoded response, and releases any excess.
     pub(super) fn charge(&self, response: Bytes) -> Bytes {
-        let held = lock(&self.reservation).take();
+        let held = self.reservation.lock().take();
         match held {
             Some(reservation) => reservation.into_body(response),
             None => response,
@@ -161,9 +161,4 @@ impl Call {
             .write(op, &mut self.write_context(), None)
             .await?)
     }
-}
-
-/// Locks a mutex whose value is valid even after a panic.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

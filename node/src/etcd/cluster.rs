@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tonic::Code;
 
-use crate::etcd::call::{Call, ListenerState, MemberUrl, lock};
+use crate::etcd::call::{Call, ListenerState, MemberUrl};
 use crate::etcd::error::{Error, EtcdError};
 use crate::request::app::{App, ETCD_URL_TOPIC};
 use crate::request::health::unready_reason;
@@ -51,7 +51,10 @@ pub(super) async fn member_list(
         call.linearizable_view().await?;
     }
     let members = store.local_members();
-    lock(&call.listener.member_urls).retain(|id, _| members.iter().any(|member| member.0 == *id));
+    call.listener
+        .member_urls
+        .lock()
+        .retain(|id, _| members.iter().any(|member| member.0 == *id));
     let members = members
         .into_iter()
         .map(|(id, member, is_voter)| async move {
@@ -74,7 +77,7 @@ pub(super) async fn member_list(
 async fn member_url(call: &Call, id: u64) -> Option<String> {
     let refresh = request_member_url(Arc::clone(&call.app), call.listener, id);
     let known = {
-        let mut urls = lock(&call.listener.member_urls);
+        let mut urls = call.listener.member_urls.lock();
         urls.get_mut(&id).map(|known| {
             let is_due = known.requested_at.elapsed() >= MEMBER_URL_AGE_MAX;
             if is_due {
@@ -98,7 +101,7 @@ async fn request_member_url(app: Arc<App>, listener: &ListenerState, id: u64) ->
     let store = app.store.get()?;
     let response = store.query_member(id, ETCD_URL_TOPIC, Bytes::new(), MEMBER_URL_TIMEOUT);
     let response = response.await;
-    let mut urls = lock(&listener.member_urls);
+    let mut urls = listener.member_urls.lock();
     let known = urls.entry(id).or_insert_with(|| MemberUrl {
         url: None,
         requested_at: Instant::now(),

@@ -30,6 +30,7 @@ use crate::store::background::{log_regression, superseded};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage;
+use crate::sys::remove_if_exists;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::types::join_message::JoinRequest;
 
@@ -167,7 +168,7 @@ pub async fn replace_corrupt_log(options: &StoreOptions) -> Result<(), RecoveryE
         return Ok(());
     };
     let target = options.data_dir.join(CORRUPT_LOG_DIR);
-    staging_dir::remove_dir_if_exists(&target)
+    remove_if_exists(&target)
         .and_then(|()| std::fs::rename(aside, &target))
         .map_err(RecoveryError::io_in(&options.data_dir))?;
     tracing::warn!(

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::time::Duration;
 
 use anyhow::Result;
-use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
+use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::data_files::value_files;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::workload::put_until_acknowledged;
@@ -13,8 +13,10 @@ use hearth_testing::{Cluster, Options, wait};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::fixture::{value_file_bytes, wait_reclaimed, wait_until};
-use crate::value_files::{damage, stop_all, value_of, wait_logged};
+use crate::fixture::{
+    put_eventually, read_log, value_file_bytes, wait_for_text, wait_reclaimed, wait_until,
+};
+use crate::value_files::{damage, stop_all, value_of};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const MIB: u64 = 1 << 20;
@@ -42,18 +44,8 @@ async fn wait_status(client: &Client, path: &str, status: u16) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
 async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
-    let flags = ["--storage-disk-free-min=24MiB"]
-        .into_iter()
-        .chain(STABLE_LEADER_FLAGS)
-        .map(str::to_owned)
-        .collect();
-    let mut cluster = Cluster::start(Options {
-        flags,
-        volume_bytes: Some(96 * MIB),
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    let flags = [&["--storage-disk-free-min=24MiB"][..], &STABLE_LEADER_FLAGS].concat();
+    let mut cluster = start_on_volumes(3, 96, &flags).await;
     let clients = cluster.clients();
     for key in ["a", "b"] {
         assert_eq!(
@@ -160,13 +152,7 @@ async fn deletes_succeed_when_another_process_fills_disk() {
         "--storage-disk-free-min=8MiB",
         "--storage-checkpoint-interval=1h",
     ];
-    let options = Options {
-        nodes: 1,
-        flags: flags.map(str::to_owned).to_vec(),
-        volume_bytes: Some(96 * MIB),
-        ..Options::default()
-    };
-    let cluster = Cluster::start(options).await.unwrap();
+    let cluster = start_on_volumes(1, 96, &flags).await;
     let client = &cluster.node(0).client;
     // The keys add up to more than the log's preallocated space.
     let key = |number: usize| format!("{number}{}", "k".repeat(1000));
@@ -205,7 +191,7 @@ async fn deletes_succeed_when_another_process_fills_disk() {
         })
     })
     .await;
-    let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
+    let log = read_log(cluster.node(0));
     assert!(
         log.contains("released the ballast file"),
         "the log never ran out of space: {log}"
@@ -224,13 +210,7 @@ async fn deleting_large_values_frees_full_disk() {
         "--storage-checkpoint-bytes=4MiB",
         "--raft-log-keep-bytes=0",
     ];
-    let options = Options {
-        nodes: 1,
-        flags: flags.map(str::to_owned).to_vec(),
-        volume_bytes: Some(192 * MIB),
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_on_volumes(1, 192, &flags).await;
     let client = cluster.node(0).client.clone();
     let value = |number: usize| format!("{number:04}").repeat(250_000);
     for number in 0..KEYS {
@@ -284,16 +264,8 @@ async fn log_appends_block_on_full_disk_and_resume() {
     let flags = [
         "--storage-disk-free-min=0",
         "--storage-checkpoint-interval=1h",
-    ]
-    .map(str::to_owned)
-    .to_vec();
-    let mut cluster = Cluster::start(Options {
-        flags,
-        volume_bytes: Some(96 * MIB),
-        ..Options::default()
-    })
-    .await
-    .unwrap();
+    ];
+    let mut cluster = start_on_volumes(3, 96, &flags).await;
     let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
     let others = [(leader + 1) % 3, (leader + 2) % 3];
@@ -376,14 +348,8 @@ async fn log_appends_block_on_full_disk_and_resume() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
 async fn checkpoint_waits_on_full_disk_and_resumes() {
-    let flags = vec!["--storage-checkpoint-interval=1s".to_owned()];
-    let options = Options {
-        nodes: 1,
-        flags,
-        volume_bytes: Some(400 * MIB),
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let flags = ["--storage-checkpoint-interval=1s"];
+    let mut cluster = start_on_volumes(1, 400, &flags).await;
     let client = cluster.node(0).client.clone();
     let value = "v".repeat(500_000);
     for key in ["deleted", "large", "small"] {
@@ -471,10 +437,8 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
 /// Starts `nodes` nodes that each have a disk of `mebibytes`.
 async fn start_on_volumes(nodes: usize, mebibytes: u64, flags: &[&str]) -> Cluster {
     let options = Options {
-        nodes,
-        flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
         volume_bytes: Some(mebibytes * MIB),
-        ..Options::default()
+        ..Options::new(nodes).flags(flags)
     };
     Cluster::start(options).await.unwrap()
 }
@@ -486,9 +450,7 @@ fn fill_leaving(cluster: &Cluster, node: usize, bytes: u64) {
 
 async fn put_megabytes(client: &Client, keys: std::ops::Range<usize>, fill: &str) {
     for number in keys {
-        let (key, value) = (format!("k{number}"), fill.repeat(1_000_000));
-        let put = put_until_acknowledged(client, &key, &value, WAIT_TIMEOUT);
-        put.await.unwrap();
+        put_eventually(client, &format!("k{number}"), &fill.repeat(1_000_000)).await;
     }
 }
 
@@ -518,7 +480,11 @@ async fn deleting_small_values_frees_full_disk() {
         assert_eq!(reply.await.unwrap().status, 200);
     }
     fill_leaving(&cluster, 0, 0);
-    wait_logged(cluster.node(0), "not enough disk space for a checkpoint").await;
+    wait_for_text(
+        &cluster.node(0).log,
+        "not enough disk space for a checkpoint",
+    )
+    .await;
     delete_prefix(&client, "s").await;
     wait_until("puts are accepted", async || {
         client.put_key("after", "v").await == Outcome::Acknowledged
@@ -549,8 +515,7 @@ async fn deletes_free_a_follower_whose_log_is_blocked() {
         fill_leaving(&cluster, full, 0);
         put_megabytes(&client, next..next + 1, "a").await;
         next += 1;
-        let log = std::fs::read_to_string(&cluster.node(full).log).unwrap();
-        log.contains("log writes are blocked")
+        read_log(cluster.node(full)).contains("log writes are blocked")
     })
     .await;
     put_megabytes(&client, next..next + 40, "a").await;
@@ -570,10 +535,8 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
         "--storage-cache-bytes=8MiB",
     ];
     let mut cluster = Cluster::start(Options {
-        flags: flags.map(str::to_owned).to_vec(),
         volume_bytes: Some(256 * MIB),
-        network: NetworkMode::Simulated,
-        ..Options::default()
+        ..Options::new(3).flags(flags).simulated_network()
     })
     .await
     .unwrap();
@@ -581,8 +544,7 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let clients = cluster.clients();
     let only = value_of("only");
-    let put = put_until_acknowledged(&clients[leader], "only", &only, WAIT_TIMEOUT);
-    put.await.unwrap();
+    put_eventually(&clients[leader], "only", &only).await;
     put_megabytes(&clients[leader], 0..30, "a").await;
     cluster.wait_converged().await.unwrap();
     assert!(cluster.terminate(follower).await.unwrap().success());
@@ -639,8 +601,7 @@ async fn damaged_node_without_room_for_a_checkpoint_keeps_its_last_copies() {
     let flags = ["--storage-disk-free-min=4MiB"];
     let mut cluster = start_on_volumes(3, 256, &flags).await;
     let (client, only) = (cluster.node(0).client.clone(), value_of("only"));
-    let put = put_until_acknowledged(&client, "only", &only, WAIT_TIMEOUT);
-    put.await.unwrap();
+    put_eventually(&client, "only", &only).await;
     put_megabytes(&client, 0..30, "a").await;
     stop_all(&mut cluster).await;
     cluster.restart_all().await.unwrap();

@@ -14,8 +14,8 @@ use hearth_testing::{Cluster, Node, Options};
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    ApiClient, ThreeNodes, assert_error, next_event, start_single_node, value_file_bytes,
-    wait_reclaimed, wait_until,
+    ApiClient, ThreeNodes, assert_error, next_event, read_log, start_single_node, value_file_bytes,
+    wait_for_text, wait_reclaimed, wait_until,
 };
 
 const SCRUB_OFF_FLAG: &str = "--storage-scrub-interval=0s";
@@ -63,19 +63,10 @@ pub(crate) fn damage(node: &Node, text: &str) {
     file.write_all_at(b"#", offset).unwrap();
 }
 
-pub(crate) async fn wait_logged(node: &Node, text: &str) {
-    let is_logged = async || fs::read_to_string(&node.log).unwrap().contains(text);
-    wait_until(text, is_logged).await;
-}
-
 /// Starts a cluster that does not scrub, sets each of `keys` in turn, and stops all nodes. They write
 /// a checkpoint, so the values are neither replayed nor cached when they start again.
 async fn stopped_cluster_with(nodes: usize, keys: &[&str]) -> Cluster {
-    let options = Options {
-        nodes,
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(Options::new(nodes)).await.unwrap();
     let admin = ApiClient::admin(cluster.node(0));
     for key in keys {
         let line = format!("PUT /v1/kv/{key}");
@@ -237,7 +228,7 @@ async fn file_that_vanishes_with_the_last_copy_does_not_prevent_a_restart() {
         503,
         "read_failed",
     );
-    wait_logged(cluster.node(0), "replaced a damaged value file").await;
+    wait_for_text(&cluster.node(0).log, "replaced a damaged value file").await;
     admin.send_ok("PUT /v1/kv/intact", "v").await;
     cluster.kill(0).unwrap();
     cluster.restart(0).await.unwrap();
@@ -307,8 +298,7 @@ async fn snapshot_does_not_replace_the_last_copy_of_a_value() {
     for node in cluster.running_nodes() {
         wait_until("the damaged file is replaced", async || {
             node.client.get_key("k").await.unwrap_err();
-            let log = fs::read_to_string(&node.log).unwrap();
-            log.contains("replaced a damaged value file")
+            read_log(node).contains("replaced a damaged value file")
         })
         .await;
     }
@@ -365,7 +355,7 @@ async fn blocked_leader_hands_over_its_last_copies_and_takes_a_snapshot() {
     // The node waits for the value for as long as a member is down, and is elected meanwhile.
     assert!(cluster.terminate(0).await.unwrap().success());
     cluster.spawn(2).unwrap();
-    wait_logged(cluster.node(2), "a transaction is waiting for a value").await;
+    wait_for_text(&cluster.node(2).log, "a transaction is waiting for a value").await;
     wait_until("the blocked node leads", async || {
         let body = json!({ "to": "n3" });
         admin.send("POST /v1/cluster/leader", &[], body).await;
@@ -376,7 +366,7 @@ async fn blocked_leader_hands_over_its_last_copies_and_takes_a_snapshot() {
     damage(cluster.node(0), "<only>");
     damage(cluster.node(1), "<only>");
     cluster.spawn(0).unwrap();
-    wait_logged(cluster.node(2), "because the state was discarded").await;
+    wait_for_text(&cluster.node(2).log, "because the state was discarded").await;
     let client = &cluster.node(2).client;
     wait_until("the node is current", async || {
         let value = client.get_key_local("k").await;
@@ -398,7 +388,7 @@ async fn blocked_nodes_keep_their_state_unless_a_majority_is_ahead() {
         cluster.spawn(i).unwrap();
     }
     for node in cluster.nodes() {
-        wait_logged(node, "no other member has a copy").await;
+        wait_for_text(&node.log, "no other member has a copy").await;
     }
     // A node considers a discard every 2 s.
     tokio::time::sleep(Duration::from_secs(5)).await;

@@ -27,6 +27,7 @@ use crate::storage::disk::data_dir::{
     read_identity,
 };
 use crate::storage::disk::files::sync_directory;
+use crate::sys::remove_if_exists;
 
 /// The files that hold a node's data. The identity file is moved out first and moved in last.
 const NODE_FILES: [&str; 10] = [
@@ -96,7 +97,7 @@ impl StagingDir {
 impl Drop for StagingDir {
     fn drop(&mut self) {
         let removed = if self.dir.path().join(IDENTITY_FILE).exists() {
-            remove_dir_if_exists(&self.path)
+            remove_if_exists(&self.path)
         } else {
             remove_contents(&self.path)
         };
@@ -135,7 +136,7 @@ pub(crate) fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirE
     complete_pending(dir).map_err(io_error)?;
     // A node that only waited for a cluster has an empty log and state, but no identity.
     if dir.join(IDENTITY_FILE).try_exists().map_err(io_error)? {
-        remove_dir_if_exists(&staging_path).map_err(io_error)
+        remove_if_exists(&staging_path).map_err(io_error)
     } else {
         Err(DataDirError::IncompleteRestore {
             path: dir.display().to_string(),
@@ -217,13 +218,6 @@ fn remove_contents(dir: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-pub(crate) fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
 }
 
 #[cfg(test)]

@@ -30,7 +30,6 @@ use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::state::contents::View;
 use crate::storage::checkpoint::{Checkpoints, load, verify};
 use crate::storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
-use crate::storage::disk::staging_dir::remove_dir_if_exists;
 use crate::storage::log::LogStore;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
@@ -38,6 +37,7 @@ use crate::store::snapshot_stream::{
     error_response, read_manifest, receive_chunks, respond, respond_and_close,
 };
 use crate::store::startup::storage::{self, INSPECTION_CACHE_BYTES, run_blocking};
+use crate::sys::remove_if_exists;
 use crate::threads::blocking::blocking;
 use crate::transport::frame::{self, READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::client::Connection;
@@ -101,7 +101,7 @@ impl CheckpointLoader<'_> {
             Err(error) => return Err(error),
             Ok(opened) => {
                 let copy_dir = data_dir.join(STATE_COPY_DIR);
-                run_blocking(move || remove_dir_if_exists(&copy_dir)).await?;
+                run_blocking(move || remove_if_exists(&copy_dir)).await?;
                 return Ok(opened);
             }
         };
@@ -243,7 +243,7 @@ impl CheckpointLoader<'_> {
         let data_dir = self.options.data_dir.clone();
         blocking(move || {
             copy.close();
-            remove_dir_if_exists(&data_dir.join(STATE_DIR))?;
+            remove_if_exists(&data_dir.join(STATE_DIR))?;
             fs::rename(copy_dir, data_dir.join(STATE_DIR))?;
             fs::File::open(data_dir)?.sync_all()
         })
@@ -257,7 +257,7 @@ impl CheckpointLoader<'_> {
         blocking(move || {
             let numbers = load::rebuild(&data_dir.join(STATE_DIR), INSPECTION_CACHE_BYTES)?;
             copy.close();
-            remove_dir_if_exists(&data_dir.join(STATE_COPY_DIR))?;
+            remove_if_exists(&data_dir.join(STATE_COPY_DIR))?;
             Ok(numbers)
         })
         .await?
@@ -312,7 +312,7 @@ impl CheckpointLoader<'_> {
         let is_leader = vote.committed && vote.node_id == id;
         if is_full && is_leader && !must_be_intact && state_dir.exists() {
             tracing::warn!("deleting the corrupt checkpoint to make space for the leader's");
-            blocking(move || remove_dir_if_exists(&state_dir)).await??;
+            blocking(move || remove_if_exists(&state_dir)).await??;
         }
         received
     }
@@ -343,7 +343,7 @@ fn open_copy(dir: &Path) -> io::Result<Checkpoints> {
     };
     let opened = match open() {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            remove_dir_if_exists(dir)?;
+            remove_if_exists(dir)?;
             open()
         }
         opened => opened,
